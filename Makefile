@@ -46,7 +46,7 @@ frameworks: setup ## task queues, caches and clients in seven languages, with th
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
 
 fuzz: $(INSTALLED) ## nonsense for every decoder of files: EXAMPLES=20000 random ones for each test
-	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/test_decoders_fuzz.py
+	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/persistence/test_decoders_fuzz.py
 
 # uv has an environment of its own: this must also work when pyproject.toml and the lock contradict each other.
 COMPILE = build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from chaos.cluster import Cluster
-from raftkv.cli.connection import Connection, as_fields
-from raftkv.cli.topology import free_layout
+from raftkv.admin.connection import Connection, as_fields
+from raftkv.admin.topology import free_layout
 from raftkv.commands.registry import command
 from raftkv.server.analytics import Sampler
-from raftkv.server.clients import Accounting
+from raftkv.server.client_state import Accounting
 
 CASES: Final = (("get", 1, 1), ("get", 50, 1), ("get", 50, 100), ("set", 50, 1), ("set", 50, 16))
 """(redis-benchmark test, clients, pipeline depth)."""
@@ -33,7 +33,7 @@ def instrument() -> None:
     """Add CPU timers to the analytics functions. Runs inside the node before it starts."""
     spent = 0
 
-    def clocked(function: Callable[..., None]) -> Callable[..., None]:
+    def timed(function: Callable[..., None]) -> Callable[..., None]:
         def call(*arguments: Any) -> None:
             nonlocal spent
             began = time.thread_time_ns()
@@ -43,7 +43,7 @@ def instrument() -> None:
         return call
 
     for owner, name in ((Accounting, "_sample"), (Accounting, "_sample_rows"), (Sampler, "step")):
-        setattr(owner, name, clocked(getattr(owner, name)))
+        setattr(owner, name, timed(getattr(owner, name)))
     declare = command("SPENT", arity=1, flags="", group="server", since="", summary="", scope="server")
     declare(lambda *_: {b"counting": spent, b"process": time.process_time_ns()})
 
@@ -53,9 +53,9 @@ def _measure(node: Connection) -> tuple[float, float, float]:
     readings = []
     for seconds in (WARM_S, MEASURED_S):
         time.sleep(seconds)
-        readings.append(as_fields(node.ask("SPENT")) | as_fields(node.ask("STATS")))
+        readings.append(as_fields(node.request("SPENT")) | as_fields(node.request("STATS")))
     counting, process, commands = (
-        int(readings[1][one]) - int(readings[0][one]) for one in ("counting", "process", "commands")
+        int(readings[1][item]) - int(readings[0][item]) for item in ("counting", "process", "commands")
     )
     return counting / process, process / commands / 1000, process / 1e9 / MEASURED_S
 
@@ -69,8 +69,11 @@ def main() -> None:
             cluster.start_patched(0, "from benchmarks.analytics import instrument\ninstrument()")
             cluster.wait_ready()
             for test, clients, pipeline in CASES:
-                words = f"redis-benchmark -p {cluster.ports[0]} -t {test} -c {clients} -P {pipeline} -d 64 -r 100000 -n 2000000000"
-                with cluster.connect(0) as node, subprocess.Popen(words.split(), stdout=subprocess.DEVNULL) as load:
+                command_line = f"redis-benchmark -p {cluster.ports[0]} -t {test} -c {clients} -P {pipeline} -d 64 -r 100000 -n 2000000000"
+                with (
+                    cluster.connect(0) as node,
+                    subprocess.Popen(command_line.split(), stdout=subprocess.DEVNULL) as load,
+                ):
                     try:
                         share, micros, cores = _measure(node)
                     finally:

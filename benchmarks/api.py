@@ -16,17 +16,17 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from benchmarks.processor import Meter
+from benchmarks.processor import CpuMeter
 from benchmarks.systems import Etcd, RaftKV
 from benchmarks.tools import BenchError
-from raftkv.cli.topology import LOOPBACK, free_ports
+from raftkv.admin.topology import LOOPBACK, free_ports
 
 CLIENTS: Final = 32
 REQUESTS_EACH: Final = 200
 VALUE: Final = "x" * 64
 
 
-class Serving(RaftKV):
+class RaftKVWithApi(RaftKV):
     """raftkv with the HTTP API on explicit ports. If one is taken, startup fails, so no other server gets the load."""
 
     (api_port,) = free_ports(1)
@@ -42,11 +42,11 @@ def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *,
             for _ in range(REQUESTS_EACH):
                 connection.request(method, path, data, {"Idempotency-Key": uuid.uuid4().hex} if once else {})
                 response = connection.getresponse()
-                said = response.read()
+                content = response.read()
                 if response.status != 200:
-                    raise BenchError(f"{system.name}, {path}: {said!r}")
+                    raise BenchError(f"{system.name}, {path}: {content!r}")
 
-    meter = Meter(system.roles())
+    meter = CpuMeter(system.roles())
     with ThreadPoolExecutor(CLIENTS) as pool:
         list(pool.map(work, range(CLIENTS)))
     cost = meter.cost(CLIENTS * REQUESTS_EACH)
@@ -56,14 +56,14 @@ def measure(system: RaftKV | Etcd, port: int, path: str, body: object = None, *,
 
 def main() -> None:
     """Measure a three-node cluster of each system in turn."""
-    with tempfile.TemporaryDirectory() as folder, Serving(Path(folder)) as ours:
-        port = ours.api_port + ours.leader()
-        measure(ours, port, "/kv/key", {"value": VALUE})
-        measure(ours, port, "/kv/key", {"value": VALUE}, once=True)
-        measure(ours, port, "/kv/key")
+    with tempfile.TemporaryDirectory() as folder, RaftKVWithApi(Path(folder)) as raftkv:
+        port = raftkv.api_port + raftkv.leader()
+        measure(raftkv, port, "/kv/key", {"value": VALUE})
+        measure(raftkv, port, "/kv/key", {"value": VALUE}, once=True)
+        measure(raftkv, port, "/kv/key")
     with tempfile.TemporaryDirectory() as folder, Etcd(Path(folder)) as etcd:
         port = etcd.client_ports[etcd.leader()]
-        key, value = (base64.b64encode(one.encode()).decode() for one in ("key", VALUE))
+        key, value = (base64.b64encode(item.encode()).decode() for item in ("key", VALUE))
         measure(etcd, port, "/v3/kv/put", {"key": key, "value": value})
         measure(etcd, port, "/v3/kv/range", {"key": key})
 

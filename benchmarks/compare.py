@@ -22,7 +22,7 @@ from rich.console import Console
 from benchmarks import costs, failover, handover, members, persistence, report, rounds, tools
 from benchmarks.goals import DEFAULT_TEST_GOALS, GOALS
 from benchmarks.run import FULL, QUICK, Run
-from benchmarks.systems import FILL_WITHIN_S, Etcd, Eventual, LoadedSystem, RaftKV, RedisAlone, resident_mib
+from benchmarks.systems import FILL_WITHIN_S, Etcd, Eventual, LoadedSystem, RaftKV, RedisStandalone, resident_mib
 from benchmarks.tools import BenchError
 
 SYSTEM_NAMES: Final = tuple(rounds.SYSTEMS)
@@ -31,7 +31,7 @@ SYSTEM_NAMES: Final = tuple(rounds.SYSTEMS)
 # --------------------------------------------------------------------- memory
 def memory(run: Run) -> None:
     """Measure each process's resident memory after every key has been written once."""
-    for kind in (RaftKV, RedisAlone, Eventual):
+    for kind in (RaftKV, RedisStandalone, Eventual):
         run.attempt(f"memory of {kind.name}", lambda kind=kind: _memory(run, kind))  # type: ignore[misc]  # bound now
 
 
@@ -74,25 +74,25 @@ def disk(run: Run) -> None:
     """Measure group commit, recovery, snapshots and compression, once each."""
     keys, directory = run.extent.memory_keys, run.directory
 
-    def remember(figure: str, value: float) -> None:
+    def record(figure: str, value: float) -> None:
         run.figures_of_keys(figure, [value])
 
-    run.attempt("group commit", lambda: persistence.group_commit(directory, run.extent.seconds, remember))
-    run.attempt("recovery", lambda: persistence.recovery(directory, keys, remember))
-    run.attempt("snapshot pause", lambda: persistence.snapshot_pause(directory, keys, remember))
-    run.attempt("compression", lambda: persistence.compression(directory, keys, remember))
+    run.attempt("group commit", lambda: persistence.group_commit(directory, run.extent.seconds, record))
+    run.attempt("recovery", lambda: persistence.recovery(directory, keys, record))
+    run.attempt("snapshot pause", lambda: persistence.snapshot_pause(directory, keys, record))
+    run.attempt("compression", lambda: persistence.compression(directory, keys, record))
 
 
 # ------------------------------------------------------------------- eventual
-def all_write(run: Run) -> None:
+def eventual_members(run: Run) -> None:
     """Measure three members of an eventual database: concurrent writes on all, then a full sync to one."""
 
-    def remember(figure: str, values: list[float]) -> None:
+    def record(figure: str, values: list[float]) -> None:
         run.figures_of_keys(f"raftkv-eventual/{figure}", values)
 
     run.attempt(
         "members of eventual databases",
-        lambda: members.measure(run.directory, run.extent.seconds, run.extent.memory_keys, remember),
+        lambda: members.measure(run.directory, run.extent.seconds, run.extent.memory_keys, record),
     )
 
 
@@ -100,14 +100,14 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "memory": memory,
     "failover": failovers,
     "persistence": disk,
-    "members": all_write,
+    "members": eventual_members,
     "costs": costs.measure,
 }
 """Parts that are measured once, after the rounds."""
 PARTS: Final = (*rounds.CASES, *SINGLE)
 
 
-def everything(run: Run, parts: list[str], systems: list[str]) -> None:
+def run_all(run: Run, parts: list[str], systems: list[str]) -> None:
     """Run the rounds, then the parts that are measured once."""
     rounds.measure(run, [part for part in parts if part in rounds.CASES], systems)
     for part, measure in SINGLE.items():
@@ -116,7 +116,7 @@ def everything(run: Run, parts: list[str], systems: list[str]) -> None:
             measure(run)
 
 
-def _some_of(known: tuple[str, ...]) -> Callable[[str], list[str]]:
+def _subset_of(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     def some(text: str) -> list[str]:
         if unknown := set(text.split(",")) - set(known):
             raise argparse.ArgumentTypeError(f"unknown: {', '.join(sorted(unknown))}; known: {', '.join(known)}")
@@ -129,10 +129,10 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round, fewer keys, fewer kills")
     parser.add_argument(
-        "--only", type=_some_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"a subset of {','.join(PARTS)}"
+        "--only", type=_subset_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"a subset of {','.join(PARTS)}"
     )
     parser.add_argument(
-        "--systems", type=_some_of(SYSTEM_NAMES), default=list(SYSTEM_NAMES), metavar="SYSTEMS",
+        "--systems", type=_subset_of(SYSTEM_NAMES), default=list(SYSTEM_NAMES), metavar="SYSTEMS",
         help=f"run the rounds with a subset of {','.join(SYSTEM_NAMES)}",
     )  # fmt: skip
     parser.add_argument("--rounds", type=int, help=f"default {FULL.rounds}")
@@ -163,7 +163,7 @@ def main() -> int:
     run = Run(extent, directory, console)
     interrupted = False
     try:
-        everything(run, arguments.only, arguments.systems)
+        run_all(run, arguments.only, arguments.systems)
     except KeyboardInterrupt:
         interrupted = True
         console.print("interrupted; what was measured so far:")

@@ -25,11 +25,11 @@ from benchmarks import tools
 from benchmarks.default_tests import CLIENTS
 from benchmarks.report import Results
 from benchmarks.run import FULL, Run
-from benchmarks.systems import LoadedSystem, RaftKV, RedisAlone
+from benchmarks.systems import LoadedSystem, RaftKV, RedisStandalone
 from benchmarks.tools import BenchError
-from benchmarks.turns import ask, figure, in_turns, loading
-from raftkv.cli.topology import free_ports
-from raftkv.tls.authority import for_this_machine
+from benchmarks.turns import info_field, run_alternating, send_command, start_load
+from raftkv.admin.topology import free_ports
+from raftkv.tls.authority import issue_local_certificates
 
 KEYS: Final = 100_000
 TESTS: Final = ("GET", "SET")
@@ -37,7 +37,7 @@ TESTS: Final = ("GET", "SET")
 PIPELINES: Final = (1, 16)
 CASES: Final = tuple(f"{test} {CLIENTS}x{pipeline}" for test in TESTS for pipeline in PIPELINES)
 LIMITS_TRIED: Final = 8
-SYSTEMS: Final = (RaftKV.name, RedisAlone.name)
+SYSTEMS: Final = (RaftKV.name, RedisStandalone.name)
 
 
 class RaftKVWithTls(RaftKV):
@@ -49,34 +49,34 @@ class RaftKVWithTls(RaftKV):
 
 def _tls(system: LoadedSystem) -> list[str]:
     directory = system.directory / "data" / "tls"
-    words = ["--tls", "--cacert", str(directory / "ca.crt")]
+    args = ["--tls", "--cacert", str(directory / "ca.crt")]
     if isinstance(system, RaftKV):
-        return words
+        return args
     (port,) = free_ports(1)
-    settings = for_this_machine(directory, "bench") | {"tls_auth_clients": "no", "tls_port": str(port)}
+    settings = issue_local_certificates(directory, "bench") | {"tls_auth_clients": "no", "tls_port": str(port)}
     pairs = [word for name, value in settings.items() for word in (name.replace("_", "-"), value)]
-    ask(system.port, "CONFIG", "SET", *pairs)
-    return [*words, "-p", str(port)]
+    send_command(system.port, "CONFIG", "SET", *pairs)
+    return [*args, "-p", str(port)]
 
 
 def _acl(system: LoadedSystem) -> list[str]:
-    ask(system.port, "ACL", "SETUSER", "bench", "on", ">pw", "~key:*", "+@read", "+@write")
+    send_command(system.port, "ACL", "SETUSER", "bench", "on", ">pw", "~key:*", "+@read", "+@write")
     return ["--user", "bench", "-a", "pw"]
 
 
 def _eviction(system: LoadedSystem) -> list[str]:
-    ask(system.port, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1gb")
+    send_command(system.port, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1gb")
     return []
 
 
 def _fill_memory(system: LoadedSystem) -> None:
     """Find the memory limit that holds half of the keys, so that every second SET evicts a key in either system."""
-    used = figure(system, "memory", "used_memory")
+    used = info_field(system, "memory", "used_memory")
     limit = used // 2
     for _ in range(LIMITS_TRIED):
-        ask(system.port, "CONFIG", "SET", "maxmemory", limit)
+        send_command(system.port, "CONFIG", "SET", "maxmemory", limit)
         system.load("set", clients=CLIENTS, pipeline=16, seconds=1, keys=KEYS)
-        missing = KEYS // 2 - cast("int", ask(system.port, "DBSIZE"))
+        missing = KEYS // 2 - cast("int", send_command(system.port, "DBSIZE"))
         if abs(missing) < KEYS // 100:
             return
         limit += missing * used // KEYS
@@ -101,7 +101,7 @@ FEATURES: Final = (
 )
 
 
-def note(results: Results, name: str, off_us: float, on_us: float) -> None:
+def record_round(results: Results, name: str, off_us: float, on_us: float) -> None:
     """Record one round of ``system/feature case``. The goals compare the medians of the ratios."""
     for what, value in (("off us", off_us), ("on us", on_us), ("on : off", on_us / off_us)):
         results.figures.setdefault(f"{name}, {what}", []).append(value)
@@ -110,7 +110,7 @@ def note(results: Results, name: str, off_us: float, on_us: float) -> None:
 def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
     """Run one round on ``kinds`` (feature off, feature on), with new processes because their speeds vary."""
     with ExitStack() as stack:
-        off, on = (stack.enter_context(kind(run.directory / str(place))) for place, kind in enumerate(kinds))
+        off, on = (stack.enter_context(kind(run.directory / str(index))) for index, kind in enumerate(kinds))
         for system in (off, on):
             system.prepare_reads(KEYS)
         using = feature.switch_on(on)
@@ -118,18 +118,20 @@ def _round(run: Run, feature: Feature, *kinds: type[LoadedSystem]) -> None:
             if test == "SET":
                 feature.before_writes(on)
             for pipeline in PIPELINES:
-                words = f"-t {test} -c {CLIENTS} -P {pipeline} -r {KEYS} -d {tools.VALUE_BYTES}".split()
-                with loading(off, words) as without, loading(on, words + using) as with_it:
-                    off_us, on_us = (one["leader"] for one in in_turns((without, with_it), run.extent.seconds))
+                args = f"-t {test} -c {CLIENTS} -P {pipeline} -r {KEYS} -d {tools.VALUE_BYTES}".split()
+                with start_load(off, args) as without, start_load(on, args + using) as with_feature:
+                    off_us, on_us = (
+                        item["leader"] for item in run_alternating((without, with_feature), run.extent.seconds)
+                    )
                 case = f"{test} {CLIENTS}x{pipeline}"
                 run.console.print(f"  {case:<12}{off_us:6.2f} to {on_us:6.2f} microseconds")
-                note(run.results, f"{on.name}/{feature.name} {case}", off_us, on_us)
+                record_round(run.results, f"{on.name}/{feature.name} {case}", off_us, on_us)
 
 
 def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
     """Run all rounds."""
     for feature in features * run.extent.rounds:
-        for kinds in ((RaftKV, feature.raftkv), (RedisAlone, RedisAlone)):
+        for kinds in ((RaftKV, feature.raftkv), (RedisStandalone, RedisStandalone)):
             what = f"{feature.name} in {kinds[0].name}"
             run.console.print(what)
             run.attempt(what, partial(_round, run, feature, *kinds))
@@ -137,7 +139,7 @@ def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
 
 def table(results: Results) -> Table:
     """Build a table with a row for each feature and case that was measured in both systems."""
-    made = Table(
+    result = Table(
         "feature", "case", "raftkv", "factor (range)", "Redis", "factor (range)", "within Redis'",
         title="Leader CPU time per command, microseconds",
     )  # fmt: skip
@@ -150,20 +152,20 @@ def table(results: Results) -> Table:
                 cells.append(f"{medians[f'{name}, off us']:.2f} to {medians[f'{name}, on us']:.2f}")
                 cells.append(f"{factors[-1]:.2f} ({min(rounds):.2f}-{max(rounds):.2f})")
         if len(factors) == len(SYSTEMS):
-            made.add_row(feature.name, case, *cells, "yes" if factors[0] <= factors[1] else "NO")
-    return made
+            result.add_row(feature.name, case, *cells, "yes" if factors[0] <= factors[1] else "NO")
+    return result
 
 
 def main() -> int:
     """Return 1 if any measurement failed."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.costs", description=__doc__)
-    parser.add_argument("--only", choices=[one.name for one in FEATURES], help="one feature")
+    parser.add_argument("--only", choices=[feature.name for feature in FEATURES], help="one feature")
     parser.add_argument("--rounds", type=int, default=FULL.rounds)
     arguments = parser.parse_args()
     tools.build()
     with tempfile.TemporaryDirectory(prefix="data-", dir=tools.BUILD) as directory:
         run = Run(replace(FULL, rounds=arguments.rounds), Path(directory), Console(width=120, highlight=False))
-        measure(run, tuple(one for one in FEATURES if arguments.only in (None, one.name)))
+        measure(run, tuple(feature for feature in FEATURES if arguments.only in (None, feature.name)))
     run.console.print(table(run.results))
     return int(bool(run.results.problems))
 

@@ -24,7 +24,7 @@ class Test(NamedTuple):
     """One test and its redis-benchmark arguments."""
 
     name: str
-    words: tuple[str, ...]
+    args: tuple[str, ...]
     requests: int = REQUESTS
     random: int = KEYS
     """The range of redis-benchmark's random values (``-r``)."""
@@ -39,10 +39,8 @@ def _tests() -> Iterator[Test]:
         yield Test(name, ("-t", name.lower()), random=MEMBERS)
     # Run as explicit commands: with -t, each test would fill its list during the measured time.
     for count in (100, 300, 500, 600):
-        words = ("lrange", "mylist", "0", str(count - 1))
-        yield Test(
-            f"LRANGE_{count}", words, requests=5_000_000 // count, before=("-t", "lpush") if count == 100 else ()
-        )
+        args = ("lrange", "mylist", "0", str(count - 1))
+        yield Test(f"LRANGE_{count}", args, requests=5_000_000 // count, before=("-t", "lpush") if count == 100 else ())
     yield Test("MSET", ("-t", "mset"), requests=REQUESTS // 4)
 
 
@@ -61,5 +59,5 @@ def prepare(port: int, test: Test) -> None:
 def run(port: int, test: Test, share: float) -> tools.Sample:
     """Run the fraction ``share`` of the test's requests. An error reply stops the run and is reported in the sample."""
     return tools.redis_benchmark(
-        port, test.words, clients=CLIENTS, pipeline=PIPELINE, requests=int(test.requests * share), random=test.random
+        port, test.args, clients=CLIENTS, pipeline=PIPELINE, requests=int(test.requests * share), random=test.random
     )

@@ -17,7 +17,7 @@ import redis
 
 from benchmarks.expiry import PIPELINE, VALUE, pipelines
 from benchmarks.systems import RaftKV, wait_until
-from raftkv.consensus.verification import PERIOD_S
+from raftkv.consensus.repair.verification import PERIOD_S
 
 IDLE_S: Final = 10.0
 WITHIN_S: Final = 300.0
@@ -34,7 +34,7 @@ def processor_s(client: Any) -> float:
     return metric(client, "process_cpu_seconds_total")
 
 
-def children_s(client: Any) -> float:
+def children_cpu_s(client: Any) -> float:
     """Return the CPU time of the node's exited child processes."""
     fields = Path(f"/proc/{client.info('server')['process_id']}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
@@ -46,9 +46,9 @@ def measure_comparison(leader: Any) -> None:
     began, longest_s = time.monotonic(), 0.0
     while metric(leader, "raftkv_digest_verified_age_seconds") > time.monotonic() - began:
         for _ in range(20):
-            asked = time.monotonic()
+            sent = time.monotonic()
             leader.ping()
-            longest_s = max(longest_s, time.monotonic() - asked)
+            longest_s = max(longest_s, time.monotonic() - sent)
             time.sleep(0.005)
     cpu_s = metric(leader, "raftkv_digest_cpu_seconds")
     print(f"digest: {cpu_s:.2f} s of processor time, {100 * cpu_s / PERIOD_S:.2f}% of a core when idle")
@@ -69,13 +69,13 @@ def measure_repair(leader: Any, follower: Any) -> None:
     """Print how long a follower is paused when the leader has to write a snapshot for it."""
     leader.set("probe", "v")
     source = leader.info("raft")["raft_node"]
-    began, before, written = time.monotonic(), processor_s(follower), children_s(leader)
+    began, before, written = time.monotonic(), processor_s(follower), children_cpu_s(leader)
     follower.execute_command("RAFT.REPAIR", source)
     wait_until(lambda: not follower.info("raft")["raft_state_repair"], "the repair has ended", WITHIN_S)
     print(
         f"repair: {time.monotonic() - began:.1f} s; the follower's processor time {processor_s(follower) - before:.1f} s"
     )
-    print(f"the source's processor time for its snapshot: {children_s(leader) - written:.1f} s")
+    print(f"the source's processor time for its snapshot: {children_cpu_s(leader) - written:.1f} s")
 
 
 def main() -> None:

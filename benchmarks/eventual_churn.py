@@ -21,11 +21,11 @@ from itertools import cycle
 from pathlib import Path
 
 from benchmarks.systems import ThreeEventual
-from chaos.sim.eventual import DATABASE, EventualWorld, Member
-from raftkv.cli.connection import Connection
-from raftkv.cli.resp import ErrorText, encode
-from raftkv.eventual.exchange import Limits
-from raftkv.eventual.saved import dump, load
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Member
+from raftkv.admin.connection import Connection
+from raftkv.admin.resp import ErrorText, encode
+from raftkv.eventual.disk_format import dump, load
+from raftkv.eventual.replication import Limits
 from raftkv.server.start import GC_GENERATIONS
 
 HOUR_S = 3600
@@ -37,32 +37,32 @@ PIPELINE = 100
 EXPIRY_REPORTS = 6
 
 
-def _restart(world: EventualWorld, name: str) -> None:
+def _restart(world: EventualSimulation, name: str) -> None:
     for other in set(world.names) - {name}:
         world.sever(name, other)
     fresh = Member(world, name)
     load(fresh.store, dump(world.members[name].store))
-    fresh.exchange.feed.floor = [dict(vector) for vector in fresh.store.seen]
+    fresh.exchange.backlog.floor = [dict(vector) for vector in fresh.store.seen]
     world.members[name] = fresh
 
 
 def memory(every_s: float, *, down: bool, restarts: bool) -> None:
     """Print the memory in use every ten simulated minutes; with ``restarts``, a member restarts after each report."""
-    world = EventualWorld(1, drain_threshold=100, retained_bytes=100_000, check_s=60)
+    world = EventualSimulation(1, drain_threshold=100, retained_bytes=100_000, check_s=60)
     present = world.names[: 2 if down else 3]
     for name in present if down else ():
         world.sever(name, "n3")
-    for turn in range(1, int(HOUR_S / every_s) + 1):
-        node = world.members[present[turn % len(present)]]
-        for words in (("INCR", "n"), ("HINCRBY", "h", "f", 1), ("SADD", "s", "x"), ("RPUSH", "l", "x")):
-            node.run(words[0], f"{words[1]}{turn}", *words[2:])
-            node.run("EXPIRE", f"{words[1]}{turn}", 30)
-        node.run("SET", f"t{turn}", "v", "EX", 30)
-        node.run("INCR", f"d{turn}")
-        node.run("DEL", f"d{turn}")
+    for step in range(1, int(HOUR_S / every_s) + 1):
+        node = world.members[present[step % len(present)]]
+        for args in (("INCR", "n"), ("HINCRBY", "h", "f", 1), ("SADD", "s", "x"), ("RPUSH", "l", "x")):
+            node.run(args[0], f"{args[1]}{step}", *args[2:])
+            node.run("EXPIRE", f"{args[1]}{step}", 30)
+        node.run("SET", f"t{step}", "v", "EX", 30)
+        node.run("INCR", f"d{step}")
+        node.run("DEL", f"d{step}")
         for _ in range(4):
             world.step(every_s / 4)
-        if turn % int(REPORT_S / every_s) == 0:
+        if step % int(REPORT_S / every_s) == 0:
             for member in world.members.values():
                 member.entries.clear()  # the log is on disk
             gc.collect()
@@ -81,7 +81,7 @@ def memory(every_s: float, *, down: bool, restarts: bool) -> None:
 def steps(size: int) -> None:
     """Print the CPU time of the longest call into the exchange on each side, while both write to the set."""
     gc.set_threshold(*GC_GENERATIONS)
-    world = EventualWorld(1, nodes=2, drain_threshold=3, chunk_cells=Limits().chunk_cells)
+    world = EventualSimulation(1, nodes=2, drain_threshold=3, chunk_cells=Limits().chunk_cells)
     world.sever("n1", "n2")
     for start in range(0, size, BATCH):
         world.members["n1"].run("SADD", "set", *range(start, start + BATCH))
@@ -94,7 +94,7 @@ def steps(size: int) -> None:
         return result
 
     for name, member in world.members.items():
-        for method in ("receive", "step", "forget"):
+        for method in ("receive", "step", "collect_garbage"):
             setattr(member.exchange, method, partial(timed, name, getattr(member.exchange, method)))
     world.heal("n1", "n2")
     while not world.members["n2"].run("SISMEMBER", "set", 0):
@@ -107,10 +107,10 @@ def steps(size: int) -> None:
 
 
 def _connect(system: ThreeEventual) -> list[Connection]:
-    nodes = [Connection(*one.client, timeout_s=SYNC_WITHIN_S) for one in system.members]
+    nodes = [Connection(*member.client, timeout_s=SYNC_WITHIN_S) for member in system.members]
     for node in nodes:
-        node.ask("SELECT", "1")
-        node.ask("SADD", "set", "first")
+        node.request("SELECT", "1")
+        node.request("SADD", "set", "first")
     return nodes
 
 
@@ -125,22 +125,22 @@ def sync(size: int) -> None:
     """Print the longest wait of a client that writes to the set, on each node, while the last node catches up."""
     with tempfile.TemporaryDirectory() as folder, ThreeEventual(Path(folder)) as system:
         nodes = _connect(system)
-        nodes[2].ask("FAULT", "CUT", "*")
+        nodes[2].request("FAULT", "CUT", "*")
         for start in range(0, size, BATCH):
-            nodes[0].ask("SADD", "set", *map(str, range(start, start + BATCH)))
+            nodes[0].request("SADD", "set", *map(str, range(start, start + BATCH)))
         for start in range(0, Limits().drain_threshold + 1, PIPELINE):  # more operations than are sent one by one
-            _pipeline(nodes[0], [("SET", f"key{one}", "v") for one in range(start, start + PIPELINE)])
-        nodes[0].ask("WAIT", "1", "0")
-        nodes[2].ask("FAULT", "HEAL")
+            _pipeline(nodes[0], [("SET", f"key{number}", "v") for number in range(start, start + PIPELINE)])
+        nodes[0].request("WAIT", "1", "0")
+        nodes[2].request("FAULT", "HEAL")
         began, worst = time.monotonic(), [0.0] * len(nodes)
         found = 0
         while found < size and time.monotonic() - began < SYNC_WITHIN_S:
-            for place, node in enumerate(nodes):
-                asked = time.monotonic()
-                node.ask("SADD", "set", f"probe{place}")
-                found = int(str(node.ask("SCARD", "set")))
-                worst[place] = max(worst[place], time.monotonic() - asked)
-        waits = [round(one * 1000) for one in worst]
+            for index, node in enumerate(nodes):
+                sent = time.monotonic()
+                node.request("SADD", "set", f"probe{index}")
+                found = int(str(node.request("SCARD", "set")))
+                worst[index] = max(worst[index], time.monotonic() - sent)
+        waits = [round(item * 1000) for item in worst]
         print(f"{found} members after {time.monotonic() - began:.1f} s; longest wait by node: {waits} ms")
 
 
@@ -151,19 +151,23 @@ def expiry(rate: int, seconds: float) -> None:
         turns = cycle(nodes)
         for _ in range(EXPIRY_REPORTS):
             began, first, worst = time.monotonic(), written, 0.0
-            while (asked := time.monotonic()) - began < seconds / EXPIRY_REPORTS:
-                due = int((asked - began) * rate) - (written - first)  # more after a slow reply
+            while (sent := time.monotonic()) - began < seconds / EXPIRY_REPORTS:
+                due = int((sent - began) * rate) - (written - first)  # more after a slow reply
                 keys = range(written, written + min(max(due, PIPELINE), BATCH))
                 node = next(turns)
-                _pipeline(node, [("SET", f"key{one}", "v", "PX", str(TTL_MS)) for one in keys])
+                _pipeline(node, [("SET", f"key{key}", "v", "PX", str(TTL_MS)) for key in keys])
                 written += len(keys)
-                worst = max(worst, time.monotonic() - asked)
+                worst = max(worst, time.monotonic() - sent)
                 time.sleep(max(began + (written - first) / rate - time.monotonic(), 0))
             achieved = (written - first) / (time.monotonic() - began)
-            sizes = [node.ask("DBSIZE") for node in nodes]
-            used = [int(re.findall(r"used_memory:(\d+)", str(node.ask("INFO", "memory")))[0]) >> 10 for node in nodes]
+            sizes = [node.request("DBSIZE") for node in nodes]
+            used = [
+                int(re.findall(r"used_memory:(\d+)", str(node.request("INFO", "memory")))[0]) >> 10 for node in nodes
+            ]
             lag = max(
-                int(one) for node in nodes for one in re.findall(r"behind_ms\D+(\d+)", str(node.ask("CRDT.STATUS")))
+                int(item)
+                for node in nodes
+                for item in re.findall(r"behind_ms\D+(\d+)", str(node.request("CRDT.STATUS")))
             )
             print(
                 f"{achieved:6.0f} writes/s, longest wait {worst * 1000:3.0f} ms, replication lag {lag:4} ms, "

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from benchmarks.systems import ThreeEventual
-from raftkv.cli.connection import Connection
+from raftkv.admin.connection import Connection
 
 BATCH = 1000
 TIMEOUT_S = 600
@@ -22,21 +22,21 @@ FILL_COUNTERS = "for i = tonumber(ARGV[1]), tonumber(ARGV[2]) do redis.call('INC
 EXPIRE_COUNTERS = "for i = tonumber(ARGV[1]), tonumber(ARGV[2]) do redis.call('EXPIREAT', 'n' .. i, ARGV[3]) end"
 
 
-def _timed_ms(node: Connection, *words: str) -> float:
+def _timed_ms(node: Connection, *args: str) -> float:
     began = time.perf_counter()
-    node.ask(*words)
+    node.request(*args)
     return (time.perf_counter() - began) * 1000
 
 
-def _replicated(nodes: list[Connection], *words: str) -> None:
-    nodes[0].ask(*words)
-    nodes[0].ask("WAIT", str(len(nodes) - 1), "0")
+def _replicated(nodes: list[Connection], *args: str) -> None:
+    nodes[0].request(*args)
+    nodes[0].request("WAIT", str(len(nodes) - 1), "0")
 
 
 def _fill(nodes: list[Connection], command: str, key: str, size: int) -> None:
     for start in range(0, size, BATCH):
         numbers = map(str, range(start, start + BATCH))
-        _replicated(nodes, command, key, *(word for one in numbers for word in [one] * (1 + (command != "SADD"))))
+        _replicated(nodes, command, key, *(word for number in numbers for word in [number] * (1 + (command != "SADD"))))
 
 
 def _longest_waits(nodes: list[Connection], done: Callable[[], bool]) -> list[int]:
@@ -44,7 +44,7 @@ def _longest_waits(nodes: list[Connection], done: Callable[[], bool]) -> list[in
     while not done():
         worst = [max(known, _timed_ms(node, "GET", "probe")) for known, node in zip(worst, nodes, strict=True)]
         time.sleep(0.002)
-    return [round(one) for one in worst]
+    return [round(item) for item in worst]
 
 
 def _idle_percent(pid: int, seconds: float) -> float:
@@ -59,7 +59,7 @@ def _idle_percent(pid: int, seconds: float) -> float:
 
 def large_set(nodes: list[Connection], size: int, idle_s: float) -> None:
     """Print the CPU share of an idle node with and without a large set, and what deleting the set costs."""
-    pid = int(str(nodes[0].ask("INFO", "server")).partition("process_id:")[2].replace("\\", " ").split()[0])
+    pid = int(str(nodes[0].request("INFO", "server")).partition("process_id:")[2].replace("\\", " ").split()[0])
     empty = _idle_percent(pid, idle_s)
     _fill(nodes, "SADD", "set", size)
     print(f"  idle: {_idle_percent(pid, idle_s):.1f}% of a core with the set, {empty:.1f}% without")
@@ -94,7 +94,9 @@ def expiring_counters(nodes: list[Connection], size: int) -> None:
     time.sleep(max(0.0, deadline - time.time()))
     until = time.time() + 3 * took_s + 5
     waits = _longest_waits(nodes, lambda: time.time() > until)
-    print(f"  counters expire: longest wait by node: {waits} ms; keys left: {[one.ask('DBSIZE') for one in nodes]}")
+    print(
+        f"  counters expire: longest wait by node: {waits} ms; keys left: {[connection.request('DBSIZE') for connection in nodes]}"
+    )
 
 
 def main() -> None:
@@ -106,9 +108,9 @@ def main() -> None:
     for size in (options.size // 10, options.size):
         print(f"{size} elements")
         with tempfile.TemporaryDirectory() as folder, ThreeEventual(Path(folder)) as system:
-            nodes = [Connection(*one.client, timeout_s=TIMEOUT_S) for one in system.members]
+            nodes = [Connection(*member.client, timeout_s=TIMEOUT_S) for member in system.members]
             for node in nodes:
-                node.ask("SELECT", "1")
+                node.request("SELECT", "1")
             large_set(nodes, size, options.idle)
             incremented_elements(nodes, size)
             expiring_counters(nodes, size)

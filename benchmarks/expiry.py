@@ -18,10 +18,10 @@ from typing import Any, Final
 
 import redis
 
-from benchmarks.systems import Crew, RaftKV, wait_until
+from benchmarks.systems import RaftKV, ThreadGroup, wait_until
 from benchmarks.tools import BenchError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
-from raftkv.machine.events import Events
+from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.start import GC_GENERATIONS
@@ -51,11 +51,11 @@ def pipelines(keys: int) -> Iterator[list[bytes]]:
 def measure_apply(keys: int, *, notifications: bool) -> None:
     """Print the processor time of the longest entry and of all together."""
     gc.set_threshold(*GC_GENERATIONS)
-    machine, spent = StateMachine(answers_all=False), []
+    machine, spent = StateMachine(collect_replies=False), []
     for names in pipelines(keys):
         data = encode_commands([[b"PSETEX", name, b"1", VALUE] for name in names])
         machine.apply(machine.index + 1, header(1, LATEST) + encode_group(Group(PLAIN, 0, len(names), data)))
-    machine.observe(Events(lambda: machine.keyspace, lambda *_: None), wanted=notifications)
+    machine.observe(KeyspaceNotifier(lambda: machine.keyspace, lambda *_: None), wanted=notifications)
     while machine.keyspace[0].size:
         began = time.thread_time()
         machine.apply(machine.index + 1, header(2, LATEST))
@@ -67,31 +67,33 @@ def fill(client: Any, keys: int, load_s: float) -> float:
     """Write the keys, and return their common deadline in seconds since the epoch."""
     deadline = time.time() + load_s + 2 * QUIET_S
     for names in pipelines(keys):
-        pipeline, life_ms = client.pipeline(transaction=False), max(int(1000 * (deadline - time.time())), 1)
+        pipeline, ttl_ms = client.pipeline(transaction=False), max(int(1000 * (deadline - time.time())), 1)
         for name in names:
-            pipeline.execute_command("PSETEX", name, life_ms, VALUE)
+            pipeline.execute_command("PSETEX", name, ttl_ms, VALUE)
         pipeline.execute()
     if time.time() > deadline - QUIET_S:
         raise BenchError("the keys were not written in time: give a larger --load-seconds")
     return deadline
 
 
-def probe(stop: threading.Event, ask: Callable[[], object], waits: list[tuple[float, float]]) -> None:
+def probe(stop: threading.Event, send: Callable[[], object], waits: list[tuple[float, float]]) -> None:
     """Send requests until stopped, recording the time and latency of each reply."""
     while not stop.wait(PAUSE_S):
         began = time.perf_counter()
-        ask()
+        send()
         waits.append((time.time(), time.perf_counter() - began))
 
 
 def measure_cluster(client: Any, deadline: float) -> None:
     """Print the longest waits and the time to reclaim."""
-    asks = {"SET": lambda: client.set("probe", "v"), "GET": lambda: client.get("probe")}
-    waits: dict[str, list[tuple[float, float]]] = {name: [] for name in asks}
-    crew = Crew()
-    crew.threads += [threading.Thread(target=probe, args=(crew.stop, asks[name], waits[name])) for name in asks]
+    probes = {"SET": lambda: client.set("probe", "v"), "GET": lambda: client.get("probe")}
+    waits: dict[str, list[tuple[float, float]]] = {name: [] for name in probes}
+    workers = ThreadGroup()
+    workers.threads += [
+        threading.Thread(target=probe, args=(workers.stop, probes[name], waits[name])) for name in probes
+    ]
     time.sleep(deadline - QUIET_S - time.time())
-    with crew:
+    with workers:
         time.sleep(QUIET_S)
         wait_until(lambda: client.dbsize() <= 1, "the keys are removed", RECLAIM_WITHIN_S)
         reclaim_s = time.time() - deadline

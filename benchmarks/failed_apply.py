@@ -17,7 +17,7 @@ import redis
 from benchmarks.digests import metric
 from benchmarks.expiry import VALUE, pipelines
 from chaos.cluster import Cluster, wait_until
-from raftkv.cli.topology import free_layout
+from raftkv.admin.topology import free_layout
 
 WITHIN_S: Final = 300.0
 BUG: Final = """
@@ -34,7 +34,7 @@ object.__setattr__(TABLE[b"INCRBYFLOAT"], "function", broken)
 def measure(cluster: Cluster, client: Any, key: str, label: str) -> None:
     """Print one row, and wait for the snapshots that follow an abort."""
     last = cluster.applied(cluster.leader())
-    wait_until(lambda: all(cluster.applied(place) >= last for place in cluster.running), "the followers", WITHIN_S)
+    wait_until(lambda: all(cluster.applied(node) >= last for node in cluster.running), "the followers", WITHIN_S)
     began = time.monotonic()
     reply = client.pipeline(transaction=False).incrbyfloat(key, 1).execute(raise_on_error=False)[0]
     client.set("probe", "v")
@@ -42,7 +42,7 @@ def measure(cluster: Cluster, client: Any, key: str, label: str) -> None:
     assert "was aborted; it had no effect" in str(reply), reply
 
     def saved() -> bool:
-        return all(int((cluster.status(place) or {})["snapshot_index"]) >= index for place in cluster.running)
+        return all(int((cluster.status(node) or {})["snapshot_index"]) >= index for node in cluster.running)
 
     index = client.execute_command("RAFT.STATUS", "applied_index")[1] - 1
     wait_until(saved, "the snapshots", WITHIN_S)

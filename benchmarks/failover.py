@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from benchmarks.systems import Crew, wait_until
+from benchmarks.systems import ThreadGroup, wait_until
 
 WRITERS_PER_NODE: Final = 3
 ATTEMPT_TIMEOUT_S: Final = 0.25
@@ -31,29 +31,29 @@ class Cluster(Protocol):
     @property
     def nodes(self) -> int: ...
     def leader(self) -> int: ...
-    def kill(self, place: int) -> None: ...
-    def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]: ...
+    def kill(self, node: int) -> None: ...
+    def write(self, node: int, timeout_s: float) -> Callable[[bytes], bool]: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Ack:
     """An acknowledged write. Times are from time.perf_counter()."""
 
-    place: int
+    node: int
     """The index of the node that received the write."""
     sent: float
     acked: float
 
 
-class Writers(Crew):
+class Writers(ThreadGroup):
     """Threads that write until the context exits, and record each acknowledgement."""
 
     def __init__(self, system: Cluster) -> None:
         super().__init__()
         self._system = system
         self.threads = [
-            threading.Thread(target=self._run, args=(place, number))
-            for place in range(system.nodes)
+            threading.Thread(target=self._run, args=(node, number))
+            for node in range(system.nodes)
             for number in range(WRITERS_PER_NODE)
         ]
         self._lock = threading.Lock()
@@ -70,20 +70,20 @@ class Writers(Crew):
                     found.append(ack)
         return found[::-1]
 
-    def first_ack_after(self, moment: float, place: int | None = None) -> float | None:
+    def first_ack_after(self, moment: float, node: int | None = None) -> float | None:
         """Return when the first write sent after ``moment`` was acknowledged, by any node or by the given one."""
-        return next((ack.acked for ack in self.since(moment) if place in {None, ack.place}), None)
+        return next((ack.acked for ack in self.since(moment) if node in {None, ack.node}), None)
 
-    def _run(self, place: int, number: int) -> None:
+    def _run(self, node: int, number: int) -> None:
         write: Callable[[bytes], bool] | None = None
-        key = f"failover:{place}:{number}".encode()
+        key = f"failover:{node}:{number}".encode()
         while not self.stop.is_set():
             try:
-                write = write or self._system.write(place, ATTEMPT_TIMEOUT_S)
+                write = write or self._system.write(node, ATTEMPT_TIMEOUT_S)
                 sent = time.perf_counter()
                 if write(key):
                     with self._lock:
-                        self.acks.append(Ack(place, sent, time.perf_counter()))
+                        self.acks.append(Ack(node, sent, time.perf_counter()))
                     continue
             except OSError:
                 write = None

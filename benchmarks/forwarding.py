@@ -17,8 +17,8 @@ from typing import Final
 
 from benchmarks import tools
 from chaos.cluster import Cluster
-from raftkv.cli.children import search_path
-from raftkv.cli.topology import free_layout
+from raftkv.admin.children import search_path
+from raftkv.admin.topology import free_layout
 
 KEYS: Final = 10_000
 CASES: Final = ((50, 1), (50, 16), (1, 1))
@@ -30,7 +30,7 @@ def start(stack: ExitStack, source: Path) -> Cluster:
     """Start a cluster that runs the code in ``source``."""
     directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-forwarding-")))
     cluster = stack.enter_context(closing(Cluster(free_layout(3, directory), 0, **NO_SNAPSHOTS)))
-    cluster.variables = {place: search_path(source) for place in range(3)}
+    cluster.extra_env = {node: search_path(source) for node in range(3)}
     cluster.start_all()
     cluster.wait_ready()
     return cluster
@@ -72,7 +72,9 @@ def main() -> int:
     with ExitStack() as stack:
         clusters = [start(stack, source) for source in (Path(__file__).parents[1], options.other)]
         leaders = [cluster.leader() for cluster in clusters]
-        ports = [one.ports[at if options.leader else (at + 1) % 3] for one, at in zip(clusters, leaders, strict=True)]
+        ports = [
+            cluster.ports[at if options.leader else (at + 1) % 3] for cluster, at in zip(clusters, leaders, strict=True)
+        ]
         print("| clients x pipeline | this, µs | other, µs | ratio | quartiles |\n|---|---|---|---|---|")
         for clients, pipeline in CASES:
             turns = []
@@ -80,9 +82,9 @@ def main() -> int:
                 order = (0, 1) if number % 2 else (1, 0)
                 turns.append({at: turn(clusters[at], ports[at], clients, pipeline, options.seconds) for at in order})
             del turns[0]  # warm-up
-            print(row(f"{clients}x{pipeline}, CPU", [(one[0][0], one[1][0]) for one in turns]), flush=True)
+            print(row(f"{clients}x{pipeline}, CPU", [(turn[0][0], turn[1][0]) for turn in turns]), flush=True)
             if clients == 1:
-                print(row("1x1, latency", [(one[0][1], one[1][1]) for one in turns]))
+                print(row("1x1, latency", [(turn[0][1], turn[1][1]) for turn in turns]))
         if leaders != [cluster.leader() for cluster in clusters]:
             print("A leader changed during the run, so the figures are void.", file=sys.stderr)
             return 1

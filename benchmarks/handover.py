@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from benchmarks.systems import Crew, RaftKV, wait_until
+from benchmarks.systems import RaftKV, ThreadGroup, wait_until
 from benchmarks.tools import BenchError
 from raftkv import client
 from raftkv.errors import RaftKVError
@@ -28,7 +28,7 @@ WRITERS: Final = 6
 WARM_ACKS: Final = 300
 """Acknowledged writes before the change, and after it."""
 
-Way = Literal["stop", "transfer"]
+Method = Literal["stop", "transfer"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +40,7 @@ class Gap:
     """The gap of the writer that waited longest."""
 
 
-class Writers(Crew):
+class Writers(ThreadGroup):
     """Threads that write, each through its own client, until the context exits."""
 
     def __init__(self, addresses: list[str]) -> None:
@@ -81,16 +81,16 @@ def _longest(moments: list[float]) -> float:
     return max((later - earlier for earlier, later in itertools.pairwise(ordered)), default=0.0)
 
 
-def measure(system: RaftKV, way: Way, times: int) -> list[Gap]:
+def measure(system: RaftKV, method: Method, times: int) -> list[Gap]:
     """Change the leader ``times`` times and return each gap. Raises BenchError if a write fails."""
     found = []
     for _ in range(times):
         system.heal()
         leader = system.leader()
-        with Writers([f"{host}:{port}" for host, port in (one.client for one in system.members)]) as writers:
+        with Writers([f"{host}:{port}" for host, port in (member.client for member in system.members)]) as writers:
             writers.wait(WARM_ACKS)
             since = time.perf_counter()
-            if way == "stop":
+            if method == "stop":
                 os.kill(system.pid(leader), signal.SIGTERM)
             else:
                 with client.RaftKV([f"{host}:{port}" for host, port in [system.members[leader].client]]) as admin:
@@ -105,7 +105,7 @@ def measure(system: RaftKV, way: Way, times: int) -> list[Gap]:
 
 def describe(gaps: list[Gap]) -> str:
     """Format the median and worst gap in ms, for all writers and for the slowest writer."""
-    views = {"all writers": [one.all for one in gaps], "the writer that waited longest": [one.worst for one in gaps]}
+    views = {"all writers": [gap.all for gap in gaps], "the writer that waited longest": [gap.worst for gap in gaps]}
     return "; ".join(
         f"{name}: median {statistics.median(values) * 1000:.0f} ms, worst {max(values) * 1000:.0f} ms"
         for name, values in views.items()
@@ -117,10 +117,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--times", type=int, default=10)
     times = parser.parse_args().times
-    ways: tuple[Way, ...] = ("transfer", "stop")
+    methods: tuple[Method, ...] = ("transfer", "stop")
     with tempfile.TemporaryDirectory() as directory, RaftKV(Path(directory)) as system:
-        for way in ways:
-            print(f"{way} x {times}: {describe(measure(system, way, times))}", flush=True)
+        for method in methods:
+            print(f"{method} x {times}: {describe(measure(system, method, times))}", flush=True)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 
 from chaos import history, jepsen
-from chaos.judges import answer_of, judge
+from chaos.checkers.models import check_history, overall_validity
 
 
 def _events(count: int) -> Iterator[tuple[int, int, str, str, int | None]]:
@@ -28,7 +28,7 @@ def _edn(count: int) -> str:
 
 def _json(count: int) -> str:
     names, fixed = ("time", "process", "type", "action", "value"), {"model": "register", "key": "k"}
-    return "".join(json.dumps(dict(zip(names, one, strict=True)) | fixed) + "\n" for one in _events(count))
+    return "".join(json.dumps(dict(zip(names, event, strict=True)) | fixed) + "\n" for event in _events(count))
 
 
 def main(count: int) -> None:
@@ -38,9 +38,9 @@ def main(count: int) -> None:
         began = time.process_time()
         operations = jepsen.operations(text) if write is _edn else history.parse(text, strict=True)
         read = time.process_time()
-        answer = answer_of(judge(operations))
+        verdict = overall_validity(check_history(operations))
         print(
-            f"{name}: {count:,} events, read {read - began:.1f} s, check {time.process_time() - read:.1f} s, {answer}"
+            f"{name}: {count:,} events, read {read - began:.1f} s, check {time.process_time() - read:.1f} s, {verdict}"
         )
 
 

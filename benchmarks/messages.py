@@ -16,14 +16,14 @@ from benchmarks import tools
 from benchmarks.default_tests import CLIENTS, KEYS, PIPELINE
 from benchmarks.systems import LoadedSystem
 from benchmarks.tools import BenchError, Sample
-from raftkv.cli.connection import Connection
-from raftkv.cli.topology import LOOPBACK
+from raftkv.admin.connection import Connection
+from raftkv.admin.topology import LOOPBACK
 from raftkv.protocol.encoder import encode_command
 
 VALUE: Final = "x" * tools.VALUE_BYTES
 SCRIPT: Final = "return redis.call('SET', KEYS[1], ARGV[1])"
 SUBSCRIBERS: Final = 100
-REST_S: Final = 0.004
+PAUSE_S: Final = 0.004
 """The pause before each individually timed command, so that the consumer has blocked and the nodes are idle."""
 WITHIN_S: Final = 30.0
 
@@ -31,9 +31,9 @@ Measure = Callable[[LoadedSystem, float], Sample]
 """Runs one measurement with the given fraction of the usual number of requests."""
 
 
-def _piped(requests: int, *words: str) -> Measure:
+def _pipelined(requests: int, *args: str) -> Measure:
     return lambda system, share: tools.redis_benchmark(
-        system.port, words, clients=CLIENTS, pipeline=PIPELINE, requests=int(requests * share), random=KEYS
+        system.port, args, clients=CLIENTS, pipeline=PIPELINE, requests=int(requests * share), random=KEYS
     )
 
 
@@ -43,10 +43,10 @@ def _publish(system: LoadedSystem, share: float) -> Sample:
     size = len(encode_command([b"message", b"news", VALUE.encode()]))
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         addresses = [(LOOPBACK, ports[number % len(ports)]) for number in range(SUBSCRIBERS)]
-        subscribers = [stack.enter_context(socket.create_connection(one)) for one in addresses]
-        for one in subscribers:
-            one.sendall(b"SUBSCRIBE news\r\n")
-            one.recv(100)
+        subscribers = [stack.enter_context(socket.create_connection(address)) for address in addresses]
+        for subscriber in subscribers:
+            subscriber.sendall(b"SUBSCRIBE news\r\n")
+            subscriber.recv(100)
         took_s = pool.submit(_drain, subscribers, SUBSCRIBERS * requests * size)
         sample = tools.redis_benchmark(
             leader, ("PUBLISH", "news", VALUE), clients=CLIENTS, pipeline=1, requests=requests, random=KEYS
@@ -56,16 +56,16 @@ def _publish(system: LoadedSystem, share: float) -> Sample:
 
 def _drain(sockets: Sequence[socket.socket], left: int) -> float:
     """Read ``left`` bytes from the sockets. Return the seconds from the first byte to the last."""
-    room, began = bytearray(1 << 20), 0.0
+    buffer, began = bytearray(1 << 20), 0.0
     while left > 0:
-        sizes = [one.recv_into(room) for one in select.select(sockets, [], [], WITHIN_S)[0]]
+        sizes = [item.recv_into(buffer) for item in select.select(sockets, [], [], WITHIN_S)[0]]
         if not sizes or not all(sizes):
             raise BenchError(f"{left} bytes of messages have not arrived")
         left, began = left - sum(sizes), began or time.perf_counter()
     return time.perf_counter() - began
 
 
-def _alone(*, queue: bool) -> Measure:
+def _latency(*, queue: bool) -> Measure:
     """Return a latency measurement: from RPUSH until the consumer has the element, or from SET until its reply."""
 
     def measure(system: LoadedSystem, share: float) -> Sample:
@@ -78,7 +78,7 @@ def _alone(*, queue: bool) -> Measure:
             for _ in range(int(500 * share)):
                 if queue:
                     consumer.send(encode_command([b"BLPOP", b"jobs", b"0"]))
-                time.sleep(REST_S)
+                time.sleep(PAUSE_S)
                 began = time.perf_counter()
                 producer.send(write)
                 reply = (consumer if queue else producer).read()
@@ -92,10 +92,10 @@ def _alone(*, queue: bool) -> Measure:
 
 
 MEASURES: Final[dict[str, Measure]] = {
-    "SET at rest 1x1": _alone(queue=False),
-    "RPUSH to BLPOP 1x1": _alone(queue=True),
+    "SET at rest 1x1": _latency(queue=False),
+    "RPUSH to BLPOP 1x1": _latency(queue=True),
     "PUBLISH 50x1": _publish,
-    "SET 50x16": _piped(400_000, "SET", "key:__rand_int__", VALUE),
-    "XADD 50x16": _piped(400_000, "XADD", "stream", "*", "field", VALUE),
-    "EVAL 50x16": _piped(100_000, "EVAL", SCRIPT, "1", "key:__rand_int__", VALUE),
+    "SET 50x16": _pipelined(400_000, "SET", "key:__rand_int__", VALUE),
+    "XADD 50x16": _pipelined(400_000, "XADD", "stream", "*", "field", VALUE),
+    "EVAL 50x16": _pipelined(100_000, "EVAL", SCRIPT, "1", "key:__rand_int__", VALUE),
 }

@@ -32,7 +32,7 @@ from benchmarks import tools
 from benchmarks.failover import BACK_WITHIN_S, Writers, kill_leader
 from benchmarks.goals import OUTAGE_GOALS, OUTAGES
 from benchmarks.report import OUT, machine
-from benchmarks.systems import Etcd, Host, RaftKVApart, wait_until
+from benchmarks.systems import Etcd, Host, RaftKVOnHosts, wait_until
 from benchmarks.tools import BenchError
 
 NODES: Final = 3
@@ -63,31 +63,31 @@ class Network:
             _run(f"ip link add {switch} type bridge")
             _run(f"ip link set {switch} up")
         _run("ip address add 10.0.0.254/24 dev clients")
-        self.hosts = [self._host(place) for place in range(NODES)]
+        self.hosts = [self._host(node) for node in range(NODES)]
 
-    def _host(self, place: int) -> Host:
-        name = f"host{place}"
+    def _host(self, node: int) -> Host:
+        name = f"host{node}"
         _run(f"ip netns add {name}")
         _run(f"ip -n {name} link set lo up")
         for number, switch in enumerate(("clients", "nodes")):
-            port = f"{switch}{place}"
-            _run(f"ip link add {port} type veth peer name {switch} address 02:00:00:00:0{number}:0{place} netns {name}")
+            port = f"{switch}{node}"
+            _run(f"ip link add {port} type veth peer name {switch} address 02:00:00:00:0{number}:0{node} netns {name}")
             _run(f"ip link set {port} master {switch} up")
-            _run(f"ip -n {name} address add 10.0.{number}.{place + 1}/24 dev {switch}")
+            _run(f"ip -n {name} address add 10.0.{number}.{node + 1}/24 dev {switch}")
             _run(f"ip -n {name} link set {switch} up")
-        _run(f"bridge link set dev clients{place} isolated on")  # nodes may reach each other only over the other bridge
+        _run(f"bridge link set dev clients{node} isolated on")  # nodes may reach each other only over the other bridge
         for other in range(NODES):  # static ARP entries, as behind a router, survive a partition
-            if other != place:
+            if other != node:
                 _run(f"ip -n {name} neighbour add 10.0.1.{other + 1} lladdr 02:00:00:00:01:0{other} dev nodes")
-        return Host(f"10.0.0.{place + 1}", f"10.0.1.{place + 1}", ("ip", "netns", "exec", name))
+        return Host(f"10.0.0.{node + 1}", f"10.0.1.{node + 1}", ("ip", "netns", "exec", name))
 
-    def cut(self, place: int) -> None:
+    def cut(self, node: int) -> None:
         """Drop all traffic between this host and the other nodes."""
-        _run(f"bridge link set dev nodes{place} state disabled")
+        _run(f"bridge link set dev nodes{node} state disabled")
 
-    def heal(self, place: int) -> None:
+    def heal(self, node: int) -> None:
         """Restore this host's traffic."""
-        _run(f"bridge link set dev nodes{place} state forwarding")
+        _run(f"bridge link set dev nodes{node} state forwarding")
 
 
 def _run(command: str) -> None:
@@ -105,13 +105,13 @@ def longest_gap(moments: list[float]) -> float:
     return max(later - earlier for earlier, later in itertools.pairwise(moments))
 
 
-def cut_leader_off(system: RaftKVApart | Etcd, network: Network, seconds: float) -> dict[str, float]:
+def partition_leader(system: RaftKVOnHosts | Etcd, network: Network, seconds: float) -> dict[str, float]:
     """Partition the leader for ``seconds``, or until a write is acknowledged if that is later. Return the figures."""
     with Writers(system) as writers:
         began = time.perf_counter()
 
         def all_serve() -> bool:
-            return all(writers.first_ack_after(began, place) for place in range(NODES))
+            return all(writers.first_ack_after(began, node) for node in range(NODES))
 
         wait_until(all_serve, "every node acknowledges writes")
         leader = system.leader()
@@ -133,26 +133,26 @@ def cut_leader_off(system: RaftKVApart | Etcd, network: Network, seconds: float)
     }
 
 
-def measure(system: RaftKVApart | Etcd, network: Network, times: int, remember: Callable[[str, float], None]) -> None:
+def measure(system: RaftKVOnHosts | Etcd, network: Network, times: int, record: Callable[[str, float], None]) -> None:
     """Alternately kill and partition the leader."""
     for seconds in partitions(times):
-        remember("killed s", kill_leader(system))
+        record("killed s", kill_leader(system))
         system.start_nodes()
-        for figure, value in cut_leader_off(system, network, seconds).items():
-            remember(figure, value)
+        for figure, value in partition_leader(system, network, seconds).items():
+            record(figure, value)
 
 
-def everything(times: int, directory: Path, console: Console, figures: Figures) -> None:
+def run_all(times: int, directory: Path, console: Console, figures: Figures) -> None:
     """Measure both systems in turn, adding each result to ``figures`` immediately."""
     network = Network()
-    for kind in (RaftKVApart, Etcd):
+    for kind in (RaftKVOnHosts, Etcd):
 
-        def remember(figure: str, value: float, name: str = kind.name) -> None:
+        def record(figure: str, value: float, name: str = kind.name) -> None:
             figures.setdefault(f"{name}/{figure}", []).append(value)
             console.print(f"  {name}, {OUTAGES[figure]}: {value:.3f} s")
 
         with kind(directory, network.hosts) as system:
-            measure(system, network, times, remember)
+            measure(system, network, times, record)
 
 
 def rows(figures: Figures) -> Iterator[tuple[str, ...]]:
@@ -204,7 +204,7 @@ def main() -> int:
     figures: Figures = {}
     began, code = time.monotonic(), 0
     try:
-        everything(times, directory, console, figures)
+        run_all(times, directory, console, figures)
     except KeyboardInterrupt:
         console.print("interrupted")
         code = 130

@@ -17,12 +17,12 @@ from random import Random
 from typing import Final
 
 from benchmarks.single import OneRaftKV, OneRedis, fill
-from benchmarks.systems import Crew, wait_until
+from benchmarks.systems import ThreadGroup, wait_until
 from benchmarks.tools import BenchError
-from raftkv.cli.connection import Connection
-from raftkv.cli.topology import LOOPBACK
+from raftkv.admin.connection import Connection
+from raftkv.admin.topology import LOOPBACK
 
-CALM_S: Final = 5.0
+BASELINE_S: Final = 5.0
 """How long the baseline latency is measured before the snapshot."""
 MEMORY_POLL_S: Final = 0.05
 SNAPSHOT_WITHIN_S: Final = 300.0
@@ -41,9 +41,12 @@ class Latency:
     @classmethod
     def of(cls, seconds: list[float]) -> Latency:
         """Summarize a non-empty list of samples."""
-        ordered = sorted(one * 1000 for one in seconds)
+        ordered = sorted(second * 1000 for second in seconds)
         return cls(
-            statistics.median(ordered), ordered[int(len(ordered) * 0.99)], ordered[-1], sum(one > 20 for one in ordered)
+            statistics.median(ordered),
+            ordered[int(len(ordered) * 0.99)],
+            ordered[-1],
+            sum(item > 20 for item in ordered),
         )
 
     def __str__(self) -> str:
@@ -54,7 +57,7 @@ class Latency:
 class Pause:
     """The result of one measurement."""
 
-    calm: Latency
+    baseline: Latency
     during: Latency
     seconds: float
     """The duration of the snapshot."""
@@ -77,7 +80,7 @@ class _Probe:
         with Connection(LOOPBACK, self.port, timeout_s=60.0) as connection:
             while not self.stop.is_set():
                 began = time.monotonic()
-                connection.ask("SET", f"key:{rng.randrange(self.keys):012d}", "y" * 64)
+                connection.request("SET", f"key:{rng.randrange(self.keys):012d}", "y" * 64)
                 self.samples.append((began, time.monotonic() - began))
 
     def between(self, start: float, end: float) -> list[float]:
@@ -107,33 +110,36 @@ def _pss_mib(pid: int) -> float:
 
 def _children(pid: int) -> list[int]:
     try:
-        return [int(one) for one in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+        return [int(part) for part in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except OSError:
         return []
 
 
 def measure(system: OneRaftKV | OneRedis, keys: int, pipeline: int) -> Pause:
     """Measure one snapshot, with a background load of ``pipeline`` commands at a time (0: none)."""
-    pid, crew = system.processes[0].pid, Crew()
-    one = _Probe(system.port, keys, crew.stop)
-    crew.threads.append(threading.Thread(target=one.run))
+    pid, workers = system.processes[0].pid, ThreadGroup()
+    probe = _Probe(system.port, keys, workers.stop)
+    workers.threads.append(threading.Thread(target=probe.run))
     if pipeline:
-        crew.threads.append(threading.Thread(target=_load, args=(system.port, keys, pipeline, crew.stop)))
-    with crew:
+        workers.threads.append(threading.Thread(target=_load, args=(system.port, keys, pipeline, workers.stop)))
+    with workers:
         start = time.monotonic()
-        time.sleep(CALM_S)
+        time.sleep(BASELINE_S)
         before, most = _pss_mib(pid), 0.0
-        asked = time.monotonic()
+        requested = time.monotonic()
         system.call("BGSAVE")
         wait_until(lambda: _children(pid), "the snapshot begins", SNAPSHOT_WITHIN_S)
         while children := _children(pid):
             most = max(most, _pss_mib(pid) + sum(map(_pss_mib, children)))
             time.sleep(MEMORY_POLL_S)
         ended = time.monotonic()
-    if not one.samples:
+    if not probe.samples:
         raise BenchError("the client wrote nothing")
     return Pause(
-        Latency.of(one.between(start, asked)), Latency.of(one.between(asked, ended)), ended - asked, most - before
+        Latency.of(probe.between(start, requested)),
+        Latency.of(probe.between(requested, ended)),
+        ended - requested,
+        most - before,
     )
 
 
@@ -150,7 +156,7 @@ def main() -> None:
                 for pipeline in (0, 50):
                     for _ in range(arguments.rounds):
                         found = measure(system, arguments.keys, pipeline)
-                        print(f"{system.name}, load {pipeline}: calm {found.calm}; snapshot of {found.seconds:.1f} s {found.during}; {found.copied_mib:.0f} MiB more", flush=True)  # fmt: skip
+                        print(f"{system.name}, load {pipeline}: calm {found.baseline}; snapshot of {found.seconds:.1f} s {found.during}; {found.copied_mib:.0f} MiB more", flush=True)  # fmt: skip
 
 
 if __name__ == "__main__":

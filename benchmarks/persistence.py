@@ -17,7 +17,7 @@ import lz4.block  # type: ignore[import-untyped]  # lz4 ships no types
 import zstandard
 
 from benchmarks import pause
-from benchmarks.single import OneRaftKV, OneRedis, OneRedisWithFile, batches, fill
+from benchmarks.single import OneRaftKV, OneRedis, OneRedisWithAof, batches, fill
 from benchmarks.systems import resident_mib
 from persistence.files import OsFiles
 from persistence.snapshots import SnapshotStore
@@ -34,7 +34,7 @@ LOG_ENTRY_COMMANDS: Final = 100
 COMPRESSED_ENTRIES: Final = 1000
 MIB: Final = float(1 << 20)
 
-Remember = Callable[[str, float], None]
+Recorder = Callable[[str, float], None]
 """Stores and prints a figure, given its name (``system/what unit``) and value."""
 
 
@@ -82,47 +82,47 @@ def log_syncs(directory: Path, writers: int, seconds: float) -> tuple[float, flo
         return len(syncs) / elapsed_s, (log.durable_index - first) / elapsed_s
 
 
-def group_commit(directory: Path, seconds: float, remember: Remember) -> None:
+def group_commit(directory: Path, seconds: float, record: Recorder) -> None:
     """Compare the log's sync rate with that of the raw disk."""
-    remember("disk/plain fdatasync /s", plain_syncs(directory, seconds))
+    record("disk/plain fdatasync /s", plain_syncs(directory, seconds))
     for writers in WRITERS:
         syncs, entries = log_syncs(directory, writers, seconds)
-        remember(f"raftkv/log fsync batches /s, {writers} writers", syncs)
-        remember(f"raftkv/log durable entries /s, {writers} writers", entries)
+        record(f"raftkv/log fsync batches /s, {writers} writers", syncs)
+        record(f"raftkv/log durable entries /s, {writers} writers", entries)
 
 
 # ------------------------------------------------------------------ recovery and snapshots
-def recovery(directory: Path, keys: int, remember: Remember) -> None:
+def recovery(directory: Path, keys: int, record: Recorder) -> None:
     """Measure recovery time and memory for the same data from raftkv's log and snapshot, and Redis' AOF and RDB."""
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
         log_s, _, replay_s = node.recover()
-        remember("raftkv/log replay commands /s", keys / (log_s + replay_s))
-        remember("raftkv/memory after log replay MiB", resident_mib(node.pid))
+        record("raftkv/log replay commands /s", keys / (log_s + replay_s))
+        record("raftkv/memory after log replay MiB", resident_mib(node.pid))
         began = time.monotonic()
         node.call("SAVE")
-        remember("raftkv/snapshot write s", time.monotonic() - began)
+        record("raftkv/snapshot write s", time.monotonic() - began)
         newest = SnapshotStore(str(node.directory / "data" / "snapshots")).newest()
         assert newest is not None  # it was just written
-        remember("raftkv/snapshot MiB", newest.size_bytes / MIB)
+        record("raftkv/snapshot MiB", newest.size_bytes / MIB)
         _, snapshot_s, _ = node.recover()
-        remember("raftkv/snapshot load s", snapshot_s)
-        remember("raftkv/memory after snapshot load MiB", resident_mib(node.pid))
-    with OneRedisWithFile(directory) as redis:
+        record("raftkv/snapshot load s", snapshot_s)
+        record("raftkv/memory after snapshot load MiB", resident_mib(node.pid))
+    with OneRedisWithAof(directory) as redis:
         fill(redis.port, keys)
-        remember("redis/AOF load commands /s", keys / redis.recover())
-        remember("redis/memory after AOF load MiB", resident_mib(redis.processes[0].pid))
+        record("redis/AOF load commands /s", keys / redis.recover())
+        record("redis/memory after AOF load MiB", resident_mib(redis.processes[0].pid))
     with OneRedis(directory) as redis:
         fill(redis.port, keys)
         began = time.monotonic()
         redis.call("SAVE")
-        remember("redis/RDB write s", time.monotonic() - began)
-        remember("redis/RDB MiB", (redis.directory / "data0" / "dump.rdb").stat().st_size / MIB)
-        remember("redis/RDB load s", redis.recover())
-        remember("redis/memory after RDB load MiB", resident_mib(redis.processes[0].pid))
+        record("redis/RDB write s", time.monotonic() - began)
+        record("redis/RDB MiB", (redis.directory / "data0" / "dump.rdb").stat().st_size / MIB)
+        record("redis/RDB load s", redis.recover())
+        record("redis/memory after RDB load MiB", resident_mib(redis.processes[0].pid))
 
 
-def snapshot_pause(directory: Path, keys: int, remember: Remember) -> None:
+def snapshot_pause(directory: Path, keys: int, record: Recorder) -> None:
     """Measure a client's latency during a snapshot, without and with background load."""
     for kind, name in ((OneRaftKV, "raftkv"), (OneRedis, "redis")):
         with kind(directory) as system:
@@ -130,15 +130,15 @@ def snapshot_pause(directory: Path, keys: int, remember: Remember) -> None:
             for pipeline in (0, 50):
                 found = pause.measure(system, keys, pipeline)
                 load = f"load {pipeline}"
-                remember(f"{name}/calm p99 ms, {load}", found.calm.p99)
-                remember(f"{name}/calm max ms, {load}", found.calm.worst)
-                remember(f"{name}/snapshot p99 ms, {load}", found.during.p99)
-                remember(f"{name}/snapshot max ms, {load}", found.during.worst)
-                remember(f"{name}/snapshot memory MiB, {load}", found.copied_mib)
+                record(f"{name}/calm p99 ms, {load}", found.baseline.p99)
+                record(f"{name}/calm max ms, {load}", found.baseline.worst)
+                record(f"{name}/snapshot p99 ms, {load}", found.during.p99)
+                record(f"{name}/snapshot max ms, {load}", found.during.worst)
+                record(f"{name}/snapshot memory MiB, {load}", found.copied_mib)
 
 
 # ------------------------------------------------------------------ compression
-def compression(directory: Path, keys: int, remember: Remember) -> None:
+def compression(directory: Path, keys: int, record: Recorder) -> None:
     """Measure the ratio and speed of each compression level, on snapshot data and on log entries."""
     with OneRaftKV(directory) as node:
         fill(node.port, keys)
@@ -147,8 +147,8 @@ def compression(directory: Path, keys: int, remember: Remember) -> None:
         newest = store.newest()
         assert newest is not None  # it was just written
         pieces = list(store.read(newest))
-    _compress("snapshot", pieces, remember)
-    _compress("log entries", _log_entries(), remember)
+    _compress("snapshot", pieces, record)
+    _compress("log entries", _log_entries(), record)
 
 
 def _log_entries() -> list[bytes]:
@@ -162,15 +162,15 @@ def _log_entries() -> list[bytes]:
     return entries
 
 
-def _compress(what: str, pieces: list[bytes], remember: Remember) -> None:
+def _compress(what: str, pieces: list[bytes], record: Recorder) -> None:
     total = sum(map(len, pieces))
-    ways: dict[str, Callable[[bytes], bytes]] = {
+    codecs: dict[str, Callable[[bytes], bytes]] = {
         f"zstd {level}": zstandard.ZstdCompressor(level=level).compress for level in ZSTD_LEVELS
     }
-    ways["lz4"] = lz4.block.compress
-    for name, compress in ways.items():
+    codecs["lz4"] = lz4.block.compress
+    for name, compress in codecs.items():
         began = time.process_time()
         small = sum(len(compress(piece)) for piece in pieces)
         seconds = time.process_time() - began
-        remember(f"{name}/{what}: share of the size", small / total)
-        remember(f"{name}/{what}: MiB /s", total / MIB / seconds)
+        record(f"{name}/{what}: share of the size", small / total)
+        record(f"{name}/{what}: MiB /s", total / MIB / seconds)

@@ -13,7 +13,7 @@ Roles = Mapping[str, Sequence[int]]
 """The pids that currently have each role (``leader``, ``follower``)."""
 
 
-class Spent(NamedTuple):
+class CpuTime(NamedTuple):
     """User and system CPU time in seconds, summed over all threads."""
 
     user_s: float
@@ -24,24 +24,26 @@ class Spent(NamedTuple):
         return self.user_s + self.system_s
 
 
-def spent(pid: int) -> Spent:
+def cpu_time(pid: int) -> CpuTime:
     """Return the process's CPU time so far (utime and stime of /proc/<pid>/stat)."""
     fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
-    return Spent(int(fields[11]) / TICKS_PER_S, int(fields[12]) / TICKS_PER_S)
+    return CpuTime(int(fields[11]) / TICKS_PER_S, int(fields[12]) / TICKS_PER_S)
 
 
-class Meter:
+class CpuMeter:
     """Measures CPU time from its construction until :meth:`cost` is called."""
 
     def __init__(self, roles: Roles) -> None:
-        self._before = {role: [(pid, spent(pid)) for pid in pids] for role, pids in roles.items()}
+        self._before = {role: [(pid, cpu_time(pid)) for pid in pids] for role, pids in roles.items()}
 
     def cost(self, commands: int) -> dict[str, tuple[float, float]]:
         """Return the (user, system) microseconds per command for each role, averaged over its processes."""
         found = {}
         for role, processes in self._before.items():
             changes = [
-                (now.user_s - was.user_s, now.system_s - was.system_s) for pid, was in processes if (now := spent(pid))
+                (now.user_s - was.user_s, now.system_s - was.system_s)
+                for pid, was in processes
+                if (now := cpu_time(pid))
             ]
             scale = 1e6 / (len(changes) * max(1, commands))
             found[role] = (sum(user for user, _ in changes) * scale, sum(system for _, system in changes) * scale)

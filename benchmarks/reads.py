@@ -21,7 +21,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import tools
-from benchmarks.processor import spent
+from benchmarks.processor import cpu_time
 from benchmarks.systems import RaftKV
 from benchmarks.tools import BenchError
 
@@ -40,31 +40,32 @@ class Reads:
         self._pipeline = pipeline
         self._table = table
         leader = system.leader()
-        self._order = [leader, *(place for place in range(system.nodes) if place != leader)]
+        self._order = [leader, *(node for node in range(system.nodes) if node != leader)]
         tools.resp(system.port, "fill", clients=50, pipeline=16, seconds=FILL_WITHIN_S, keys=KEYS)
 
-    def measure(self, name: str, mode: str, asked: Sequence[int]) -> None:
+    def measure(self, name: str, mode: str, targets: Sequence[int]) -> None:
         """Load the ``targets`` nodes concurrently (0 is the leader), and add a table row."""
         system = self._system
-        before = [spent(system.pid(place)).total_s for place in self._order]
+        before = [cpu_time(system.pid(node)).total_s for node in self._order]
 
         def load(at: int) -> float:
             port = system.members[self._order[at]].client_port
             sample = tools.resp(
-                port, "get", clients=CLIENTS // len(asked), pipeline=self._pipeline, seconds=self._seconds, keys=KEYS,
+                port, "get", clients=CLIENTS // len(targets), pipeline=self._pipeline, seconds=self._seconds, keys=KEYS,
                 first=mode,
             )  # fmt: skip
             if sample.errors:
                 raise BenchError(f"{name}, {mode}: {sample.errors} errors")
             return sample.per_second
 
-        with ThreadPoolExecutor(len(asked)) as pool:
-            rates = list(pool.map(load, asked))
-        taken = [spent(system.pid(place)).total_s - then for place, then in zip(self._order, before, strict=True)]
+        with ThreadPoolExecutor(len(targets)) as pool:
+            rates = list(pool.map(load, targets))
+        taken = [cpu_time(system.pid(node)).total_s - then for node, then in zip(self._order, before, strict=True)]
         total = sum(rates)
         reads = total * self._seconds
         own = [
-            f"{1e6 * taken[at] / (rates[asked.index(at)] * self._seconds):.1f}" if at in asked else "-" for at in (0, 1)
+            f"{1e6 * taken[at] / (rates[targets.index(at)] * self._seconds):.1f}" if at in targets else "-"
+            for at in (0, 1)
         ]
         self._table.add_row(name, mode, f"{total:,.0f}", *own, f"{1e6 * sum(taken) / reads:.1f}")
 

@@ -43,16 +43,19 @@ class Results:
         """Return the medians of throughput, latency and single figures. A case with error replies is left out."""
         found: dict[str, float] = {}
         for name, samples in self.samples.items():
-            if not any(one.errors for one in samples):
-                found[name] = statistics.median(one.per_second for one in samples)
-                found[f"{name}, p50 ms"] = statistics.median(one.p50_ms for one in samples)
+            if not any(sample.errors for sample in samples):
+                found[name] = statistics.median(sample.per_second for sample in samples)
+                found[f"{name}, p50 ms"] = statistics.median(sample.p50_ms for sample in samples)
         return found | {name: statistics.median(values) for name, values in self.figures.items()}
 
     def processor_us(self, name: str) -> dict[str, tuple[float, float]]:
         """Return a case's median (user, system) CPU time per command for each role."""
-        costs = [one.processor_us for one in self.samples.get(name, ()) if one.processor_us]
+        costs = [sample.processor_us for sample in self.samples.get(name, ()) if sample.processor_us]
         return {
-            role: (statistics.median(one[role][0] for one in costs), statistics.median(one[role][1] for one in costs))
+            role: (
+                statistics.median(cost[role][0] for cost in costs),
+                statistics.median(cost[role][1] for cost in costs),
+            )
             for role in (costs[0] if costs else ())
         }
 
@@ -61,7 +64,7 @@ class Results:
         medians = self.medians()
         return {
             "machine": machine(),
-            "samples": {name: [one.as_dict() for one in samples] for name, samples in self.samples.items()},
+            "samples": {name: [sample.as_dict() for sample in samples] for name, samples in self.samples.items()},
             "figures": self.figures,
             "fast_path": self.fast_path,
             "medians": medians,
@@ -140,8 +143,8 @@ def _loads(results: Results) -> Table:
 
 def _errors(samples: list[Sample]) -> str:
     """Format the error count and the first error."""
-    count = sum(one.errors for one in samples)
-    return escape(f"{count}: {next(one.error for one in samples if one.errors)}") if count else "none"
+    count = sum(sample.errors for sample in samples)
+    return escape(f"{count}: {next(sample.error for sample in samples if sample.errors)}") if count else "none"
 
 
 def _default_tests(results: Results, medians: dict[str, float]) -> Table:
@@ -151,16 +154,16 @@ def _default_tests(results: Results, medians: dict[str, float]) -> Table:
         title=f"redis-benchmark's default tests, {CLIENTS} clients, pipeline {PIPELINE}",
     )  # fmt: skip
     for test, goal in zip(TESTS, DEFAULT_TEST_GOALS, strict=True):
-        ours, plain = goal.subject, goal.other[0]
-        rates = [f"{medians[name]:,.0f}" if name in medians else "-" for name in (ours, plain)]
+        subject, plain = goal.subject, goal.other[0]
+        rates = [f"{medians[name]:,.0f}" if name in medians else "-" for name in (subject, plain)]
         table.add_row(
-            test.name, *rates, *_judged(goal, medians), _cost(results, ours, "leader"), _cost(results, ours, "follower"),
-            _cost(results, plain, "leader"), _errors(results.samples.get(ours, [])),
+            test.name, *rates, *_goal_cells(goal, medians), _cost(results, subject, "leader"), _cost(results, subject, "follower"),
+            _cost(results, plain, "leader"), _errors(results.samples.get(subject, [])),
         )  # fmt: skip
     return table
 
 
-def _judged(goal: Goal, medians: dict[str, float]) -> tuple[str, str]:
+def _goal_cells(goal: Goal, medians: dict[str, float]) -> tuple[str, str]:
     ratio = goal.ratio(medians)
     if ratio is None:
         return "-", "not measured"
@@ -170,16 +173,16 @@ def _judged(goal: Goal, medians: dict[str, float]) -> tuple[str, str]:
 def _goals(medians: dict[str, float]) -> Table:
     table = Table("goal", "wanted", "measured", "", title="Goals")
     for goal in GOALS:
-        table.add_row(goal.title, f"{'<=' if goal.at_most else '>='} {goal.wanted:g}", *_judged(goal, medians))
+        table.add_row(goal.title, f"{'<=' if goal.at_most else '>='} {goal.wanted:g}", *_goal_cells(goal, medians))
     return table
 
 
 def save(results: Results) -> list[Path]:
     """Write the JSON results (timestamped and as ``latest.json``) and the plot. Return their paths."""
     OUT.mkdir(exist_ok=True)
-    stamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
+    timestamp = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
     text = json.dumps(results.as_dict(), indent=2) + "\n"
-    paths = [OUT / f"compare-{stamp}.json", OUT / "latest.json"]
+    paths = [OUT / f"compare-{timestamp}.json", OUT / "latest.json"]
     for path in paths:
         path.write_text(text)
     plot = OUT / "compare.png"
@@ -202,7 +205,7 @@ def _plot(results: Results, path: Path) -> None:
         )
     )
     rows = [
-        (name, statistics.median(one.per_second for one in samples))
+        (name, statistics.median(sample.per_second for sample in samples))
         for system in SYSTEMS
         for name, samples in results.samples.items()
         if name.startswith(system + "/") and PREFIX not in name

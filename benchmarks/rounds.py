@@ -17,16 +17,16 @@ from benchmarks.systems import (
     Eventual,
     LoadedSystem,
     RaftKV,
-    RedisAlone,
     RedisEverySecond,
     RedisReplicated,
+    RedisStandalone,
     RedisSynced,
 )
 
 KEYS: Final = 100_000
 SYSTEMS: Final[dict[str, type[LoadedSystem]]] = {
     system.name: system
-    for system in (RaftKV, RedisAlone, RedisReplicated, RedisSynced, Etcd, Eventual, RedisEverySecond)
+    for system in (RaftKV, RedisStandalone, RedisReplicated, RedisSynced, Etcd, Eventual, RedisEverySecond)
 }
 DEFAULT_TESTS: Final = "default-tests"
 MESSAGES: Final = "messages"
@@ -86,10 +86,10 @@ def measure(run: Run, parts: Collection[str], systems: Collection[str]) -> None:
     for number in range(1, run.extent.rounds + 1):
         for name in wanted if number % 2 else reversed(wanted):
             run.console.print(f"round {number} of {run.extent.rounds}: {name}")
-            run.attempt(name, lambda name=name: _turn(run, name, parts))  # type: ignore[misc]  # bound now
+            run.attempt(name, lambda name=name: _run_system(run, name, parts))  # type: ignore[misc]  # bound now
 
 
-def _turn(run: Run, name: str, parts: Collection[str]) -> None:
+def _run_system(run: Run, name: str, parts: Collection[str]) -> None:
     """Run one system's share of a round."""
     cases = [case for part in parts for case in CASES[part].get(name, ())]
     reads = [case for case in cases if case.op == "get"]
@@ -106,8 +106,8 @@ def _turn(run: Run, name: str, parts: Collection[str]) -> None:
         if DEFAULT_TESTS in parts and name in CASES[DEFAULT_TESTS]:
             _default_tests(run, system)
         if MESSAGES in parts and name in CASES[MESSAGES]:
-            for title, one in messages.MEASURES.items():
-                run.sample(name, title, partial(system.metered, partial(one, system, run.extent.share)))
+            for title, measure in messages.MEASURES.items():
+                run.sample(name, title, partial(system.metered, partial(measure, system, run.extent.share)))
 
 
 def _sample(run: Run, system: LoadedSystem, case: Case) -> None:

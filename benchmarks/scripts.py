@@ -18,7 +18,7 @@ from unittest.mock import patch
 import redis
 
 import raftkv.commands  # noqa: F401 -- fills the table
-from benchmarks.systems import RedisAlone
+from benchmarks.systems import RedisStandalone
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -136,9 +136,9 @@ CALLS = {
 }
 
 
-def run(keyspace: Keyspace, script: str, *words: bytes, version: int = LATEST) -> Reply:
+def run(keyspace: Keyspace, script: str, *args: bytes, version: int = LATEST) -> Reply:
     """Run one EVAL and return its reply."""
-    argv = [b"EVAL", script.encode(), *(words or [b"0"])]
+    argv = [b"EVAL", script.encode(), *(args or [b"0"])]
     return lookup(argv).function(Context(keyspace, version=version), argv)
 
 
@@ -173,8 +173,8 @@ def commands(word: str, share: int) -> Iterator[str]:
     keyspace = filled()
     for command in COMMANDS.replace("\n", "|").split("|"):
         if word in command:
-            words = ", ".join(map(repr, command.split()))
-            seconds, _ = timed(keyspace, f"while true do redis.pcall({words}) end", max(share, 50))
+            args = ", ".join(map(repr, command.split()))
+            seconds, _ = timed(keyspace, f"while true do redis.pcall({args}) end", max(share, 50))
             yield f"{command:60}{seconds:6.1f} s"
 
 
@@ -182,7 +182,7 @@ def ordinary(word: str, _share: int) -> Iterator[str]:
     """Yield one line for each long script."""
     with (
         tempfile.TemporaryDirectory() as folder,
-        RedisAlone(Path(folder)) as server,
+        RedisStandalone(Path(folder)) as server,
         redis.Redis("127.0.0.1", server.port, socket_timeout=None) as client,
     ):
         keyspace = filled()
@@ -192,10 +192,10 @@ def ordinary(word: str, _share: int) -> Iterator[str]:
                 before = client.info("cpu")
                 client.eval(HELPERS + script, 0)
                 after = client.info("cpu")
-                theirs = sum(after[field] - before[field] for field in ("used_cpu_user", "used_cpu_sys"))
-                ours, reply = timed(keyspace, script)
+                redis_s = sum(after[field] - before[field] for field in ("used_cpu_user", "used_cpu_sys"))
+                raftkv_s, reply = timed(keyspace, script)
                 outcome = reply if isinstance(reply, CommandError) else "finished"
-                yield f"{name:16}Redis {theirs:5.2f} s   raftkv {ours:5.2f} s   {outcome}"
+                yield f"{name:16}Redis {redis_s:5.2f} s   raftkv {raftkv_s:5.2f} s   {outcome}"
 
 
 def calls(word: str, _share: int) -> Iterator[str]:
@@ -204,8 +204,8 @@ def calls(word: str, _share: int) -> Iterator[str]:
         if word in name:
             keyspaces = {V3: Keyspace(), LATEST: Keyspace()}
             best = dict.fromkeys(keyspaces, float("inf"))
-            for turn in range(15):
-                texts = [script.replace("NUMBER", f"{turn}.{number}") for number in range(1000)]
+            for repetition in range(15):
+                texts = [script.replace("NUMBER", f"{repetition}.{number}") for number in range(1000)]
                 for version, keyspace in keyspaces.items():
                     started = time.process_time()
                     for text in texts:
@@ -216,7 +216,7 @@ def calls(word: str, _share: int) -> Iterator[str]:
 
 def main() -> None:
     """Print one table."""
-    tables = {one.__name__: one for one in (runaway, commands, ordinary, calls)}
+    tables = {item.__name__: item for item in (runaway, commands, ordinary, calls)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("table", choices=tables)
     parser.add_argument("word", nargs="?", default="", help="only the rows whose name contains this")

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from random import Random
 from typing import ClassVar, Final
 
-from benchmarks.systems import RedisAlone, System, kill_now, wait_until
+from benchmarks.systems import RedisStandalone, System, kill_now, wait_until
 from benchmarks.tools import BenchError
-from raftkv.cli import probe
-from raftkv.cli.children import RAFTKV
-from raftkv.cli.connection import Connection
-from raftkv.cli.topology import LOOPBACK, free_ports
+from raftkv.admin import probe
+from raftkv.admin.children import RAFTKV
+from raftkv.admin.connection import Connection
+from raftkv.admin.topology import LOOPBACK, free_ports
 
 RECOVERY_WITHIN_S: Final = 300.0
 FILL_TIMEOUT_S: Final = 60.0
@@ -34,8 +34,8 @@ def batches(keys: int) -> Iterator[tuple[int, bytes]]:
             stop - start,
             b"".join(
                 b"*3\r\n$3\r\nSET\r\n$16\r\nkey:%012d\r\n$64\r\n%b%032d\r\n"
-                % (key, noise[32 * place : 32 * place + 32], key)
-                for place, key in enumerate(range(start, stop))
+                % (key, noise[32 * index : 32 * index + 32], key)
+                for index, key in enumerate(range(start, stop))
             ),
         )
 
@@ -82,17 +82,17 @@ class OneRaftKV(System):
         found = wait_until(lambda: _RECOVERED.search(self.log()), "the node recovers", RECOVERY_WITHIN_S)
         return float(found[2]), float(found[3]), float(found[4])
 
-    def call(self, *words: str) -> None:
+    def call(self, *args: str) -> None:
         """Run a command that must succeed."""
         with Connection(LOOPBACK, self.port, timeout_s=RECOVERY_WITHIN_S) as connection:
-            connection.ask(*words)
+            connection.request(*args)
 
     @property
     def pid(self) -> int:
         return self.processes[0].pid
 
 
-class OneRedis(RedisAlone):
+class OneRedis(RedisStandalone):
     """A single Redis that saves only on request."""
 
     name = "redis-one"
@@ -102,17 +102,17 @@ class OneRedis(RedisAlone):
         kill_now(self.processes[0].pid)
         self.processes[0].wait()
         (self.directory / "log0").unlink()
-        words = [str(word) for word in self.processes[0].args]  # type: ignore[union-attr]  # we gave a list
-        self.launch(0, words)
+        args = [str(word) for word in self.processes[0].args]  # type: ignore[union-attr]  # we gave a list
+        self.launch(0, args)
         return float(wait_until(lambda: _REDIS_LOADED.search(self.log()), "redis loads", RECOVERY_WITHIN_S)[1])
 
-    def call(self, *words: str) -> None:
+    def call(self, *args: str) -> None:
         """Run a command that must succeed."""
         with Connection(LOOPBACK, self.port, timeout_s=RECOVERY_WITHIN_S) as connection:
-            connection.ask(*words)
+            connection.request(*args)
 
 
-class OneRedisWithFile(OneRedis):
+class OneRedisWithAof(OneRedis):
     """A single Redis with an append-only file."""
 
     name = "redis-aof"

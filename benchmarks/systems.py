@@ -19,18 +19,13 @@ from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from benchmarks import tools
-from benchmarks.processor import Meter, Roles
+from benchmarks.processor import CpuMeter, Roles
 from benchmarks.tools import BenchError, Sample
-from raftkv.cli import probe
-from raftkv.cli.children import RAFTKV, search_path
-from raftkv.cli.connection import Connection
-from raftkv.cli.resp import ErrorText
-from raftkv.cli.topology import (
-    LOOPBACK,
-    fixed_layout,
-    free_ports,
-    ports_in_use,
-)
+from raftkv.admin import probe
+from raftkv.admin.children import RAFTKV, search_path
+from raftkv.admin.connection import Connection
+from raftkv.admin.resp import ErrorText
+from raftkv.admin.topology import LOOPBACK, fixed_layout, free_ports, ports_in_use
 
 READY_WITHIN_S: Final = 60.0
 STOP_WITHIN_S: Final = 20.0
@@ -83,7 +78,7 @@ class Host:
     """The command prefix that runs a program on this host."""
 
 
-class Crew:
+class ThreadGroup:
     """Runs threads for the duration of a ``with`` block. Each thread must poll ``stop``."""
 
     def __init__(self) -> None:
@@ -128,10 +123,10 @@ class System:
         """Start all processes and wait until the system serves."""
         raise NotImplementedError
 
-    def launch(self, place: int, command: list[str]) -> None:
+    def launch(self, node: int, command: list[str]) -> None:
         """Start the process of ``node`` with its output in ``log<node>``, shielded from the terminal's Ctrl-C."""
-        with (self.directory / f"log{place}").open("ab") as log:
-            self.processes[place] = subprocess.Popen(
+        with (self.directory / f"log{node}").open("ab") as log:
+            self.processes[node] = subprocess.Popen(
                 command,
                 cwd=self.directory,
                 stdin=subprocess.DEVNULL,
@@ -143,27 +138,27 @@ class System:
 
     def launch_missing(self, count: int, command: Callable[[int], list[str]]) -> None:
         """Start whichever of the ``count`` processes are not running."""
-        for place in range(count):
-            running = self.processes.get(place)
+        for node in range(count):
+            running = self.processes.get(node)
             if running is None or running.poll() is not None:
-                self.launch(place, command(place))
+                self.launch(node, command(node))
 
     def stop_all(self) -> None:
         """Send SIGTERM to all processes, then SIGKILL to those that do not exit."""
-        living = [one for one in self.processes.values() if one.poll() is None]
-        for one in living:
-            one.terminate()
-        for one in living:
+        running = [process for process in self.processes.values() if process.poll() is None]
+        for item in running:
+            item.terminate()
+        for item in running:
             try:
-                one.wait(STOP_WITHIN_S)
+                item.wait(STOP_WITHIN_S)
             except subprocess.TimeoutExpired:
-                one.kill()
-                one.wait()
+                item.kill()
+                item.wait()
         self.processes.clear()
 
-    def log(self, place: int = 0) -> str:
+    def log(self, node: int = 0) -> str:
         """Return the tail of a process's output."""
-        path = self.directory / f"log{place}"
+        path = self.directory / f"log{node}"
         return path.read_text(errors="replace")[-2000:] if path.exists() else ""
 
 
@@ -197,7 +192,7 @@ class LoadedSystem(System):
     def metered(self, measure: Callable[[], Sample]) -> Sample:
         """Take a sample and add the CPU time per command. Raises BenchError if the leader changed meanwhile."""
         roles = self.roles()
-        meter = Meter(roles)
+        meter = CpuMeter(roles)
         sample = measure()
         cost = meter.cost(sample.commands)
         if self.roles() != roles:
@@ -205,7 +200,7 @@ class LoadedSystem(System):
         return replace(sample, processor_us=cost if sample.commands else {})
 
 
-class RedisAlone(LoadedSystem):
+class RedisStandalone(LoadedSystem):
     """A single Redis without persistence or replication."""
 
     name = "redis"
@@ -214,14 +209,14 @@ class RedisAlone(LoadedSystem):
 
     def start(self) -> None:
         self.ports = free_ports(self.count)
-        for place, port in enumerate(self.ports):
-            (self.directory / f"data{place}").mkdir()
-            follow = ["--replicaof", f"{LOOPBACK} {self.ports[0]}"] if place else []
+        for node, port in enumerate(self.ports):
+            (self.directory / f"data{node}").mkdir()
+            follow = ["--replicaof", f"{LOOPBACK} {self.ports[0]}"] if node else []
             self.launch(
-                place,
+                node,
                 [
                     "redis-server", "--port", str(port), "--bind", LOOPBACK, "--save", "",
-                    "--dir", str(self.directory / f"data{place}"), *self.options, *follow,
+                    "--dir", str(self.directory / f"data{node}"), *self.options, *follow,
                 ],
             )  # fmt: skip
         for port in self.ports:
@@ -235,7 +230,7 @@ class RedisAlone(LoadedSystem):
         return isinstance(info, bytes) and info.count(b"state=online") == self.count - 1
 
     def roles(self) -> Roles:
-        leader, *followers = (self.processes[place].pid for place in range(self.count))
+        leader, *followers = (self.processes[node].pid for node in range(self.count))
         return {"leader": [leader], **({"follower": followers} if followers else {})}
 
     @property
@@ -243,21 +238,21 @@ class RedisAlone(LoadedSystem):
         return self.ports[0]
 
 
-class RedisSynced(RedisAlone):
+class RedisSynced(RedisStandalone):
     """A single Redis that fsyncs its append-only file on every write."""
 
     name = "redis-always"
     options = SYNCED
 
 
-class RedisEverySecond(RedisAlone):
+class RedisEverySecond(RedisStandalone):
     """A single Redis that fsyncs its append-only file every second."""
 
     name = "redis-everysec"
     options = ("--appendonly", "yes", "--appendfsync", "everysec")
 
 
-class RedisReplicated(RedisAlone):
+class RedisReplicated(RedisStandalone):
     """A primary and two replicas, each with an append-only file that is synced at every write."""
 
     name = "redis-wait"
@@ -290,7 +285,7 @@ class RaftKV(LoadedSystem):
         )  # fmt: skip
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
-        self._said = b""
+        self._output = b""
         wait_until(self._ready, "raftkv dev says ready")
 
     def _ready(self) -> bool:
@@ -298,16 +293,16 @@ class RaftKV(LoadedSystem):
         self.drain()
         if process.poll() is not None:
             raise BenchError(
-                f"raftkv dev ended with {process.returncode}:\n{self._said.decode(errors='replace')[-3000:]}"
+                f"raftkv dev ended with {process.returncode}:\n{self._output.decode(errors='replace')[-3000:]}"
             )
-        return b"\nready" in self._said
+        return b"\nready" in self._output
 
     def drain(self) -> None:
         """Read the output of ``raftkv dev``, so that its pipe never fills."""
         stdout = self.processes[0].stdout
         assert stdout is not None
         while select.select([stdout], [], [], 0)[0] and (data := stdout.read()):
-            self._said += data
+            self._output += data
 
     def leader(self) -> int:
         """Return the index of the serving leader."""
@@ -319,30 +314,30 @@ class RaftKV(LoadedSystem):
 
     def roles(self) -> Roles:
         leader = self.leader()
-        followers = [self.pid(place) for place in range(self.nodes) if place != leader]
+        followers = [self.pid(node) for node in range(self.nodes) if node != leader]
         return {"leader": [self.pid(leader)], **({"follower": followers} if followers else {})}
 
     def fast_path(self) -> str:
         """Return the fast path implementation that the leader reports, or an empty string."""
         with Connection(LOOPBACK, self.port, timeout_s=READY_WITHIN_S) as connection:
-            info = connection.ask("INFO", "server")
+            info = connection.request("INFO", "server")
         assert isinstance(info, bytes)
         fields = dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
         return fields.get("fast_path", "")
 
-    def pid(self, place: int) -> int:
-        return int(self.members[place].pid_file.read_text())
+    def pid(self, node: int) -> int:
+        return int(self.members[node].pid_file.read_text())
 
-    def kill(self, place: int) -> None:
+    def kill(self, node: int) -> None:
         """SIGKILL a node. ``raftkv dev --restart`` starts it again."""
-        kill_now(self.pid(place))
+        kill_now(self.pid(node))
 
     def heal(self) -> None:
         """Wait until every node serves and has applied everything."""
 
         def serving() -> bool:
             self.drain()
-            return all(probe.serves(one.client) for one in self.members)
+            return all(probe.serves(member.client) for member in self.members)
 
         wait_until(serving, "all nodes serve")
         self.settle()
@@ -353,23 +348,23 @@ class RaftKV(LoadedSystem):
         def same() -> bool:
             self.drain()
             found = [probe.status(member.client) for member in self.members]
-            indexes = {one[name] for one in found if one for name in ("commit_index", "applied_index")}
+            indexes = {item[name] for item in found if item for name in ("commit_index", "applied_index")}
             return all(found) and len(indexes) == 1
 
         wait_until(same, "all nodes applied the same entries")
 
-    def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
+    def write(self, node: int, timeout_s: float) -> Callable[[bytes], bool]:
         """Connect to a node, and return a function that SETs a key and says whether it was acknowledged. Raises
         OSError.
         """
-        return _setter(self.members[place].client, timeout_s)
+        return _setter(self.members[node].client, timeout_s)
 
     @property
     def nodes(self) -> int:
         return len(self.members)
 
 
-class RaftKVApart(System):
+class RaftKVOnHosts(System):
     """One ``raftkv server`` per host, with default settings."""
 
     name = "raftkv"
@@ -391,28 +386,28 @@ class RaftKVApart(System):
     def start_nodes(self) -> None:
         """Start every node that does not run, and wait until all serve."""
         self.launch_missing(self.nodes, self._command)
-        for place, client in enumerate(self.clients):
-            wait_until(partial(probe.serves, client), f"node {place} serves\n{self.log(place)}")
+        for node, client in enumerate(self.clients):
+            wait_until(partial(probe.serves, client), f"node {node} serves\n{self.log(node)}")
 
-    def _command(self, place: int) -> list[str]:
-        host = self.hosts[place]
-        peers = ",".join(f"n{number}={one.peer}:{self.peer_port}" for number, one in enumerate(self.hosts))
+    def _command(self, node: int) -> list[str]:
+        host = self.hosts[node]
+        peers = ",".join(f"n{number}={host.peer}:{self.peer_port}" for number, host in enumerate(self.hosts))
         return [
-            *host.enter, *RAFTKV, "server", "--id", f"n{place}", "--insecure",
-            "--listen", f"{host.client}:{self.client_port}", "--peers", peers, "--data", str(self.directory / f"data{place}"),
+            *host.enter, *RAFTKV, "server", "--id", f"n{node}", "--insecure",
+            "--listen", f"{host.client}:{self.client_port}", "--peers", peers, "--data", str(self.directory / f"data{node}"),
         ]  # fmt: skip
 
     def leader(self) -> int:
         """Return the index of the serving leader."""
         return probe.wait_leader(self.clients, within_s=READY_WITHIN_S)
 
-    def kill(self, place: int) -> None:
+    def kill(self, node: int) -> None:
         """SIGKILL a node."""
-        kill_now(self.processes[place].pid)
+        kill_now(self.processes[node].pid)
 
-    def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
+    def write(self, node: int, timeout_s: float) -> Callable[[bytes], bool]:
         """As :meth:`RaftKV.write`."""
-        return _setter(self.clients[place], timeout_s)
+        return _setter(self.clients[node], timeout_s)
 
 
 def _setter(client: probe.Address, timeout_s: float) -> Callable[[bytes], bool]:
@@ -456,23 +451,23 @@ class Etcd(LoadedSystem):
         """Start every node that does not run, and wait for a leader."""
         self.launch_missing(self.nodes, self._command)
         wait_until(
-            lambda: None not in [self._status(place) for place in range(self.nodes)], f"etcd answers\n{self.log()}"
+            lambda: None not in [self._status(node) for node in range(self.nodes)], f"etcd answers\n{self.log()}"
         )
         self.leader()
 
-    def _command(self, place: int) -> list[str]:
+    def _command(self, node: int) -> list[str]:
         peers = [f"http://{host.peer}:{port}" for host, port in zip(self.hosts, self.peer_ports, strict=True)]
-        client = f"http://{self.hosts[place].client}:{self.client_ports[place]}"
+        client = f"http://{self.hosts[node].client}:{self.client_ports[node]}"
         return [
-            *self.hosts[place].enter, "etcd", "--name", f"e{place}", "--data-dir", str(self.directory / f"data{place}"),
+            *self.hosts[node].enter, "etcd", "--name", f"e{node}", "--data-dir", str(self.directory / f"data{node}"),
             "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peers[place], "--initial-advertise-peer-urls", peers[place],
+            "--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node],
             "--initial-cluster", ",".join(f"e{number}={url}" for number, url in enumerate(peers)),
             "--initial-cluster-state", "new", "--logger", "zap", "--log-level", "error",
         ]  # fmt: skip
 
-    def _post(self, place: int, path: str, body: dict[str, str], timeout_s: float = 1.0) -> dict[str, Any] | None:
-        connection = http.client.HTTPConnection(self.hosts[place].client, self.client_ports[place], timeout=timeout_s)
+    def _post(self, node: int, path: str, body: dict[str, str], timeout_s: float = 1.0) -> dict[str, Any] | None:
+        connection = http.client.HTTPConnection(self.hosts[node].client, self.client_ports[node], timeout=timeout_s)
         try:
             connection.request("POST", path, json.dumps(body))
             response = connection.getresponse()
@@ -483,21 +478,21 @@ class Etcd(LoadedSystem):
             connection.close()
         return found if response.status == http.HTTPStatus.OK else None
 
-    def _status(self, place: int) -> dict[str, Any] | None:
-        return self._post(place, "/v3/maintenance/status", {})
+    def _status(self, node: int) -> dict[str, Any] | None:
+        return self._post(node, "/v3/maintenance/status", {})
 
     def leader(self) -> int:
         """Return the index of the leader."""
 
         def found() -> tuple[int] | None:
-            for place in range(self.nodes):
-                status = self._status(place) if self.processes[place].poll() is None else None
+            for node in range(self.nodes):
+                status = self._status(node) if self.processes[node].poll() is None else None
                 if status and status.get("leader") == status["header"]["member_id"]:
-                    return (place,)
+                    return (node,)
             return None
 
-        place: int = wait_until(found, "etcd has a leader")[0]
-        return place
+        node: int = wait_until(found, "etcd has a leader")[0]
+        return node
 
     @property
     def port(self) -> int:
@@ -505,7 +500,7 @@ class Etcd(LoadedSystem):
 
     def roles(self) -> Roles:
         leader = self.leader()
-        pids = {place: self.processes[place].pid for place in range(self.nodes)}
+        pids = {node: self.processes[node].pid for node in range(self.nodes)}
         return {"leader": [pids.pop(leader)], "follower": list(pids.values())}
 
     def load(self, op: str, *, clients: int, pipeline: int = 1, seconds: float, keys: int) -> Sample:
@@ -520,13 +515,13 @@ class Etcd(LoadedSystem):
         self.stop_all()
         self.start_nodes()
 
-    def kill(self, place: int) -> None:
+    def kill(self, node: int) -> None:
         """SIGKILL a node."""
-        kill_now(self.processes[place].pid)
+        kill_now(self.processes[node].pid)
 
-    def write(self, place: int, timeout_s: float) -> Callable[[bytes], bool]:
+    def write(self, node: int, timeout_s: float) -> Callable[[bytes], bool]:
         """Like :meth:`RaftKV.write`, with a put through etcd's JSON gateway."""
-        connection = http.client.HTTPConnection(self.hosts[place].client, self.client_ports[place], timeout=timeout_s)
+        connection = http.client.HTTPConnection(self.hosts[node].client, self.client_ports[node], timeout=timeout_s)
         connection.connect()
 
         def put(key: bytes) -> bool:

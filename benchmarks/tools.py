@@ -67,15 +67,15 @@ def build_loadgen() -> None:
         run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen, "-lm"])
 
 
-def _stale(made: Path, source: Path) -> bool:
-    return not made.exists() or made.stat().st_mtime < source.stat().st_mtime
+def _stale(target: Path, source: Path) -> bool:
+    return not target.exists() or target.stat().st_mtime < source.stat().st_mtime
 
 
 class CommandError(BenchError):
     """A command exited with a non-zero code."""
 
-    def __init__(self, words: list[str], code: int, stderr: str) -> None:
-        super().__init__(f"{' '.join(words)}: exit code {code}: {stderr.strip()[-500:]}")
+    def __init__(self, args: list[str], code: int, stderr: str) -> None:
+        super().__init__(f"{' '.join(args)}: exit code {code}: {stderr.strip()[-500:]}")
         self.stderr = stderr
 
 
@@ -83,15 +83,15 @@ def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, tim
     """Return a command's standard output. Raises CommandError if it fails, or BenchError if it cannot start or times
     out.
     """
-    words = [str(word) for word in command]
+    args = [str(word) for word in command]
     try:
         done = subprocess.run(
-            words, env={**os.environ, **(env or {})}, timeout=timeout_s, capture_output=True, text=True, check=False
+            args, env={**os.environ, **(env or {})}, timeout=timeout_s, capture_output=True, text=True, check=False
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise BenchError(f"{words[0]}: {error}") from None
+        raise BenchError(f"{args[0]}: {error}") from None
     if done.returncode != 0:
-        raise CommandError(words, done.returncode, done.stderr)
+        raise CommandError(args, done.returncode, done.stderr)
     return done.stdout
 
 
@@ -122,12 +122,12 @@ def resp(
 
 
 def redis_benchmark(
-    port: int, words: Sequence[str], *, clients: int, pipeline: int, requests: int, random: int
+    port: int, args: Sequence[str], *, clients: int, pipeline: int, requests: int, random: int
 ) -> Sample:
     """Run one redis-benchmark test. It stops at the first error reply; the sample then has that error and no rate."""
     command = [
         "redis-benchmark", "-p", str(port), "-c", str(clients), "-P", str(pipeline), "-n", str(requests),
-        "-r", str(random), "--csv", *words,
+        "-r", str(random), "--csv", *args,
     ]  # fmt: skip
     try:
         out = run(command)

@@ -15,29 +15,29 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from benchmarks.processor import Meter
+from benchmarks.processor import CpuMeter
 from benchmarks.systems import READY_WITHIN_S, LoadedSystem, wait_until
 from benchmarks.tools import BenchError
-from raftkv.cli.connection import Connection, ReplyError
-from raftkv.cli.topology import LOOPBACK
+from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.topology import LOOPBACK
 
 TURN_S: Final = 0.1
-WARMING_COMMANDS: Final = 20_000
+WARMUP_COMMANDS: Final = 20_000
 """The number of unmeasured warm-up commands, which include the handshakes."""
 
 
-def ask(port: int, *words: str | int) -> object:
+def send_command(port: int, *args: str | int) -> object:
     """Send a command and return its reply. An error reply raises BenchError."""
     with Connection(LOOPBACK, port, timeout_s=READY_WITHIN_S) as connection:
         try:
-            return connection.ask(*words)
+            return connection.request(*args)
         except ReplyError as error:
-            raise BenchError(f"{words[0]} {words[1]}: {error}") from None
+            raise BenchError(f"{args[0]} {args[1]}: {error}") from None
 
 
-def figure(system: LoadedSystem, section: str, name: str) -> int:
+def info_field(system: LoadedSystem, section: str, name: str) -> int:
     """Return a numeric field of the leader's INFO."""
-    found = re.search(rf"{name}:(\d+)", repr(ask(system.port, "INFO", section)))
+    found = re.search(rf"{name}:(\d+)", repr(send_command(system.port, "INFO", section)))
     if found is None:
         raise BenchError(f"INFO {section} has no {name}")
     return int(found[1])
@@ -54,7 +54,7 @@ class Load:
         """Return how many commands the system has run. Raises BenchError if the generator exited on an error reply."""
         if self.generator.poll() is not None:
             raise BenchError(f"redis-benchmark has ended: {self.generator.communicate()[1].strip()}")
-        return figure(self.system, "stats", "total_commands_processed")
+        return info_field(self.system, "stats", "total_commands_processed")
 
     def take_turn(self) -> None:
         self.generator.send_signal(signal.SIGCONT)
@@ -63,13 +63,13 @@ class Load:
 
 
 @contextmanager
-def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
+def start_load(system: LoadedSystem, args: Sequence[str]) -> Iterator[Load]:
     """Start and warm up a load, ready for its first turn. ``args`` are passed to redis-benchmark."""
-    command = ["redis-benchmark", "-p", str(system.port), "-n", str(10**9), "--csv", *words]
+    command = ["redis-benchmark", "-p", str(system.port), "-n", str(10**9), "--csv", *args]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as generator:
         try:
             load = Load(system, generator)
-            warm = load.commands() + WARMING_COMMANDS
+            warm = load.commands() + WARMUP_COMMANDS
             wait_until(lambda: load.commands() >= warm, "the load has begun")
             generator.send_signal(signal.SIGSTOP)
             yield load
@@ -77,21 +77,21 @@ def loading(system: LoadedSystem, words: Sequence[str]) -> Iterator[Load]:
             generator.kill()
 
 
-def in_turns(loads: Sequence[Load], seconds: float) -> list[dict[str, float]]:
+def run_alternating(loads: Sequence[Load], seconds: float) -> list[dict[str, float]]:
     """Run each load for ``seconds`` in total. Return the CPU microseconds per command, summed over each role.
 
     This includes work that a system defers until the other loads' turns.
     """
-    roles = [one.system.roles() for one in loads]
-    before = [one.commands() for one in loads]
-    meters = [Meter(one) for one in roles]
+    roles = [load.system.roles() for load in loads]
+    before = [load.commands() for load in loads]
+    meters = [CpuMeter(role) for role in roles]
     for _ in range(round(seconds / TURN_S)):
-        for one in loads:
-            one.take_turn()
-    costs = [meter.cost(one.commands() - was) for one, meter, was in zip(loads, meters, before, strict=True)]
-    if roles != [one.system.roles() for one in loads]:
+        for load in loads:
+            load.take_turn()
+    costs = [meter.cost(load.commands() - was) for load, meter, was in zip(loads, meters, before, strict=True)]
+    if roles != [load.system.roles() for load in loads]:
         raise BenchError("the leader changed, so the measurement is invalid")
     return [
-        {role: sum(cost[role]) * len(pids) for role, pids in one.items()}
-        for one, cost in zip(roles, costs, strict=True)
+        {role: sum(cost[role]) * len(pids) for role, pids in item.items()}
+        for item, cost in zip(roles, costs, strict=True)
     ]

@@ -19,34 +19,34 @@ import redis.exceptions
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from raftkv.cli import tls
+from raftkv.admin import tls
 from raftkv.client import RaftKV, WatchError
 from raftkv.errors import RaftKVError
 
 REDIS_TIMEOUT_S: Final = 3.0
-PATIENT_TIMEOUT_S: Final = 15.0
+LONG_TIMEOUT_S: Final = 15.0
 """Longer than a node's request timeout, so that the client receives the node's own error reply."""
 DEADLINE_S: Final = 120.0
 """The deadline of raftkv's client for one operation, including retries. A busy machine is slow to restart nodes."""
 
-_REFUSALS: Final = ("CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING", "NOSPACE")
-_DOUBTS: Final = ("UNKNOWN", "MISCONF")
+_DEFINITE_CODES: Final = ("CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING", "NOSPACE")
+_INDETERMINATE_CODES: Final = ("UNKNOWN", "MISCONF")
 
-CHANGED: Final = "Watched variable changed."
+WATCH_ABORTED: Final = "Watched variable changed."
 """The redis-py error message for an EXEC that was aborted because a watched key changed."""
 
-Words: TypeAlias = Sequence[str]
+Arguments: TypeAlias = Sequence[str]
 
 
 class RefusedError(Exception):
     """The operation definitely did not happen (``fail`` in the history)."""
 
 
-class DoubtError(Exception):
+class IndeterminateError(Exception):
     """The operation may or may not have happened (``info`` in the history)."""
 
 
-class Doubt(NamedTuple):
+class IndeterminateResult(NamedTuple):
     """An operation of a redis-py client whose outcome is unknown."""
 
     address: str
@@ -63,11 +63,11 @@ class Client(Protocol):
         """Connect to a responsive node before an operation is recorded. Raise RefusedError if the load stops first."""
         ...
 
-    def call(self, *words: str) -> Any:
+    def call(self, *args: str) -> Any:
         """Send a command and return its reply."""
         ...
 
-    def batch(self, commands: Sequence[Words], *, atomic: bool) -> list[Any]:
+    def batch(self, commands: Sequence[Arguments], *, atomic: bool) -> list[Any]:
         """Send commands as a pipeline, or as one transaction if ``atomic``, and return their replies.
 
         In a pipeline, the errors of individual commands are returned among the replies. In a transaction they are
@@ -75,7 +75,7 @@ class Client(Protocol):
         """
         ...
 
-    def change(self, key: str, decide: Callable[[str | None], Sequence[Words]]) -> bool:
+    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
         """WATCH and read the string at ``key``, then run the commands that ``decide`` returns in a transaction.
 
         Return whether the transaction committed. The result is also False if ``decide`` returns no commands.
@@ -85,7 +85,7 @@ class Client(Protocol):
     def close(self) -> None: ...
 
 
-class PlainClient:
+class RedisPyClient:
     """A redis-py client that connects to the nodes in round-robin order and never retries a command."""
 
     def __init__(
@@ -98,10 +98,10 @@ class PlainClient:
         password: str = "",
         user: str = "",
         timeout_s: float = REDIS_TIMEOUT_S,
-        on_doubt: Callable[[Doubt], None] | None = None,
+        on_indeterminate: Callable[[IndeterminateResult], None] | None = None,
     ) -> None:
         self._timeout_s = timeout_s
-        self._on_doubt = on_doubt
+        self._on_indeterminate = on_indeterminate
         self._address = ""
         self._nodes = itertools.cycle([*addresses[first:], *addresses[:first]])
         self._stopped = stopped
@@ -130,43 +130,43 @@ class PlainClient:
                 self._redis = found
         return self._redis
 
-    def call(self, *words: str) -> Any:
+    def call(self, *args: str) -> Any:
         connection = self._connected()
-        with self._told():
-            return connection.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py is untyped here
+        with self._classified_errors():
+            return connection.execute_command(*args)  # type: ignore[no-untyped-call]  # redis-py is untyped here
 
-    def batch(self, commands: Sequence[Words], *, atomic: bool) -> list[Any]:
+    def batch(self, commands: Sequence[Arguments], *, atomic: bool) -> list[Any]:
         connection = self._connected()
-        with self._told():
+        with self._classified_errors():
             pipeline = connection.pipeline(transaction=atomic)
-            for words in commands:
-                pipeline.execute_command(*words)  # type: ignore[no-untyped-call]  # redis-py is untyped here
+            for args in commands:
+                pipeline.execute_command(*args)  # type: ignore[no-untyped-call]  # redis-py is untyped here
             replies = pipeline.execute(raise_on_error=atomic)
-        return [self._judge(one) if isinstance(one, Exception) else one for one in replies]
+        return [self._classify(reply) if isinstance(reply, Exception) else reply for reply in replies]
 
-    def change(self, key: str, decide: Callable[[str | None], Sequence[Words]]) -> bool:
+    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
         connection = self._connected()
         sent = False
         try:
-            with self._told(), connection.pipeline() as pipeline:
+            with self._classified_errors(), connection.pipeline() as pipeline:
                 pipeline.watch(key)  # type: ignore[no-untyped-call]  # redis-py is untyped here
                 found: Any = pipeline.execute_command("GET", key)  # type: ignore[no-untyped-call]  # likewise
                 commands = decide(text_of(found))
                 if not commands:
                     return False
                 pipeline.multi()
-                for words in commands:
-                    pipeline.execute_command(*words)  # type: ignore[no-untyped-call]  # likewise
+                for args in commands:
+                    pipeline.execute_command(*args)  # type: ignore[no-untyped-call]  # likewise
                 sent = True
                 pipeline.execute()
                 return True
         except redis.exceptions.WatchError as error:
-            if str(error) == CHANGED:
+            if str(error) == WATCH_ABORTED:
                 return False
             self.close()  # redis-py also raises WatchError on a lost connection, when EXEC may have run
             if not sent:
                 raise RefusedError(str(error)) from error
-            raise self._doubt(str(error), disconnected="Timeout" not in str(error)) from error
+            raise self._indeterminate(str(error), disconnected="Timeout" not in str(error)) from error
 
     def close(self) -> None:
         if self._redis is not None:
@@ -174,22 +174,22 @@ class PlainClient:
             self._redis = None
 
     @contextmanager
-    def _told(self) -> Iterator[None]:
+    def _classified_errors(self) -> Iterator[None]:
         """Translate redis-py errors into definite failures and indeterminate results."""
         try:
             yield
         except (redis.exceptions.RedisError, OSError) as error:
-            verdict = self._judge(error)
-            if verdict is error:
+            classified = self._classify(error)
+            if classified is error:
                 raise
-            raise verdict from error
+            raise classified from error
 
-    def _judge(self, error: Exception) -> Exception:
+    def _classify(self, error: Exception) -> Exception:
         """Return a RefusedError, an IndeterminateError or the error itself. Disconnect if the node is unusable."""
         if isinstance(error, redis.exceptions.ConnectionError | redis.exceptions.TimeoutError | OSError):
             self.close()
             timed_out = isinstance(error, redis.exceptions.TimeoutError | TimeoutError)
-            return self._doubt(repr(error), disconnected=not timed_out)
+            return self._indeterminate(repr(error), disconnected=not timed_out)
         if isinstance(error, redis.exceptions.ClusterDownError):  # the node has no leader, or was removed
             self.close()
             return RefusedError(repr(error))
@@ -198,17 +198,17 @@ class PlainClient:
         code = _code_of(str(error))
         if code == "MISCONF":  # the node has halted and replies only with this error
             self.close()
-        if code in _DOUBTS:
-            return self._doubt(str(error), disconnected=False)
-        return RefusedError(str(error)) if code in _REFUSALS else error
+        if code in _INDETERMINATE_CODES:
+            return self._indeterminate(str(error), disconnected=False)
+        return RefusedError(str(error)) if code in _DEFINITE_CODES else error
 
-    def _doubt(self, error: str, *, disconnected: bool) -> DoubtError:
-        if self._on_doubt is not None:
-            self._on_doubt(Doubt(self._address, disconnected, error))
-        return DoubtError(error)
+    def _indeterminate(self, error: str, *, disconnected: bool) -> IndeterminateError:
+        if self._on_indeterminate is not None:
+            self._on_indeterminate(IndeterminateResult(self._address, disconnected, error))
+        return IndeterminateError(error)
 
 
-class OwnClient:
+class RaftKVClient:
     """raftkv's own client, with one connection to the leader and one session."""
 
     def __init__(self, addresses: Sequence[str], *, database: int = 0, password: str = "", user: str = "") -> None:
@@ -225,26 +225,26 @@ class OwnClient:
     def connect(self) -> None:
         """Do nothing: this client finds the leader by itself."""
 
-    def call(self, *words: str) -> Any:
-        with _told():
-            return self._client.execute(*words)
+    def call(self, *args: str) -> Any:
+        with _classified_errors():
+            return self._client.execute(*args)
 
-    def batch(self, commands: Sequence[Words], *, atomic: bool) -> list[Any]:
-        with _told():
+    def batch(self, commands: Sequence[Arguments], *, atomic: bool) -> list[Any]:
+        with _classified_errors():
             pipeline = self._client.pipeline(transaction=atomic)
-            for words in commands:
-                pipeline.add(*words)
+            for args in commands:
+                pipeline.add(*args)
             replies = pipeline.execute(raise_on_error=atomic)
-        return [_judged(one) if isinstance(one, RaftKVError) else one for one in replies]
+        return [_classify(kverror) if isinstance(kverror, RaftKVError) else kverror for kverror in replies]
 
-    def change(self, key: str, decide: Callable[[str | None], Sequence[Words]]) -> bool:
-        with _told(), self._client.watch(key) as transaction:
+    def check_and_set(self, key: str, decide: Callable[[str | None], Sequence[Arguments]]) -> bool:
+        with _classified_errors(), self._client.watch(key) as transaction:
             commands = decide(text_of(transaction.get(key)))
             if not commands:
                 return False
             pipeline = transaction.multi()
-            for words in commands:
-                pipeline.add(*words)
+            for args in commands:
+                pipeline.add(*args)
             try:
                 pipeline.execute()
             except WatchError:
@@ -256,21 +256,21 @@ class OwnClient:
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _classified_errors() -> Iterator[None]:
     """Translate errors of raftkv's client into definite failures and indeterminate results."""
     try:
         yield
     except RaftKVError as error:
-        verdict = _judged(error)
-        if verdict is error:
+        classified = _classify(error)
+        if classified is error:
             raise
-        raise verdict from error
+        raise classified from error
 
 
-def _judged(error: RaftKVError) -> Exception:
+def _classify(error: RaftKVError) -> Exception:
     if not error.definite:
-        return DoubtError(repr(error))
-    return RefusedError(repr(error)) if error.code in {*_REFUSALS, "CONNECTION"} else error
+        return IndeterminateError(repr(error))
+    return RefusedError(repr(error)) if error.code in {*_DEFINITE_CODES, "CONNECTION"} else error
 
 
 def _code_of(text: str) -> str:

@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from raftkv.cli import probe
-from raftkv.cli.children import PYTHON, search_path
-from raftkv.cli.connection import Connection
-from raftkv.cli.topology import Member, log_tail, server_command, spawn
+from raftkv.admin import probe
+from raftkv.admin.children import PYTHON, search_path
+from raftkv.admin.connection import Connection
+from raftkv.admin.topology import Member, log_tail, server_command, spawn
 
-TOLERANT: Final = {"RAFTKV_ELECTION_TIMEOUT_MS": "800", "RAFTKV_HEARTBEAT_MS": "80"}
+RELAXED_TIMEOUTS: Final = {"RAFTKV_ELECTION_TIMEOUT_MS": "800", "RAFTKV_HEARTBEAT_MS": "80"}
 """Relaxed timeouts, so that scheduling delays on a busy two-core machine do not trigger an election."""
 STOP_WITHIN_S: Final = 20.0
 POLL_S: Final = 0.03
@@ -57,15 +57,15 @@ class Cluster:
         """The nodes that are not members because they have not joined or were removed. Cluster-wide operations skip
         them.
         """
-        self.words: dict[int, list[str]] = {}
+        self.extra_args: dict[int, list[str]] = {}
         """Additional command-line arguments per node, used at every later start."""
-        self.variables: dict[int, dict[str, str]] = {}
+        self.extra_env: dict[int, dict[str, str]] = {}
         """Additional environment variables per node, used at every later start."""
         self.patches: dict[int, str] = {}
         """Python code per node that runs before the server starts. It injects a bug or fault without a hook in the
         product.
         """
-        self.env = TOLERANT | {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
+        self.env = RELAXED_TIMEOUTS | {f"RAFTKV_{name.upper()}": str(value) for name, value in settings.items()}
         self.password = str(settings.get("requirepass", ""))
         self.processes: list[subprocess.Popen[bytes] | None] = [None] * len(self.members)
         self.paused: set[int] = set()
@@ -89,143 +89,143 @@ class Cluster:
 
     @property
     def pids(self) -> list[int | None]:
-        return [None if one is None else one.pid for one in self.processes]
+        return [None if process is None else process.pid for process in self.processes]
 
     @property
     def running(self) -> list[int]:
         """The members whose process is alive and not paused."""
         return [
-            place
-            for place, process in enumerate(self.processes)
-            if process is not None and process.poll() is None and place not in self.paused | self.absent
+            node
+            for node, process in enumerate(self.processes)
+            if process is not None and process.poll() is None and node not in self.paused | self.absent
         ]
 
     # ------------------------------------------------------------------ processes
-    def start(self, place: int) -> None:
+    def start(self, node: int) -> None:
         """Start a node that is down. Use :meth:`wait_ready` to wait until it serves requests."""
-        process = self.processes[place]
-        assert process is None or process.poll() is not None, f"node {place} runs"
-        words = self.words.get(place, [])
-        founders = [] if "--join" in words else self.founders
-        if patch := self.patches.get(place):
-            self._start_patched(place, patch, founders, words)
+        process = self.processes[node]
+        assert process is None or process.poll() is not None, f"node {node} runs"
+        args = self.extra_args.get(node, [])
+        founders = [] if "--join" in args else self.founders
+        if patch := self.patches.get(node):
+            self._start_patched(node, patch, founders, args)
         else:
-            self.processes[place] = spawn(self.members[place], founders, words, env=self.environment(place))
+            self.processes[node] = spawn(self.members[node], founders, args, env=self.environment(node))
 
-    def join(self, place: int) -> None:
+    def join(self, node: int) -> None:
         """Start a spare node with ``--join``. The node then waits to be added to the cluster."""
         status = wait_until(lambda: self.status(self.running[0]), "the id of the cluster")
-        self.words[place] = ["--join", "--cluster-id", status["cluster"]]
-        self.absent.discard(place)
-        self.start(place)
+        self.extra_args[node] = ["--join", "--cluster-id", status["cluster"]]
+        self.absent.discard(node)
+        self.start(node)
 
-    def start_patched(self, place: int, patch: str) -> None:
+    def start_patched(self, node: int, patch: str) -> None:
         """Start a node that is down, applying ``patch`` for this start only (see :attr:`patches`)."""
-        usual = self.patches.pop(place, "")
-        self.patches[place] = patch
-        self.start(place)
-        self.patches[place] = usual
+        usual = self.patches.pop(node, "")
+        self.patches[node] = patch
+        self.start(node)
+        self.patches[node] = usual
 
-    def _start_patched(self, place: int, patch: str, founders: Sequence[Member], words: Sequence[str]) -> None:
-        member = self.members[place]
-        launcher = member.directory.parent / f"patched{place}.py"
+    def _start_patched(self, node: int, patch: str, founders: Sequence[Member], args: Sequence[str]) -> None:
+        member = self.members[node]
+        launcher = member.directory.parent / f"patched{node}.py"
         member.directory.mkdir(parents=True, exist_ok=True)
         launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
-        command = server_command(member, founders, words)
+        command = server_command(member, founders, args)
         with member.log.open("ab") as log:
-            self.processes[place] = subprocess.Popen(
+            self.processes[node] = subprocess.Popen(
                 [*PYTHON, str(launcher), *command[command.index("server") :]], stdin=subprocess.DEVNULL,
                 stdout=log, stderr=log, process_group=0,
-                env={**os.environ, **search_path(), **self.environment(place)},
+                env={**os.environ, **search_path(), **self.environment(node)},
             )  # fmt: skip
 
-    def environment(self, place: int) -> dict[str, str]:
+    def environment(self, node: int) -> dict[str, str]:
         """Return the environment variables that a node gets in addition to those of this process."""
-        return self.env | self.variables.get(place, {})
+        return self.env | self.extra_env.get(node, {})
 
     def start_all(self) -> None:
-        for place in range(len(self.members)):
-            if place not in self.running and place not in self.absent:
-                self.start(place)
+        for node in range(len(self.members)):
+            if node not in self.running and node not in self.absent:
+                self.start(node)
 
-    def kill(self, *places: int) -> None:
+    def kill(self, *indexes: int) -> None:
         """Send SIGKILL to all the given nodes at once, then wait for them to exit."""
-        for place in places:
-            self._process(place).kill()
-        for place in places:
-            self._process(place).wait()
-            self.paused.discard(place)
+        for node in indexes:
+            self._process(node).kill()
+        for node in indexes:
+            self._process(node).wait()
+            self.paused.discard(node)
 
-    def stop(self, place: int) -> int:
+    def stop(self, node: int) -> int:
         """Send SIGTERM to a node and return its exit code, which is 0 for a clean shutdown."""
-        process = self._process(place)
+        process = self._process(node)
         process.terminate()
         return process.wait(STOP_WITHIN_S)
 
-    def pause(self, place: int) -> None:
+    def pause(self, node: int) -> None:
         """Freeze a node with SIGSTOP."""
-        self._process(place).send_signal(signal.SIGSTOP)
-        self.paused.add(place)
+        self._process(node).send_signal(signal.SIGSTOP)
+        self.paused.add(node)
 
-    def resume(self, place: int) -> None:
-        self._process(place).send_signal(signal.SIGCONT)
-        self.paused.discard(place)
+    def resume(self, node: int) -> None:
+        self._process(node).send_signal(signal.SIGCONT)
+        self.paused.discard(node)
 
     def heal(self) -> None:
         """Resume paused nodes, restart stopped ones, and wait until all serve requests."""
-        for place in sorted(self.paused):
-            self.resume(place)
+        for node in sorted(self.paused):
+            self.resume(node)
         self.start_all()
         self.wait_ready()
 
     def close(self) -> None:
         """Terminate every process with SIGTERM, or with SIGKILL after a timeout."""
-        living = [process for process in self.processes if process is not None and process.poll() is None]
-        for process in living:
+        alive = [process for process in self.processes if process is not None and process.poll() is None]
+        for process in alive:
             process.send_signal(signal.SIGCONT)
             process.terminate()
-        for process in living:
+        for process in alive:
             try:
                 process.wait(STOP_WITHIN_S)
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
 
-    def _process(self, place: int) -> subprocess.Popen[bytes]:
-        process = self.processes[place]
-        assert process is not None, f"node {place} was never started"
+    def _process(self, node: int) -> subprocess.Popen[bytes]:
+        process = self.processes[node]
+        assert process is not None, f"node {node} was never started"
         return process
 
     # ---------------------------------------------------------------------- state
-    def connect(self, place: int, timeout_s: float = 10.0) -> Connection:
+    def connect(self, node: int, timeout_s: float = 10.0) -> Connection:
         """Open a RESP connection to a node. The caller closes it or uses it as a context manager."""
-        connection = Connection(*self.members[place].client, timeout_s=timeout_s)
-        connection.greet(password=self.password)
+        connection = Connection(*self.members[node].client, timeout_s=timeout_s)
+        connection.handshake(password=self.password)
         return connection
 
-    def status(self, place: int, *fields: str) -> dict[str, str] | None:
+    def status(self, node: int, *fields: str) -> dict[str, str] | None:
         """Return a node's RAFT.STATUS, or only the given ``fields``, as text. Return None if the node does
         not reply.
         """
-        return probe.status(self.members[place].client, *fields, password=self.password)
+        return probe.status(self.members[node].client, *fields, password=self.password)
 
     def leader(self, within_s: float = 30.0) -> int:
         """Wait for a leader that serves a linearizable read, and return its index."""
 
         def found() -> tuple[int] | None:
-            places = self.running
-            here = [self.members[place].client for place in places]
+            indexes = self.running
+            here = [self.members[node].client for node in indexes]
             best = probe.leader(here, password=self.password)
             if best is None or not probe.serves(here[best], password=self.password):
                 return None
-            return (places[best],)
+            return (indexes[best],)
 
         return wait_until(found, "a leader that serves", within_s)[0]
 
     def follower(self) -> int:
         """Return the index of a running node that is not the leader."""
         leader = self.leader()
-        return next(place for place in self.running if place != leader)
+        return next(node for node in self.running if node != leader)
 
     def wait_ready(self, within_s: float = 60.0) -> None:
         """Wait until there is a leader and every running node serves linearizable reads and has applied all committed
@@ -235,26 +235,26 @@ class Cluster:
 
         def ready() -> bool:
             self.assert_alive()
-            return all(probe.serves(self.members[place].client, password=self.password) for place in self.running)
+            return all(probe.serves(self.members[node].client, password=self.password) for node in self.running)
 
         leader = self.leader(within_s)
         wait_until(ready, "every running node serves", max(0.0, deadline - time.monotonic()))
         target = int((self.status(leader) or {}).get("commit_index", "0"))
         wait_until(
-            lambda: all(self.applied(place) >= target for place in self.running),
+            lambda: all(self.applied(node) >= target for node in self.running),
             f"every running node has applied entry {target}",
             max(0.0, deadline - time.monotonic()),
         )
 
-    def applied(self, place: int) -> int:
+    def applied(self, node: int) -> int:
         """Return a node's applied index, or -1 if the node does not reply."""
-        return int((self.status(place) or {}).get("applied_index", "-1"))
+        return int((self.status(node) or {}).get("applied_index", "-1"))
 
     def assert_alive(self) -> None:
         """Raise AssertionError if a process has exited with an error."""
-        for place, process in enumerate(self.processes):
+        for node, process in enumerate(self.processes):
             if process is not None and (process.poll() or 0) > 0:
-                raise AssertionError(f"node {place} ended with exit code {process.returncode}:\n{self.log(place)}")
+                raise AssertionError(f"node {node} ended with exit code {process.returncode}:\n{self.log(node)}")
 
     def wait_converged(self, within_s: float = 30.0) -> str:
         """Wait until all running nodes have applied the same entries, assert that their digests match, and return the
@@ -263,20 +263,20 @@ class Cluster:
 
         def same() -> list[dict[str, str]] | None:
             wanted = ("applied_index", "commit_index", "digest")
-            found = [self.status(place, *wanted) for place in self.running]
-            if any(one is None for one in found):
+            found = [self.status(node, *wanted) for node in self.running]
+            if any(item is None for item in found):
                 return None
-            known = [one for one in found if one is not None]
-            indexes = {one["applied_index"] for one in known} | {one["commit_index"] for one in known}
+            known = [item for item in found if item is not None]
+            indexes = {item["applied_index"] for item in known} | {item["commit_index"] for item in known}
             return known if len(indexes) == 1 else None
 
         states = wait_until(same, "all nodes applied the same entries", within_s)
-        digests = {one["digest"] for one in states}
+        digests = {state["digest"] for state in states}
         assert len(digests) == 1, f"the replicas differ: {states}"
-        for place, member in enumerate(self.members):
+        for node, member in enumerate(self.members):
             diverged = not self.may_diverge and member.log.exists() and b" diverged" in member.log.read_bytes()
-            assert not diverged, f"the replicas differed, by the log of node {place}:\n{self.log(place)}"
+            assert not diverged, f"the replicas differed, by the log of node {node}:\n{self.log(node)}"
         return digests.pop()
 
-    def log(self, place: int, lines: int = LOG_LINES_SHOWN) -> str:
-        return log_tail(self.members[place], lines=lines)
+    def log(self, node: int, lines: int = LOG_LINES_SHOWN) -> str:
+        return log_tail(self.members[node], lines=lines)

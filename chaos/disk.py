@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, Literal, NamedTuple
 
-from persistence.files import Buffer, LockHeldError, Space
+from persistence.files import Buffer, DiskSpace, LockHeldError
 
 SECTOR_BYTES: Final = 512
 """The unit that most disks write atomically. The simulation sometimes tears writes within a sector too."""
@@ -46,15 +46,15 @@ Survival = Literal["random", "nothing", "all", "names", "torn", "scattered"]
 SURVIVALS: Final[tuple[Survival, ...]] = ("random", "nothing", "all", "names", "torn", "scattered")
 
 
-class ProcessEnd(BaseException):
+class ProcessCrash(BaseException):
     """Simulates process death during a call. A BaseException, so that the code under test does not handle it."""
 
 
-class PowerCut(ProcessEnd):
+class PowerCut(ProcessCrash):
     """A simulated power failure. The test calls :meth:`Disk.power_cut` next."""
 
 
-class Killed(ProcessEnd):
+class Killed(ProcessCrash):
     """A simulated SIGKILL. The test calls :meth:`Disk.kill` next, which loses no data."""
 
 
@@ -72,7 +72,7 @@ class Call(NamedTuple):
         return " ".join([self.operation, *filter(None, names)])
 
 
-class Change(NamedTuple):
+class DirectoryChange(NamedTuple):
     """A directory change that is not yet durable. ``inode`` is None if a directory was renamed."""
 
     kind: Literal["create", "rename", "unlink"]
@@ -157,7 +157,7 @@ def put(target: bytearray, data: bytes, offset: int) -> None:
         target[offset : offset + len(data)] = data
 
 
-class Lost(NamedTuple):
+class LostDirectory(NamedTuple):
     """A directory removed by :meth:`Disk.lose`, with its durable files by path."""
 
     path: str
@@ -224,10 +224,10 @@ class DiskFile:
         if self._syncs(newest=len(self._inode.unsynced)):
             self._inode.sync()
 
-    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:
+    def preallocate(self, size: int, cancelled: Callable[[], bool]) -> bool:
         self._check(writes=True)
         self._disk.call(Call("preallocate", self.path), grows=size - len(self._inode.content))
-        if give_up():
+        if cancelled():
             return False
         self._inode.write(bytes(size), 0)
         self._inode.sync()
@@ -294,14 +294,14 @@ class Disk:
         """A hook called before each mutating call, including one that will fail. Its exceptions propagate."""
         self._durable_names: dict[str, Inode] = {}
         self._durable_dirs: set[str] = set()
-        self._changes: list[Change] = []
+        self._changes: list[DirectoryChange] = []
         self.arm(0)
 
     # -- faults
     def arm(
         self,
         at: int,
-        fault: int | type[ProcessEnd] = PowerCut,
+        fault: int | type[ProcessCrash] = PowerCut,
         where: str | Callable[[Call], bool] = "",
         *,
         lasting: bool = False,
@@ -374,22 +374,22 @@ class Disk:
                 at = offset - start
                 inode.unsynced[number] = (start, data[:at] + bytes([data[at] ^ mask]) + data[at + 1 :])
 
-    def lose(self, path: str) -> Lost:
+    def lose(self, path: str) -> LostDirectory:
         """Remove a directory tree durably, as if it had been deleted or its file system unmounted."""
 
         def is_gone(name: str) -> bool:
             return name == path or name.startswith(f"{path}/")
 
-        lost = Lost(path, {name: one for name, one in self._durable_names.items() if is_gone(name)})
-        self._changes = [one for one in self._changes if not is_gone(one.old) and not is_gone(one.new)]
+        lost = LostDirectory(path, {name: inode for name, inode in self._durable_names.items() if is_gone(name)})
+        self._changes = [change for change in self._changes if not is_gone(change.old) and not is_gone(change.new)]
         for names in (self.names, self._durable_names):
-            for name in [one for one in names if is_gone(one)]:
+            for name in [name for name in names if is_gone(name)]:
                 del names[name]
         for dirs in (self.dirs, self._durable_dirs):
-            dirs -= {one for one in dirs if is_gone(one)}
+            dirs -= {item for item in dirs if is_gone(item)}
         return lost
 
-    def put_back(self, lost: Lost) -> None:
+    def put_back(self, lost: LostDirectory) -> None:
         """Restore the durable contents of a lost directory, replacing whatever is at its path now."""
         self.lose(lost.path)
         for names in (self.names, self._durable_names):
@@ -419,11 +419,11 @@ class Disk:
         for inode in {id(inode): inode for inode in self.names.values()}.values():
             self._lose(inode, rng, survival)
 
-    def _surviving(self, rng: Random, survival: Survival) -> list[Change]:
+    def _surviving(self, rng: Random, survival: Survival) -> list[DirectoryChange]:
         if survival == "random":
             return self._changes[: rng.randrange(len(self._changes) + 1)]
         if survival == "scattered":
-            return [one for one in self._changes if rng.random() < 0.5]
+            return [change for change in self._changes if rng.random() < 0.5]
         return self._changes if survival in ("all", "names") else []
 
     @staticmethod
@@ -439,7 +439,7 @@ class Disk:
         else:
             inode.lose(rng, 0.0)
 
-    def _make_durable(self, change: Change) -> None:
+    def _make_durable(self, change: DirectoryChange) -> None:
         kind, old, new, inode = change
         durable = self._durable_names
         if kind == "create" and inode is not None:
@@ -460,7 +460,7 @@ class Disk:
             self.call(Call("create", path))
             self._check_parent(path)
             self.names[path] = Inode()
-            self._changes.append(Change("create", "", path, self.names[path]))
+            self._changes.append(DirectoryChange("create", "", path, self.names[path]))
         return DiskFile(self, path, self._inode(path), writable=True)
 
     def open_read(self, path: str) -> DiskFile:
@@ -500,18 +500,18 @@ class Disk:
                 raise os_error(errno.ENOTEMPTY, new)
             self.names = _moved(self.names, old, new)
             self.dirs = {_moved_path(path, old, new) for path in self.dirs}
-            self._changes.append(Change("rename", old, new, None))
+            self._changes.append(DirectoryChange("rename", old, new, None))
             return
         inode = self._inode(old)
         del self.names[old]
         self.names[new] = inode
-        self._changes.append(Change("rename", old, new, inode))
+        self._changes.append(DirectoryChange("rename", old, new, inode))
 
     def unlink(self, path: str) -> None:
         self.call(Call("unlink", path))
         inode = self._inode(path)
         del self.names[path]
-        self._changes.append(Change("unlink", path, "", inode))
+        self._changes.append(DirectoryChange("unlink", path, "", inode))
 
     def fsync_dir(self, path: str) -> None:
         call = Call("syncdir", path)
@@ -527,12 +527,14 @@ class Disk:
                 self._make_durable(change)
         self._changes = pending
         kept = {name: inode for name, inode in self._durable_names.items() if os.path.dirname(name) != path}
-        self._durable_names = kept | {name: one for name, one in self.names.items() if os.path.dirname(name) == path}
+        self._durable_names = kept | {
+            name: inode for name, inode in self.names.items() if os.path.dirname(name) == path
+        }
 
-    def space(self, path: str) -> Space:  # noqa: ARG002 -- required by Files; there is only one file system
+    def space(self, path: str) -> DiskSpace:  # noqa: ARG002 -- required by Files; there is only one file system
         """Return the total and free bytes. The total is 1 TiB unless ``capacity_bytes`` is set."""
         total = 1 << 40 if self.capacity_bytes is None else self.capacity_bytes
-        return Space(total, 0 if self.full else max(0, total - self.used_bytes))
+        return DiskSpace(total, 0 if self.full else max(0, total - self.used_bytes))
 
     def lock(self, path: str, note: bytes) -> DiskLock:
         if path in self.locks:
@@ -542,7 +544,7 @@ class Disk:
         self.locks[path] = note
         if path not in self.names:
             self.names[path] = Inode()
-            self._changes.append(Change("create", "", path, self.names[path]))
+            self._changes.append(DirectoryChange("create", "", path, self.names[path]))
         return DiskLock(self, path)
 
 

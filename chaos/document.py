@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 
-class Place:
+class MarkedRegion:
     """The region of a document between ``<!-- name: begin -->`` and ``<!-- name: end -->``."""
 
     def __init__(self, document: Path, name: str) -> None:

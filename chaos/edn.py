@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from chaos.signatures import excerpt
+from chaos.checkers.signatures import excerpt
 
 DEPTH_MAX: Final = 200
 

@@ -28,8 +28,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, Self, TextIO, TypeAlias
 
-from chaos.signatures import excerpt, mismatch, not_one_of
-from raftkv.saved_text import encoding_of
+from chaos.checkers.signatures import excerpt, mismatch, not_one_of
+from raftkv.util.text_encoding import encoding_of
 
 Model: TypeAlias = Literal[
     "register",
@@ -103,9 +103,9 @@ class Operation:
     """The completion time in seconds, or NEVER if the outcome is indeterminate."""
 
     def __str__(self) -> str:
-        asked = self.action if self.argument is None else f"{self.action} {self.argument!r}"
+        request = self.action if self.argument is None else f"{self.action} {self.argument!r}"
         end = "..." if self.completed == NEVER else f"{self.completed:.6f}"
-        return f"[{self.invoked:.6f} .. {end}] process {self.process}: {asked} -> {self.outcome} {self.result!r}"
+        return f"[{self.invoked:.6f} .. {end}] process {self.process}: {request} -> {self.outcome} {self.result!r}"
 
 
 class Call:
@@ -208,7 +208,7 @@ def read_text(path: Path) -> str:
 def load(path: Path, *, strict: bool = False) -> list[Operation]:
     """Return the operations of a history on disk. Raises OSError, and ValueError with line and field.
 
-    With ``strict``, models, actions and values must also match :mod:`chaos.signatures`.
+    With ``strict``, models, actions and values must also match :mod:`chaos.checkers.signatures`.
     """
     return parse(read_text(path), strict=strict)
 
@@ -292,7 +292,7 @@ def pair(events: Iterable[dict[str, Any]]) -> list[Operation]:
     Raises ValueError unless each process alternates between invocations and their completions, forwards in time.
     """
     operations: list[Operation | None] = []
-    begun: dict[int, tuple[int, dict[str, Any]]] = {}
+    pending: dict[int, tuple[int, dict[str, Any]]] = {}
     clocks: dict[int, float] = {}
     for event in events:
         process, kind = event["process"], event["type"]
@@ -302,22 +302,22 @@ def pair(events: Iterable[dict[str, Any]]) -> list[Operation]:
             raise _error(event, f"field time goes back from {clocks[process]} for process {excerpt(process)}")
         clocks[process] = event["time"]
         if kind == "invoke":
-            if process in begun:
+            if process in pending:
                 raise _error(event, f"process {excerpt(process)} began another operation before the end of the last")
-            begun[process] = (len(operations), event)
+            pending[process] = (len(operations), event)
             operations.append(None)
             continue
-        if process not in begun:
+        if process not in pending:
             raise _error(event, f"process {excerpt(process)} completed an operation that it had not begun")
-        place, invocation = begun.pop(process)
+        index, invocation = pending.pop(process)
         for name in ("model", "action", "key"):
             if event[name] != invocation[name]:
                 found, invoked = excerpt(event[name]), excerpt(invocation[name])
                 raise _error(event, f"field {name} is {found}, but the invocation has {invoked}")
-        operations[place] = _operation(invocation, event)
-    for place, invocation in begun.values():
-        operations[place] = _operation(invocation, {"type": "info", "value": "never ended"})
-    return [one for one in operations if one is not None]
+        operations[index] = _operation(invocation, event)
+    for index, invocation in pending.values():
+        operations[index] = _operation(invocation, {"type": "info", "value": "never ended"})
+    return [operation for operation in operations if operation is not None]
 
 
 def _error(event: dict[str, Any], problem: str) -> ValueError:

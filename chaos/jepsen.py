@@ -14,8 +14,8 @@ from itertools import pairwise
 from typing import Any, Final, TypeAlias
 
 from chaos import edn
+from chaos.checkers.signatures import excerpt, frozen, mismatch, not_one_of
 from chaos.history import EVENT_TYPES, NEVER, Action, Model, Operation, gc_paused, is_time
-from chaos.signatures import excerpt, frozen, mismatch, not_one_of
 
 _ACTIONS: Final[dict[Model, dict[str, Action]]] = {
     "register": {"read": "read", "write": "write", "cas": "change"},
@@ -59,18 +59,18 @@ def operations(text: str) -> list[Operation]:
             _unwrap_transaction(invoked, end)
     model = _model(pairs)
     keyed = model == "list" or _have_keys([invoked for invoked, _ in pairs])
-    return [one for invoked, end in pairs for one in _operations(model, keyed, invoked, end)]
+    return [operation for invoked, end in pairs for operation in _operations(model, keyed, invoked, end)]
 
 
 def _events(text: str) -> Iterator[_Event]:
     index, key = -NEVER, None
-    for line, one in edn.entries(text):
-        if not isinstance(one, dict):
-            raise ValueError(f"line {line}: expected a map with :process, :type, :f and :value; found {excerpt(one)}")  # noqa: TRY004 -- bad input, not a caller's mistake
-        if one.get("process") == "nemesis":
+    for line, item in edn.entries(text):
+        if not isinstance(item, dict):
+            raise ValueError(f"line {line}: expected a map with :process, :type, :f and :value; found {excerpt(item)}")  # noqa: TRY004 -- bad input, not a caller's mistake
+        if item.get("process") == "nemesis":
             continue
         try:
-            event = _Event(line, one["type"], one["process"], one["f"], one.get("value"), one.get("time"))
+            event = _Event(line, item["type"], item["process"], item["f"], item.get("value"), item.get("time"))
         except KeyError as error:
             raise ValueError(f"line {line}: field {error.args[0]} is missing") from None
         if event.type not in EVENT_TYPES:
@@ -81,16 +81,16 @@ def _events(text: str) -> Iterator[_Event]:
             raise event.error(f"field f is {excerpt(event.f)}; expected a keyword")
         if event.time is not None and not is_time(event.time):
             raise event.error(f"field time is {excerpt(event.time)}; expected a number of nanoseconds")
-        if "value" not in one and event.type == ("ok" if event.f in _READS else "invoke"):
+        if "value" not in item and event.type == ("ok" if event.f in _READS else "invoke"):
             raise event.error("field value is missing")
-        if type(following := one.get("index")) is int:
+        if type(following := item.get("index")) is int:
             if following < index:
                 raise event.error(f"field index goes back from {index} to {following}; sort the events by it")
             index = following
-        if "key" in one:
-            if key is not None and one["key"] != key:
+        if "key" in item:
+            if key is not None and item["key"] != key:
                 raise event.error("field key is not supported; give each value as [key value] instead")
-            key = one["key"]
+            key = item["key"]
         yield event
 
 
@@ -98,31 +98,31 @@ def _set_times(events: Sequence[_Event]) -> None:
     """Assign each event a time. As in Knossos, the event order is authoritative; timestamps are kept only if they agree
     with it.
     """
-    times = [one.time / _NANOSECONDS for one in events if one.time is not None]
+    times = [event.time / _NANOSECONDS for event in events if event.time is not None]
     usable = len(times) == len(events) and all(before < after for before, after in pairwise(times))
-    for place, one in enumerate(events):
-        one.time = times[place] if usable else float(place + 1)
+    for position, event in enumerate(events):
+        event.time = times[position] if usable else float(position + 1)
 
 
 def _pairs(events: Sequence[_Event]) -> list[_Pair]:
     """Return each invocation with its completion, if it has one."""
     pairs: list[_Pair] = []
-    begun: dict[int, int] = {}
-    for one in events:
-        place = begun.pop(one.process, None)
-        if one.type == "invoke":
-            if place is not None:
-                line = pairs[place][0].line
-                raise one.error(f"process {one.process} has not completed the operation of line {line}")
-            begun[one.process] = len(pairs)
-            pairs.append((one, None))
-        elif place is None:
-            raise one.error(f"process {one.process} completes an operation that it has not begun")
+    pending: dict[int, int] = {}
+    for event in events:
+        position = pending.pop(event.process, None)
+        if event.type == "invoke":
+            if position is not None:
+                line = pairs[position][0].line
+                raise event.error(f"process {event.process} has not completed the operation of line {line}")
+            pending[event.process] = len(pairs)
+            pairs.append((event, None))
+        elif position is None:
+            raise event.error(f"process {event.process} completes an operation that it has not begun")
         else:
-            invoked = pairs[place][0]
-            if one.f != invoked.f:
-                raise _differs("f", one, one.f, invoked, invoked.f)
-            pairs[place] = (invoked, one)
+            invoked = pairs[position][0]
+            if event.f != invoked.f:
+                raise _differs("f", event, event.f, invoked, invoked.f)
+            pairs[position] = (invoked, event)
     return pairs
 
 
@@ -136,15 +136,17 @@ def _unwrap_transaction(invoked: _Event, end: _Event | None) -> None:
     """Turn a transaction of one micro-operation into that operation, with its key in front of the value."""
     if invoked.f != "txn":
         raise invoked.error(f"field f is {excerpt(invoked.f)} in a history of transactions")
-    for one in (invoked, end) if end is not None and end.type == "ok" else (invoked,):
-        if isinstance(one.value, list) and len(one.value) > 1:
-            raise one.error("field value has several micro-operations; Elle checks those, this checker needs one")
-        part = one.value[0] if isinstance(one.value, list) and one.value else None
+    for event in (invoked, end) if end is not None and end.type == "ok" else (invoked,):
+        if isinstance(event.value, list) and len(event.value) > 1:
+            raise event.error("field value has several micro-operations; Elle checks those, this checker needs one")
+        part = event.value[0] if isinstance(event.value, list) and event.value else None
         if not isinstance(part, list) or len(part) != 3 or part[0] not in ("r", "append"):
-            raise one.error(f"field value is {excerpt(one.value)}; expected [[:r key list]] or [[:append key value]]")
-        one.f, one.value = part[0], part[1:]
-        if one.f != invoked.f:
-            raise _differs("value", one, one.f, invoked, invoked.f)
+            raise event.error(
+                f"field value is {excerpt(event.value)}; expected [[:r key list]] or [[:append key value]]"
+            )
+        event.f, event.value = part[0], part[1:]
+        if event.f != invoked.f:
+            raise _differs("value", event, event.f, invoked, invoked.f)
 
 
 def _model(pairs: Sequence[_Pair]) -> Model:
@@ -163,12 +165,12 @@ def _is_pair(value: Any) -> bool:
 
 def _have_keys(invocations: Sequence[_Event]) -> bool:
     """Return whether values are ``[key value]``: a read then asks for ``[key nil]``, a cas for ``[key [old new]]``."""
-    reads = [one for one in invocations if one.f in _READS]
-    if any(_is_pair(one.value) and one.value[1] is None for one in reads):
+    reads = [event for event in invocations if event.f in _READS]
+    if any(_is_pair(event.value) and event.value[1] is None for event in reads):
         return True
-    if not all(_is_pair(one.value) for one in invocations):
+    if not all(_is_pair(event.value) for event in invocations):
         return False
-    changes = [one.value for one in invocations if one.f == "cas"]
+    changes = [event.value for event in invocations if event.f == "cas"]
     if changes:
         return all(not _is_pair(key) and _is_pair(change) for key, change in changes)
     if reads:

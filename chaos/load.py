@@ -18,17 +18,17 @@ from typing import Any, Final
 
 from chaos.clients import (
     DEADLINE_S,
-    PATIENT_TIMEOUT_S,
+    LONG_TIMEOUT_S,
     REDIS_TIMEOUT_S,
     Client,
-    Doubt,
-    DoubtError,
-    OwnClient,
-    PlainClient,
+    IndeterminateError,
+    IndeterminateResult,
+    RaftKVClient,
+    RedisPyClient,
     RefusedError,
 )
 from chaos.history import Model, Operation, Recorder
-from chaos.workloads import EVENTUAL_DATABASE, READS, Mixed, Session, Workload
+from chaos.workloads import EVENTUAL_DATABASE, FINAL_READS, Mixed, Session, Workload
 
 PAUSE_S: Final = 0.004
 """The pause between two operations of a client, which leaves the machine enough CPU to elect leaders."""
@@ -61,9 +61,9 @@ class Load:
     plain: bool = False
     """Use redis-py for every workload that allows it, and wait for the node's answer however long a failover takes."""
     recorder: Recorder = field(init=False)
-    doubts: list[tuple[float, Doubt]] = field(init=False, default_factory=list)
+    indeterminate: list[tuple[float, IndeterminateResult]] = field(init=False, default_factory=list)
     """The indeterminate results of the redis-py clients, with their times."""
-    findings: list[str] = field(init=False, default_factory=list)
+    unexpected_errors: list[str] = field(init=False, default_factory=list)
     """Errors that no client should ever see."""
     acknowledged: int = field(init=False, default=0)
     """The number of acknowledged writes. It is a lower bound while the load runs."""
@@ -81,10 +81,10 @@ class Load:
             with closing(session.client):
                 _retry(partial(_prepare, kind, session), f"preparing the workload {kind.name}")
         for number in range(self.clients):
-            turn, place = divmod(number, len(self.workloads))
-            kind = self.workloads[place]
-            is_even = not (turn if len(self.workloads) > 1 else number) % 2
-            plain = kind.plain_only or (not kind.own_only and (self.plain or is_even))
+            cycle, index = divmod(number, len(self.workloads))
+            kind = self.workloads[index]
+            is_even = not (cycle if len(self.workloads) > 1 else number) % 2
+            plain = kind.redis_py_only or (not kind.raftkv_client_only and (self.plain or is_even))
             workload = kind(self._session(number, kind, plain=plain))
             self._threads.append(threading.Thread(target=self._work, args=(workload,), name=f"client {number}"))
         for thread in self._threads:
@@ -94,22 +94,30 @@ class Load:
     def _session(self, number: int, kind: type[Workload], *, plain: bool) -> Session:
         database = EVENTUAL_DATABASE if kind.eventual else 0
         client: Client = (
-            PlainClient(
+            RedisPyClient(
                 self.addresses,
                 number // 2 % len(self.addresses),
                 self._stopped,
                 database=database,
                 password=self.password,
                 user=self.user,
-                timeout_s=PATIENT_TIMEOUT_S if self.plain else REDIS_TIMEOUT_S,
-                on_doubt=lambda doubt: self.doubts.append((self.now(), doubt)),
+                timeout_s=LONG_TIMEOUT_S if self.plain else REDIS_TIMEOUT_S,
+                on_indeterminate=lambda result: self.indeterminate.append((self.now(), result)),
             )
             if plain
-            else OwnClient(self.addresses, database=database, password=self.password, user=self.user)
+            else RaftKVClient(self.addresses, database=database, password=self.password, user=self.user)
         )
         rng = Random(self.seed * 1000 + number)  # noqa: S311 -- reproducible, no secret
         return Session(
-            number, self.clients, client, rng, self.recorder, self.findings, self._count, self.prefix, self.expiring
+            number,
+            self.clients,
+            client,
+            rng,
+            self.recorder,
+            self.unexpected_errors,
+            self._count,
+            self.prefix,
+            self.expiring,
         )
 
     def _count(self) -> None:
@@ -166,9 +174,9 @@ class Load:
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
         with closing(self._reader(address, EVENTUAL_DATABASE if eventual else 0)) as reader:
-            last = Session(number, self.clients, reader, rng, self.recorder, self.findings, self._count)
-            for model, key in sorted({(one.model, one.key) for one in self.recorder.operations()}):
-                reading = READS[model]
+            last = Session(number, self.clients, reader, rng, self.recorder, self.unexpected_errors, self._count)
+            for model, key in sorted({(operation.model, operation.key) for operation in self.recorder.operations()}):
+                reading = FINAL_READS[model]
                 if reading.eventual == eventual:
                     _retry(partial(reading.read, last, model, key), f"reading {key} from {address}")
         return self.recorder.operations()
@@ -182,22 +190,22 @@ class Load:
         with closing(self._reader(address, EVENTUAL_DATABASE)) as reader:
             for first in range(0, len(keys), PEEK_BATCH):
                 some = keys[first : first + PEEK_BATCH]
-                replies = reader.batch([READS[model].words(key) for model, key in some], atomic=False)
+                replies = reader.batch([FINAL_READS[model].command(key) for model, key in some], atomic=False)
                 for (model, key), reply in zip(some, replies, strict=True):
                     if isinstance(reply, Exception):
                         raise RefusedError(f"reading {key} from {address}: {reply}") from reply
-                    found.append(READS[model].shape(reply))
+                    found.append(FINAL_READS[model].convert(reply))
         return found
 
-    def _reader(self, address: str, database: int) -> PlainClient:
+    def _reader(self, address: str, database: int) -> RedisPyClient:
         """Return a client for a single node that raises on a connection failure instead of retrying."""
         stopped = threading.Event()
         stopped.set()
-        return PlainClient([address], 0, stopped, database=database, password=self.password, user=self.user)
+        return RedisPyClient([address], 0, stopped, database=database, password=self.password, user=self.user)
 
 
 def _prepare(kind: type[Workload], session: Session) -> bool:
-    with suppress(RefusedError, DoubtError):
+    with suppress(RefusedError, IndeterminateError):
         kind.prepare(session)
         return True
     return False

@@ -87,19 +87,19 @@ def bytes_below(directory: Path) -> int:
 class FailingDisk:
     """Injects disk faults through ``control_file``. The disk works until :meth:`inject`. Quotas apply to ``data``."""
 
-    def __init__(self, orders: Path, data: Path | None = None) -> None:
-        self._orders = orders
-        self.patch = _PATCH.format(path=str(orders), data=str(data))
+    def __init__(self, control_file: Path, data: Path | None = None) -> None:
+        self._control_file = control_file
+        self.patch = _PATCH.format(path=str(control_file), data=str(data))
 
-    def does(self, what: str) -> None:
+    def inject(self, fault: str) -> None:
         """Activate a fault, such as ``EIO-sync``."""
-        part = self._orders.with_suffix(".part")
-        part.write_text(what)
-        part.rename(self._orders)
+        part = self._control_file.with_suffix(".part")
+        part.write_text(fault)
+        part.rename(self._control_file)
 
-    def works(self) -> None:
+    def heal(self) -> None:
         """Remove the active fault."""
-        self._orders.unlink(missing_ok=True)
+        self._control_file.unlink(missing_ok=True)
 
 
 _CLOCK_PATCH = """
@@ -131,7 +131,7 @@ class JumpingClock:
         self._skew = skew
         self.patch = _CLOCK_PATCH.format(path=str(skew))
 
-    def jumps(self, seconds: float) -> None:
+    def set_offset(self, seconds: float) -> None:
         """Set the node's wall clock offset from the machine's clock."""
         part = self._skew.with_suffix(".part")
         part.write_text(str(seconds))

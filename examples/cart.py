@@ -36,13 +36,13 @@ class Shop:
         """Remove an article from a cart, whatever its quantity."""
         self._client.hdel(f"cart:{customer}", article)
 
-    def look(self, customer: str) -> tuple[dict[str, str], int]:
+    def state(self, customer: str) -> tuple[dict[str, str], int]:
         """Return a customer's cart and the total number of visits."""
         return dict(sorted(self._client.hgetall(f"cart:{customer}").items())), int(self._client.get("visits") or 0)
 
-    def fault(self, *words: str) -> None:
+    def fault(self, *args: str) -> None:
         """Send a FAULT command, to partition this node or heal the partition."""
-        self._client.execute("FAULT", *words)
+        self._client.execute("FAULT", *args)
 
     def close(self) -> None:
         """Delete the example's keys and close the client."""
@@ -67,8 +67,8 @@ def main() -> None:
     there.add("ada", "tea", 3)
     there.add("ada", "honey", 1)
     there.visit()
-    print(f"here:  {here.look('ada')}")
-    print(f"there: {there.look('ada')}")
+    print(f"here:  {here.state('ada')}")
+    print(f"there: {there.state('ada')}")
 
     there.fault("HEAL")
     cart, visits = wait_until_same(here, there)
@@ -78,7 +78,7 @@ def main() -> None:
 
 def wait_until_same(one: Shop, other: Shop) -> tuple[dict[str, str], int]:
     """Wait until both shops have converged, and return their common state."""
-    while (found := one.look("ada")) != other.look("ada"):
+    while (found := one.state("ada")) != other.state("ada"):
         time.sleep(0.05)
     return found
 

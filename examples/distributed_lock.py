@@ -76,7 +76,7 @@ class Document:
         return True
 
 
-def story(client: RaftKV[str], *, fenced: bool) -> None:
+def run_scenario(client: RaftKV[str], *, fenced: bool) -> None:
     """Run the scenario: Anna takes the lock and pauses past its expiry, Ben takes it and writes, Anna resumes."""
     name = f"demo-{secrets.token_hex(4)}"
     anna, ben = Lock(client, name, ttl_ms=500), Lock(client, name, ttl_ms=5000)
@@ -102,9 +102,9 @@ def main() -> None:
     parser.add_argument("--nodes", default=DEFAULT_NODES, help="members, host:port,...")
     with RaftKV(parser.parse_args().nodes.split(","), decode_responses=True) as client:
         print("A lock alone:")
-        story(client, fenced=False)
+        run_scenario(client, fenced=False)
         print("A lock with a fencing token:")
-        story(client, fenced=True)
+        run_scenario(client, fenced=True)
 
 
 if __name__ == "__main__":

@@ -28,10 +28,10 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Self
 
-from persistence.backup import PART_SUFFIX, Backup, BackupInfo, Observer, Origin, save_backup
+from persistence.backup import PART_SUFFIX, Backup, BackupHeader, BackupInfo, ContentObserver, save_backup
 from persistence.backup import SUFFIX as BASE_SUFFIX
-from persistence.directory import explain
-from persistence.entries import NO_CHAIN, Archived, EntriesHeader, EntriesWriter, read_entries, read_header
+from persistence.directory import to_directory_error
+from persistence.entries import NO_CHAIN, ArchivedEntry, EntriesHeader, EntriesWriter, read_entries, read_header
 from persistence.entries import SUFFIX as ENTRIES_SUFFIX
 from persistence.errors import ArchiveError, CorruptionError, DirectoryLockedError
 from persistence.files import FileLock, Files, LockHeldError, OsFiles, join
@@ -43,7 +43,7 @@ _ENTRIES = re.compile(r"(\d{20})-(\d{20})" + re.escape(ENTRIES_SUFFIX), re.ASCII
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LogPosition:
     """A log position as (index, term). (0, 0) is the position before the first entry."""
 
     index: int
@@ -87,7 +87,7 @@ class Run:
     @property
     def last(self) -> int:
         """The latest archived index. Gaps between files are not detected here."""
-        return max([one.last for one in self.entries[-1:]] + [one.index for one in self.bases[-1:]], default=0)
+        return max([file.last for file in self.entries[-1:]] + [file.index for file in self.bases[-1:]], default=0)
 
 
 def runs(path: str, files: Files) -> list[Run]:
@@ -126,39 +126,41 @@ def base_info(files: Files, path: str) -> BackupInfo:
         file.close()
 
 
-def entries_after(files: Files, run: Run, start: Place, cluster_id: str) -> Iterator[Archived]:
+def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -> Iterator[ArchivedEntry]:
     """Yield the entries of ``run`` after ``start``, verifying that they are contiguous.
 
     Raises ArchiveError for a gap or for files from another cluster or history, and CorruptArchiveError for corruption.
     """
     at, before = start, None
-    for one in run.entries:
-        if one.last <= start.index:
+    for entries_file in run.entries:
+        if entries_file.last <= start.index:
             continue
-        header = header_of(files, one.path)
+        header = header_of(files, entries_file.path)
         if header.cluster_id != cluster_id:
-            raise ArchiveError(f"{one.path} belongs to cluster {header.cluster_id!r}, not {cluster_id!r}")
+            raise ArchiveError(f"{entries_file.path} belongs to cluster {header.cluster_id!r}, not {cluster_id!r}")
         if header.first > at.index + 1:
-            raise ArchiveError(f"entries {at.index + 1} to {header.first - 1} are missing: {one.path} comes next")
+            raise ArchiveError(
+                f"entries {at.index + 1} to {header.first - 1} are missing: {entries_file.path} comes next"
+            )
         if header.first == at.index + 1 and header.previous_term != at.term:
             raise ArchiveError(
-                f"{one.path} expects entry {at.index} to have term {header.previous_term}, but it has term {at.term}: "
+                f"{entries_file.path} expects entry {at.index} to have term {header.previous_term}, but it has term {at.term}: "
                 "the histories diverge"
             )
         if before is not None and header.chain != before.digest:
             raise ArchiveError(
-                f"{one.path} was not written after {before.first} to {before.last}: a file was replaced"
+                f"{entries_file.path} was not written after {before.first} to {before.last}: a file was replaced"
             )
         before = header
-        file = files.open_read(one.path)
+        file = files.open_read(entries_file.path)
         try:
             for entry in read_entries(file):
                 if entry.index > at.index:
-                    at = Place(entry.index, entry.term)
+                    at = LogPosition(entry.index, entry.term)
                     yield entry
                 elif entry.index == start.index and entry.term != start.term:
                     raise ArchiveError(
-                        f"entry {entry.index} in {one.path} has term {entry.term}, not {start.term}: the histories diverge"
+                        f"entry {entry.index} in {entries_file.path} has term {entry.term}, not {start.term}: the histories diverge"
                     )
         finally:
             file.close()
@@ -174,11 +176,11 @@ class ArchiveWriter:
         self.cluster_id = cluster_id
         self.run = 0
         """The number of the current run, or 0 if there is none."""
-        self.archived = Place(0, 0)
+        self.archived = LogPosition(0, 0)
         """The last flushed entry of the run, or the run's base backup if nothing was flushed."""
-        self.added = Place(0, 0)
+        self.added = LogPosition(0, 0)
         """The last entry added, flushed or not."""
-        self.stamp_ms = 0
+        self.timestamp_ms = 0
         """The timestamp of ``added``."""
         self.base_index = 0
         """The index of the newest base backup, or 0 if there is none."""
@@ -206,13 +208,13 @@ class ArchiveWriter:
             holder = int(held.note) if held.note.isdigit() else None
             raise DirectoryLockedError(path, holder, "archive") from None
         except OSError as error:
-            raise explain(error, path, "archive") from error
+            raise to_directory_error(error, path, "archive") from error
         writer = cls(path, cluster_id, files, lock)
         try:
             writer._resume()
         except OSError as error:
             writer.close()
-            raise explain(error, path, "archive") from error
+            raise to_directory_error(error, path, "archive") from error
         except BaseException:
             writer.close()
             raise
@@ -234,7 +236,9 @@ class ArchiveWriter:
             self._resume_entries(newest)
         except CorruptionError as error:
             self.unusable = str(error)
-            self._stand_at(Place(newest.last, 0), 0)  # position taken from the file names; the run cannot continue
+            self._set_position(
+                LogPosition(newest.last, 0), 0
+            )  # position taken from the file names; the run cannot continue
         if not newest.bases and not newest.entries:
             self.unusable = f"run {newest.number} has no file"
 
@@ -245,7 +249,7 @@ class ArchiveWriter:
         self._check_cluster(base.origin.cluster_id, run.bases[-1].path)
         self.base_index, self.base_taken_ms = base.origin.index, base.origin.taken_ms
         first = base if len(run.bases) == 1 else base_info(self._files, run.bases[0].path)
-        self._stand_at(Place(first.origin.index, first.origin.term), first.facts.stamp_ms)
+        self._set_position(LogPosition(first.origin.index, first.origin.term), first.facts.stamp_ms)
 
     def _resume_entries(self, run: Run) -> None:
         if not run.entries:
@@ -253,7 +257,7 @@ class ArchiveWriter:
         header = header_of(self._files, run.entries[-1].path)
         self._check_cluster(header.cluster_id, run.entries[-1].path)
         self._chain = header.digest
-        self._stand_at(Place(header.last, header.last_term), header.last_stamp_ms)
+        self._set_position(LogPosition(header.last, header.last_term), header.last_stamp_ms)
 
     def _check_cluster(self, cluster_id: str, path: str) -> None:
         if cluster_id != self.cluster_id:
@@ -261,11 +265,13 @@ class ArchiveWriter:
                 f"{path} belongs to cluster {cluster_id!r}, not {self.cluster_id!r}; use a separate archive"
             )
 
-    def _stand_at(self, place: Place, stamp_ms: int) -> None:
-        self.archived = self.added = place
-        self.stamp_ms = stamp_ms
+    def _set_position(self, position: LogPosition, stamp_ms: int) -> None:
+        self.archived = self.added = position
+        self.timestamp_ms = stamp_ms
 
-    def begin_run(self, origin: Origin | None, read: Callable[[int, int], bytes], observer: Observer) -> None:
+    def begin_run(
+        self, origin: BackupHeader | None, read: Callable[[int, int], bytes], observer: ContentObserver
+    ) -> None:
         """Start a new run with a base backup of ``origin`` (see :func:`stream_backup`), or at entry 1 if None."""
         self._check_empty()
         empty = self.run and self._is_empty(self.run)
@@ -273,19 +279,21 @@ class ArchiveWriter:
         self._files.make_dir(self._directory)
         self.unusable, self._chain = "", NO_CHAIN
         self.base_index = self.base_taken_ms = 0
-        self._stand_at(Place(0, 0), 0)
+        self._set_position(LogPosition(0, 0), 0)
         if origin is not None:
             base = self.add_base(origin, read, observer)
-            self._stand_at(Place(origin.index, origin.term), base.facts.stamp_ms)
+            self._set_position(LogPosition(origin.index, origin.term), base.facts.stamp_ms)
 
-    def add_base(self, origin: Origin, read: Callable[[int, int], bytes], observer: Observer) -> BackupInfo:
+    def add_base(
+        self, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
+    ) -> BackupInfo:
         """Add a base backup to the current run. Raises the same errors as :func:`save_backup`."""
         name = f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}"
         info = save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
         self.base_index, self.base_taken_ms = origin.index, origin.taken_ms
         return info
 
-    def add(self, entries: Iterable[Archived]) -> None:
+    def add(self, entries: Iterable[ArchivedEntry]) -> None:
         """Buffer entries that follow ``added``, without writing to disk.
 
         Raises ArchiveError at the first entry that does not follow its predecessor.
@@ -294,15 +302,15 @@ class ArchiveWriter:
             raise ArchiveError("a run must be started first")
         for entry in entries:
             at = self.added
-            if entry.index != at.index + 1 or entry.term < at.term or entry.stamp_ms < self.stamp_ms:
+            if entry.index != at.index + 1 or entry.term < at.term or entry.stamp_ms < self.timestamp_ms:
                 raise ArchiveError(f"entry {entry.index} of term {entry.term} does not follow {at.index} of {at.term}")
             if self._writer is None:
                 self._writer = EntriesWriter(self.cluster_id, at.term, self._chain)
             self._writer.add(entry)
-            self.added, self.stamp_ms = Place(entry.index, entry.term), entry.stamp_ms
+            self.added, self.timestamp_ms = LogPosition(entry.index, entry.term), entry.stamp_ms
 
     @property
-    def open_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The uncompressed size of the buffered entries."""
         return self._writer.raw_bytes if self._writer else 0
 

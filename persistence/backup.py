@@ -36,7 +36,7 @@ SUFFIX = ".backup"
 PART_SUFFIX = ".part"
 JSON_BYTES_MAX = 64 << 10
 """A header or trailer that declares a larger size is corrupt."""
-PIECE_BYTES = 256 << 10
+CHUNK_BYTES = 256 << 10
 """The number of bytes requested from the source per read."""
 
 _PREFIX = Struct("<8sIII")
@@ -60,7 +60,7 @@ class EventualPart:
 
 
 @dataclass(frozen=True, slots=True)
-class Origin:
+class BackupHeader:
     """The header of a backup: the cluster, node and log position that it was taken from."""
 
     cluster_id: str
@@ -83,7 +83,7 @@ class Origin:
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class BackupTrailer:
     """The trailer of a backup: statistics derived from the snapshot's content."""
 
     stamp_ms: int
@@ -93,7 +93,7 @@ class Facts:
     """The uncompressed size of the snapshot."""
 
 
-class Observer(Protocol):
+class ContentObserver(Protocol):
     """Parses snapshot content as it streams past, because this package treats that content as opaque."""
 
     def feed(self, piece: bytes) -> None: ...
@@ -106,13 +106,13 @@ class Observer(Protocol):
 class BackupInfo:
     """The header, trailer and size of a complete backup."""
 
-    origin: Origin
-    facts: Facts
+    origin: BackupHeader
+    facts: BackupTrailer
     size_bytes: int
 
 
 def stream_backup(
-    write: Callable[[bytes], None], origin: Origin, read: Callable[[int, int], bytes], observer: Observer
+    write: Callable[[bytes], None], origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
 ) -> BackupInfo:
     """Write a backup of the snapshot that ``read(offset, length)`` returns, reading each byte once and in order.
 
@@ -121,27 +121,32 @@ def stream_backup(
     The data is verified, including decompression, as it streams. Raises CorruptSnapshotError if it is corrupt or does
     not match ``origin``, and SnapshotError if it ends early. The output is then not a valid backup.
     """
-    passing = _Passing(f"the snapshot of entry {origin.index}", origin.snapshot_bytes, read, write)
-    passing.put(_encode_header(origin))
-    content = SnapshotContent(passing)
-    _check_origin(passing.path, content.meta, origin)
+    tee = _TeeReader(f"the snapshot of entry {origin.index}", origin.snapshot_bytes, read, write)
+    tee.put(_encode_header(origin))
+    content = SnapshotContent(tee)
+    _check_origin(tee.path, content.meta, origin)
     for piece in content:
         observer.feed(piece)
     stamp_ms, keys = observer.finish()
-    facts = Facts(stamp_ms, keys, content.content_bytes)
+    facts = BackupTrailer(stamp_ms, keys, content.content_bytes)
     if origin.eventual is not None:
         start, size = origin.snapshot_bytes, origin.eventual.snapshot_bytes
-        second = _Passing("the eventual snapshot", size, lambda at, length: read(start + at, length), passing.put)
+        second = _TeeReader("the eventual snapshot", size, lambda at, length: read(start + at, length), tee.put)
         for _ in SnapshotContent(second):
             pass
     text = _encode_json(facts)
-    passing.put(_TRAILER.pack(len(text), crc32c(text)) + text)
-    passing.put(_U32.pack(passing.crc))
-    return BackupInfo(origin, facts, passing.put_bytes)
+    tee.put(_TRAILER.pack(len(text), crc32c(text)) + text)
+    tee.put(_U32.pack(tee.crc))
+    return BackupInfo(origin, facts, tee.put_bytes)
 
 
 def save_backup(
-    files: Files, directory: str, path: str, origin: Origin, read: Callable[[int, int], bytes], observer: Observer
+    files: Files,
+    directory: str,
+    path: str,
+    origin: BackupHeader,
+    read: Callable[[int, int], bytes],
+    observer: ContentObserver,
 ) -> BackupInfo:
     """Write a backup atomically to ``path`` in ``directory``: to a temporary file, then sync and rename.
 
@@ -175,18 +180,18 @@ class Backup:
     def __init__(self, file: Readable) -> None:
         self._file = file
         self.size_bytes = file.size()
-        prefix = self._take(0, _PREFIX.size)
+        prefix = self._read_exact(0, _PREFIX.size)
         magic, crc, version, length = _PREFIX.unpack(prefix)
         if magic != MAGIC:
-            raise self._damage(0, "it does not begin with a backup's header")
+            raise self._corruption(0, "it does not begin with a backup's header")
         if length > JSON_BYTES_MAX:
-            raise self._damage(16, f"a header of {length} bytes is declared")
-        rest = self._take(_PREFIX.size, length)
+            raise self._corruption(16, f"a header of {length} bytes is declared")
+        rest = self._read_exact(_PREFIX.size, length)
         if crc32c(rest, crc32c(prefix[12:])) != crc:
-            raise self._damage(8, "the checksum of the header does not match")
+            raise self._corruption(8, "the checksum of the header does not match")
         if not 1 <= version <= FORMAT_VERSION:
-            raise self._damage(12, f"format version {version} is unknown, this program reads 1 to {FORMAT_VERSION}")
-        self.origin = self._decode(rest, Origin, _PREFIX.size)
+            raise self._corruption(12, f"format version {version} is unknown, this program reads 1 to {FORMAT_VERSION}")
+        self.origin = self._decode(rest, BackupHeader, _PREFIX.size)
         if version > 1:
             self.origin = replace(self.origin, eventual=self._decode(rest, EventualPart, _PREFIX.size, "eventual"))
         self._header = prefix + rest
@@ -201,19 +206,19 @@ class Backup:
     def __iter__(self) -> Iterator[bytes]:
         crc = [crc32c(self._header)]
 
-        def note(data: bytes) -> None:
+        def sink(data: bytes) -> None:
             crc[0] = crc32c(data, crc[0])
 
-        content = SnapshotContent(self._snapshot(note), bytes_max=self.facts.content_bytes)
+        content = SnapshotContent(self._snapshot(sink), bytes_max=self.facts.content_bytes)
         yield from content
         stop = len(self._header) + self.origin.total_bytes
-        for at in range(len(self._header) + self.origin.snapshot_bytes, stop, PIECE_BYTES):
-            note(self._take(at, min(PIECE_BYTES, stop - at)))
+        for at in range(len(self._header) + self.origin.snapshot_bytes, stop, CHUNK_BYTES):
+            sink(self._read_exact(at, min(CHUNK_BYTES, stop - at)))
         end = self.size_bytes - _U32.size
         if crc32c(self._trailer[:-4], crc[0]) != _U32.unpack(self._trailer[-4:])[0]:
-            raise self._damage(end, "the checksum over the whole file does not match")
+            raise self._corruption(end, "the checksum over the whole file does not match")
         if content.content_bytes != self.facts.content_bytes:
-            raise self._damage(end, "the snapshot size does not match the trailer")
+            raise self._corruption(end, "the snapshot size does not match the trailer")
 
     def eventual_content(self) -> Iterator[bytes]:
         """Yield the content of the eventual part, if any. Verification is complete only when the iteration ends."""
@@ -222,46 +227,52 @@ class Backup:
             part = _Slice(self._file, start, self.origin.eventual.snapshot_bytes)
             yield from SnapshotContent(part, bytes_max=declared_bytes(part))
 
-    def _snapshot(self, note: Callable[[bytes], None] | None) -> _Passing:
+    def _snapshot(self, sink: Callable[[bytes], None] | None) -> _TeeReader:
         start, size = len(self._header), self.origin.snapshot_bytes
-        return _Passing(self._file.path, size, lambda at, length: self._file.pread(length, start + at), note)
+        return _TeeReader(self._file.path, size, lambda at, length: self._file.pread(length, start + at), sink)
 
-    def _read_trailer(self, at: int) -> tuple[bytes, Facts]:
-        length, crc = _TRAILER.unpack(self._take(at, _TRAILER.size))
+    def _read_trailer(self, at: int) -> tuple[bytes, BackupTrailer]:
+        length, crc = _TRAILER.unpack(self._read_exact(at, _TRAILER.size))
         if length > JSON_BYTES_MAX:
-            raise self._damage(at, f"a trailer of {length} bytes is declared")
-        trailer = self._take(at, _TRAILER.size + length + _U32.size)
+            raise self._corruption(at, f"a trailer of {length} bytes is declared")
+        trailer = self._read_exact(at, _TRAILER.size + length + _U32.size)
         text = trailer[_TRAILER.size : -_U32.size]
         if crc32c(text) != crc:
-            raise self._damage(at, "the checksum of the trailer does not match")
+            raise self._corruption(at, "the checksum of the trailer does not match")
         if at + len(trailer) != self.size_bytes:
-            raise self._damage(at + len(trailer), "the file is longer than its header declares")
-        return trailer, self._decode(text, Facts, at + _TRAILER.size)
+            raise self._corruption(at + len(trailer), "the file is longer than its header declares")
+        return trailer, self._decode(text, BackupTrailer, at + _TRAILER.size)
 
-    def _take(self, at: int, length: int) -> bytes:
+    def _read_exact(self, at: int, length: int) -> bytes:
         data = self._file.pread(min(length, self.size_bytes - at), at) if at < self.size_bytes else b""
         if len(data) < length:
-            raise self._damage(self.size_bytes, f"the file ends after {self.size_bytes} bytes")
+            raise self._corruption(self.size_bytes, f"the file ends after {self.size_bytes} bytes")
         return data
 
     def _decode(self, text: bytes, kind: type[T], at: int, within: str = "") -> T:
-        scalars = [one for one in fields(kind) if one.name != "eventual"]
+        scalars = [field for field in fields(kind) if field.name != "eventual"]
         try:
             found = json.loads(text)[within] if within else json.loads(text)
-            made = kind(**{one.name: found[one.name] for one in scalars if one.default is MISSING or one.name in found})
-            if any(type(getattr(made, one.name)).__name__ != one.type for one in scalars):
+            decoded = kind(
+                **{
+                    scalar.name: found[scalar.name]
+                    for scalar in scalars
+                    if scalar.default is MISSING or scalar.name in found
+                }
+            )
+            if any(type(getattr(decoded, scalar.name)).__name__ != scalar.type for scalar in scalars):
                 raise TypeError("a field has the wrong type")
-            if any(isinstance(value, int) and value < 0 for value in asdict(made).values()):
+            if any(isinstance(value, int) and value < 0 for value in asdict(decoded).values()):
                 raise ValueError("a number is negative")
         except (ValueError, TypeError, KeyError, RecursionError) as error:
-            raise self._damage(at, f"the backup metadata is invalid: {error!r}") from error
-        return made
+            raise self._corruption(at, f"the backup metadata is invalid: {error!r}") from error
+        return decoded
 
-    def _damage(self, offset: int, reason: str) -> CorruptBackupError:
+    def _corruption(self, offset: int, reason: str) -> CorruptBackupError:
         return CorruptBackupError(self._file.path, offset, reason)
 
 
-def show_time(stamp_ms: int) -> str:
+def format_timestamp(stamp_ms: int) -> str:
     """Format a timestamp as ``2026-11-21T14:03:07.250Z``, or as milliseconds if it is out of calendar range."""
     if not stamp_ms:
         return "no time"
@@ -293,18 +304,18 @@ class _Slice:
         return self._file.pread(max(0, min(length, self._size - offset)), self._start + offset)
 
 
-class _Passing:
+class _TeeReader:
     """A forward-only, file-like view of a snapshot stream that checksums each byte and copies it to a sink."""
 
     def __init__(
-        self, path: str, size: int, read: Callable[[int, int], bytes], note: Callable[[bytes], None] | None
+        self, path: str, size: int, read: Callable[[int, int], bytes], sink: Callable[[bytes], None] | None
     ) -> None:
         self.path = path
         self.crc = 0
         self.put_bytes = 0
         self._size = size
         self._read = read
-        self._note = note
+        self._sink = sink
         self._buffer = bytearray()
         self._fetched = 0
 
@@ -312,8 +323,8 @@ class _Passing:
         """Add ``data`` to the running checksum and pass it to the sink."""
         self.crc = crc32c(data, self.crc)
         self.put_bytes += len(data)
-        if self._note is not None:
-            self._note(data)
+        if self._sink is not None:
+            self._sink(data)
 
     def size(self) -> int:
         return self._size
@@ -322,7 +333,7 @@ class _Passing:
         if offset != self._fetched - len(self._buffer):
             raise ValueError("a snapshot stream is read forward only")
         while len(self._buffer) < length and self._fetched < self._size:
-            data = self._read(self._fetched, min(max(length, PIECE_BYTES), self._size - self._fetched))
+            data = self._read(self._fetched, min(max(length, CHUNK_BYTES), self._size - self._fetched))
             if not data:
                 raise SnapshotError(f"{self.path} ended after {self._fetched} of {self._size} bytes")
             self._fetched += len(data)
@@ -333,7 +344,7 @@ class _Passing:
         return found
 
 
-def _check_origin(path: str, meta: SnapshotMeta, origin: Origin) -> None:
+def _check_origin(path: str, meta: SnapshotMeta, origin: BackupHeader) -> None:
     if (meta.index, meta.term) != (origin.index, origin.term):
         raise CorruptSnapshotError(
             path,
@@ -342,12 +353,12 @@ def _check_origin(path: str, meta: SnapshotMeta, origin: Origin) -> None:
         )
 
 
-def _encode_json(value: Origin | Facts) -> bytes:
-    found: dict[str, Any] = {name: one for name, one in asdict(value).items() if one is not None}
+def _encode_json(value: BackupHeader | BackupTrailer) -> bytes:
+    found: dict[str, Any] = {name: item for name, item in asdict(value).items() if item is not None}
     return json.dumps(found, sort_keys=True).encode()
 
 
-def _encode_header(origin: Origin) -> bytes:
+def _encode_header(origin: BackupHeader) -> bytes:
     rest = _encode_json(origin)
     checked = Struct("<II").pack(FORMAT_VERSION if origin.eventual else 1, len(rest)) + rest
     return MAGIC + _U32.pack(crc32c(checked)) + checked

@@ -7,15 +7,15 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from persistence.spares import Spares
+from persistence.spares import SparePool
 
-PREPARE_AGAIN_S = 1.0
+PREALLOCATE_RETRY_S = 1.0
 """The delay after a failed attempt to preallocate a segment."""
 EVERYSEC_S = 1.0
 """The maximum time between two syncs with fsync=everysec."""
 
 
-class Rounds(Protocol):
+class CommitTarget(Protocol):
     """The part of the write-ahead log that the committer drives."""
 
     failed: Exception | None
@@ -33,8 +33,8 @@ class Committer:
 
     def __init__(
         self,
-        log: Rounds,
-        spares: Spares,
+        log: CommitTarget,
+        spares: SparePool,
         fsync: str,
         on_durable: Callable[[int], None],
         on_failed: Callable[[Exception], None],
@@ -44,16 +44,16 @@ class Committer:
         self._on_durable = on_durable
         self._on_failed = on_failed
         self._requested = False
-        self._sync_asked = False
+        self._sync_requested = False
         self._written = False
         self._stopping = False
         self._wake = threading.Lock()  # a binary semaphore: far cheaper for the owner than a Condition
         self._wake.acquire()
         self._thread = threading.Thread(target=self._run, name="wal-committer", daemon=True)
-        self._preparer = Preparer(spares)
+        self._preallocator = Preallocator(spares)
 
     def start(self) -> None:
-        self._preparer.start()
+        self._preallocator.start()
         self._thread.start()
 
     def request(self) -> None:
@@ -68,7 +68,7 @@ class Committer:
 
     def request_fsync(self) -> None:
         """Request a round that syncs regardless of the fsync setting."""
-        self._sync_asked = True
+        self._sync_requested = True
         self.request()
 
     def sync_later(self) -> None:
@@ -83,18 +83,18 @@ class Committer:
         self.request()
         if threading.current_thread() is not self._thread:
             self._thread.join()
-        self._preparer.stop()
+        self._preallocator.stop()
 
     def _run(self) -> None:
         synced_at = time.monotonic()
         unsynced = False
         while not self._stopping:
-            patience_s = max(0.0, synced_at + EVERYSEC_S - time.monotonic()) if unsynced else -1
-            requested = self._wake.acquire(timeout=patience_s)
+            timeout_s = max(0.0, synced_at + EVERYSEC_S - time.monotonic()) if unsynced else -1
+            requested = self._wake.acquire(timeout=timeout_s)
             self._requested = self._requested and not requested
-            asked, self._sync_asked = self._sync_asked, False  # before the round takes what is buffered
+            forced, self._sync_requested = self._sync_requested, False  # before the round takes what is buffered
             overdue = unsynced and time.monotonic() >= synced_at + EVERYSEC_S
-            sync = self._fsync == "always" or asked or overdue
+            sync = self._fsync == "always" or forced or overdue
             if sync:
                 self._written = False  # cleared before the round, so that later writes request another sync
             self._log.run_round(sync=sync)
@@ -106,16 +106,16 @@ class Committer:
                 return
             self._on_durable(self._log.durable_sequence)
             self._log.retire_segments()
-            self._preparer.request()
+            self._preallocator.request()
 
 
-class Preparer:
+class Preallocator:
     """Keeps a zero-filled segment ready, so that a segment rollover costs only a rename."""
 
-    def __init__(self, spares: Spares) -> None:
+    def __init__(self, spares: SparePool) -> None:
         self._spares = spares
         self._stopping = False
-        self._again_at = 0.0
+        self._retry_at = 0.0
         self._wake = threading.Semaphore(0)
         self._thread = threading.Thread(target=self._run, name="wal-preparer", daemon=True)
 
@@ -124,7 +124,7 @@ class Preparer:
         self.request()
 
     def request(self) -> None:
-        if self._spares.wanted and time.monotonic() >= self._again_at:
+        if self._spares.needs_spare and time.monotonic() >= self._retry_at:
             self._wake.release()
 
     def stop(self) -> None:
@@ -137,10 +137,10 @@ class Preparer:
             self._wake.acquire()
             if self._stopping:
                 return
-            if self._spares.wanted and time.monotonic() >= self._again_at:
+            if self._spares.needs_spare and time.monotonic() >= self._retry_at:
                 try:
                     self._spares.prepare(lambda: self._stopping)
                 except OSError as error:
                     # Preallocation is optional. The committer reports failures that actually affect the log.
-                    self._spares.reserve.note(error, "preparing a segment of the log")
-                    self._again_at = time.monotonic() + PREPARE_AGAIN_S
+                    self._spares.reserve.record_shortage(error, "preparing a segment of the log")
+                    self._retry_at = time.monotonic() + PREALLOCATE_RETRY_S

@@ -42,11 +42,11 @@ _LOG_ID = re.compile("([0-9a-f]{16})?")
 IDENTITY, LOCK, LOG, SNAPSHOTS = "identity", "lock", "log", "snapshots"
 _IDENTITY_PART = IDENTITY + ".part"
 DAMAGED = "damaged-"
-NOTES = "report.json"
+REPORT_FILE = "report.json"
 REPAIRS_MAX = 16
 """The number of former disk ids kept. Peers know the node by one of them until they have readmitted it."""
-LOG_GONE = "this node's log is missing: it was removed or its file system is not mounted"
-LOG_OF_OTHERS = (
+LOG_MISSING = "this node's log is missing: it was removed or its file system is not mounted"
+LOG_REPLACED = (
     "the log does not belong to this disk: it was replaced, perhaps by the log of an earlier disk of this node"
 )
 
@@ -63,7 +63,7 @@ _REMEDIES = {
 }
 
 
-def explain(error: OSError, path: str, what: str = "data directory") -> DirectoryError:
+def to_directory_error(error: OSError, path: str, what: str = "data directory") -> DirectoryError:
     """Convert an OSError into a DirectoryError whose message says how to fix the problem."""
     remedy = _REMEDIES.get(error.errno or 0, os.strerror(error.errno) if error.errno else str(error))
     if error.errno == errno.ENOENT and error.filename and Path(error.filename).is_symlink():
@@ -128,13 +128,13 @@ class DataDirectory:
             return ""
         numbers = [number for name in self._log_names() if (number := segment_number(name)) is not None]
         if not numbers:
-            return LOG_GONE
+            return LOG_MISSING
         path = join(self.log_path, segment_name(max(numbers)))
         try:
             header = decode_segment_header(_read_file(path, self._files, DATA_START), path, max(numbers))
         except CorruptLogError:
             return ""
-        return LOG_OF_OTHERS if header.salt != self.log_salt else ""
+        return LOG_REPLACED if header.salt != self.log_salt else ""
 
     def _log_names(self) -> list[str]:
         try:
@@ -155,14 +155,14 @@ class DataDirectory:
         try:
             files.make_dir(path)
         except OSError as error:
-            raise explain(error, path) from error
-        wanted = Identity(node_id, cluster_id, new_disk_id)
-        directory = cls._lock_and(path, files, lambda: _check_or_create(path, wanted, files))
+            raise to_directory_error(error, path) from error
+        expected = Identity(node_id, cluster_id, new_disk_id)
+        directory = cls._lock_and_identify(path, files, lambda: _check_or_create(path, expected, files))
         try:
             directory.finish_setting_aside()
         except OSError as error:
             directory.close()
-            raise explain(error, path) from error
+            raise to_directory_error(error, path) from error
         except BaseException:
             directory.close()
             raise
@@ -179,14 +179,14 @@ class DataDirectory:
         try:
             files.make_dir(path)
         except OSError as error:
-            raise explain(error, path) from error
+            raise to_directory_error(error, path) from error
 
         def begin() -> tuple[Identity, bool]:
-            refuse_content(path, files)
+            require_empty(path, files)
             _write_identity(path, identity, files)
             return identity, True
 
-        return cls._lock_and(path, files, begin)
+        return cls._lock_and_identify(path, files, begin)
 
     @classmethod
     def open_stopped(cls, path: str, files: Files | None = None) -> DataDirectory:
@@ -197,21 +197,23 @@ class DataDirectory:
         files = files or OsFiles()
         if not files.exists(join(path, IDENTITY)):
             raise IdentityError(f"{path} has no identity file: it is not the data directory of a node")
-        return cls._lock_and(path, files, lambda: (_read_identity(path, files), False))
+        return cls._lock_and_identify(path, files, lambda: (_read_identity(path, files), False))
 
     @classmethod
-    def _lock_and(cls, path: str, files: Files, identify: Callable[[], tuple[Identity, bool]]) -> DataDirectory:
+    def _lock_and_identify(
+        cls, path: str, files: Files, identify: Callable[[], tuple[Identity, bool]]
+    ) -> DataDirectory:
         try:
             lock = files.lock(join(path, LOCK), str(os.getpid()).encode())
         except LockHeldError as held:
             raise DirectoryLockedError(path, int(held.note) if held.note.isdigit() else None) from None
         except OSError as error:
-            raise explain(error, path) from error
+            raise to_directory_error(error, path) from error
         try:
             identity, created = identify()
         except OSError as error:
             lock.release()
-            raise explain(error, path) from error
+            raise to_directory_error(error, path) from error
         except BaseException:
             lock.release()
             raise
@@ -224,13 +226,15 @@ class DataDirectory:
         an earlier :meth:`set_aside` was interrupted.
         """
         if self.identity.aside:
-            raise IdentityError(f"the data in {self.path} is being moved aside to {self.identity.aside}; finish that first")
-        self._identify(self.identity._replace(disk_id=disk_id, next_cluster_id=cluster_id))
+            raise IdentityError(
+                f"the data in {self.path} is being moved aside to {self.identity.aside}; finish that first"
+            )
+        self._set_identity(self.identity._replace(disk_id=disk_id, next_cluster_id=cluster_id))
 
     def finish_move(self) -> None:
         """Make the target of :meth:`begin_move` the directory's cluster."""
-        there = self.identity.next_cluster_id
-        self._identify(self.identity._replace(cluster_id=there, next_cluster_id="", repairs=()))
+        target = self.identity.next_cluster_id
+        self._set_identity(self.identity._replace(cluster_id=target, next_cluster_id="", repairs=()))
 
     def begin_log(self, salt: int) -> None:
         """Record the log's salt durably. Call this after opening the log and before writing a term, vote or entry.
@@ -239,7 +243,7 @@ class DataDirectory:
         lost. A log without a salt (0) cannot be tracked. The identity is written only once per log. Raises OSError.
         """
         if salt != self.log_salt:
-            self._identify(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
+            self._set_identity(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
 
     def set_aside(self, new_disk_id: str, notes: bytes) -> str:
         """Move the log and snapshots aside, continue empty under ``new_disk_id`` (random), and return their new path.
@@ -252,14 +256,14 @@ class DataDirectory:
             raise IdentityError(
                 f"{self.path} is being moved to cluster {old.next_cluster_id!r}; finish that recovery first"
             )
-        name = self._next_aside()
+        name = self._next_damaged_dir()
         target = join(self.path, name)
         self._files.make_dir(target)
-        write_file(target, NOTES, notes, self._files)
+        write_file(target, REPORT_FILE, notes, self._files)
         _write_identity(target, old, self._files)
         former = dict.fromkeys((*old.repairs, old.disk_id))
         repairs = tuple(former)[-REPAIRS_MAX:]
-        self._identify(old._replace(disk_id=new_disk_id, repairs=repairs, aside=name, log_id=""))
+        self._set_identity(old._replace(disk_id=new_disk_id, repairs=repairs, aside=name, log_id=""))
         self.finish_setting_aside()
         return target
 
@@ -273,29 +277,29 @@ class DataDirectory:
                 self._files.rename(source, join(target, LOG if source == self.log_path else SNAPSHOTS))
         self._files.fsync_dir(target)
         self._files.fsync_dir(self.path)
-        self._identify(self.identity._replace(aside=""))
+        self._set_identity(self.identity._replace(aside=""))
 
-    def asides(self) -> list[str]:
+    def damaged_dirs(self) -> list[str]:
         """Return the paths of the ``damaged-N`` directories, oldest first."""
         numbers = [name.removeprefix(DAMAGED) for name in self._files.listdir(self.path) if name.startswith(DAMAGED)]
         return [join(self.path, DAMAGED + number) for number in sorted(filter(str.isdecimal, numbers), key=int)]
 
-    def notes(self) -> bytes:
+    def damage_report(self) -> bytes:
         """Return the report from the newest ``damaged-N`` directory that has one, or empty bytes."""
-        for path in reversed(self.asides()):
-            if self._files.exists(join(path, NOTES)):
-                return _read_file(join(path, NOTES), self._files)
+        for path in reversed(self.damaged_dirs()):
+            if self._files.exists(join(path, REPORT_FILE)):
+                return _read_file(join(path, REPORT_FILE), self._files)
         return b""
 
-    def _next_aside(self) -> str:
+    def _next_damaged_dir(self) -> str:
         """Return a new ``damaged-N`` name, or reuse a directory that a crash left before any data was moved into it."""
-        newest = self.asides()[-1:]
+        newest = self.damaged_dirs()[-1:]
         for path in newest:
             if not any(self._files.exists(join(path, name)) for name in (LOG, SNAPSHOTS)):
                 return path.rpartition("/")[2]
         return f"{DAMAGED}{int(newest[0].rpartition(DAMAGED)[2]) + 1 if newest else 1}"
 
-    def _identify(self, identity: Identity) -> None:
+    def _set_identity(self, identity: Identity) -> None:
         _write_identity(self.path, identity, self._files)
         self.identity = identity
 
@@ -316,18 +320,18 @@ class DataDirectory:
         self.close()
 
 
-def refuse_content(path: str, files: Files) -> None:
+def require_empty(path: str, files: Files) -> None:
     """Raise IdentityError unless the directory ``path`` is empty."""
-    there = [name for name in files.listdir(path) if name != LOCK]
-    if there:
-        raise IdentityError(f"{path} holds {', '.join(there[:3])}; choose a new directory, or empty this one")
+    names = [name for name in files.listdir(path) if name != LOCK]
+    if names:
+        raise IdentityError(f"{path} holds {', '.join(names[:3])}; choose a new directory, or empty this one")
 
 
-def _check_or_create(path: str, wanted: Identity, files: Files) -> tuple[Identity, bool]:
+def _check_or_create(path: str, expected: Identity, files: Files) -> tuple[Identity, bool]:
     """Validate or create the identity file, and return (identity, whether it was created)."""
     names = files.listdir(path)
     if IDENTITY in names:
-        found = _check_identity(path, wanted, files)
+        found = _check_identity(path, expected, files)
         part = join(path, _IDENTITY_PART)
         if files.exists(part):  # left by a process that died while writing it
             files.unlink(part)
@@ -338,8 +342,8 @@ def _check_or_create(path: str, wanted: Identity, files: Files) -> tuple[Identit
             f"{path} holds {', '.join(others[:3])} but no identity file, so the owner of the data is unknown; "
             "choose an empty directory, or restore the identity file from a backup"
         )
-    _write_identity(path, wanted, files)
-    return wanted, True
+    _write_identity(path, expected, files)
+    return expected, True
 
 
 def _write_identity(path: str, identity: Identity, files: Files) -> None:
@@ -381,12 +385,12 @@ def _checksum(fields: dict[str, object]) -> int:
     return crc32c(json.dumps(fields, sort_keys=True).encode())
 
 
-def _check_identity(path: str, wanted: Identity, files: Files) -> Identity:
+def _check_identity(path: str, expected: Identity, files: Files) -> Identity:
     """Return the stored identity if its node and cluster match ``wanted``. Add a disk id if it predates them."""
     found = _read_identity(path, files)
-    if found.node_id != wanted.node_id:
+    if found.node_id != expected.node_id:
         raise IdentityError(
-            f"{path} belongs to node {found.node_id!r}, this is node {wanted.node_id!r}; "
+            f"{path} belongs to node {found.node_id!r}, this is node {expected.node_id!r}; "
             "start it with its own node id, or choose another directory"
         )
     if found.next_cluster_id:
@@ -395,15 +399,15 @@ def _check_identity(path: str, wanted: Identity, files: Files) -> Identity:
             "interrupted; run the same recovery again before starting the node (if it was a restore, empty the directory "
             "and restore again)"
         )
-    if found.cluster_id != wanted.cluster_id:
+    if found.cluster_id != expected.cluster_id:
         raise IdentityError(
-            f"{path} belongs to cluster {found.cluster_id!r}, this is cluster {wanted.cluster_id!r}; start it with its own "
+            f"{path} belongs to cluster {found.cluster_id!r}, this is cluster {expected.cluster_id!r}; start it with its own "
             f"cluster id (the setting cluster_id = {found.cluster_id}; if omitted, it is derived from the members in peers), or "
             "choose another directory"
         )
     if not found.disk_id:
-        _write_identity(path, wanted, files)
-        return wanted
+        _write_identity(path, expected, files)
+        return expected
     return found
 
 

@@ -42,7 +42,7 @@ _RECORD = Struct("<QQQI")
 
 
 @dataclass(frozen=True, slots=True)
-class Archived:
+class ArchivedEntry:
     """A log entry with its timestamp."""
 
     index: int
@@ -95,15 +95,15 @@ class EntriesWriter:
         self._chain = chain
         self._compressor = zstandard.ZstdCompressor(level=LEVEL).compressobj()
         self._body = bytearray()
-        self._first: Archived | None = None
-        self._last: Archived | None = None
+        self._first: ArchivedEntry | None = None
+        self._last: ArchivedEntry | None = None
         self.raw_bytes = 0
 
     @property
     def is_empty(self) -> bool:
         return self._first is None
 
-    def add(self, entry: Archived) -> None:
+    def add(self, entry: ArchivedEntry) -> None:
         """Append an entry. The caller ensures that indexes are contiguous and timestamps never decrease."""
         payload = entry.payload
         self._body += self._compressor.compress(_RECORD.pack(entry.index, entry.term, entry.stamp_ms, len(payload)))
@@ -125,13 +125,13 @@ class EntriesWriter:
 
 def read_header(file: Readable) -> EntriesHeader:
     """Read and verify the header, and check it against the file size. Raises CorruptArchiveError."""
-    prefix = _take(file, 0, _PREFIX.size)
+    prefix = _read_exact(file, 0, _PREFIX.size)
     magic, crc, version, length = _PREFIX.unpack(prefix)
     if magic != MAGIC:
         raise CorruptArchiveError(file.path, 0, "it does not begin with the header of archived entries")
     if not _FIELDS.size <= length <= _FIELDS.size + CLUSTER_ID_BYTES_MAX:
         raise CorruptArchiveError(file.path, 16, f"a header of {length} bytes is declared")
-    rest = _take(file, _PREFIX.size, length)
+    rest = _read_exact(file, _PREFIX.size, length)
     if crc32c(rest, crc32c(prefix[12:])) != crc:
         raise CorruptArchiveError(file.path, 8, "the checksum of the header does not match")
     if version != FORMAT_VERSION:
@@ -144,72 +144,72 @@ def read_header(file: Readable) -> EntriesHeader:
     return header
 
 
-def read_entries(file: Readable) -> Iterator[Archived]:
+def read_entries(file: Readable) -> Iterator[ArchivedEntry]:
     """Verify the body checksum, then yield the entries one at a time. Raises CorruptArchiveError."""
     header = read_header(file)
     start = file.size() - header.body_bytes
     crc = 0
     for at in range(start, file.size(), READ_BYTES):
-        crc = crc32c(_take(file, at, min(READ_BYTES, file.size() - at)), crc)
+        crc = crc32c(_read_exact(file, at, min(READ_BYTES, file.size() - at)), crc)
     if crc != header.body_crc:
         raise CorruptArchiveError(file.path, start, "the checksum of the entries does not match")
     expected = header.first
-    records = _Records(file, start, header.raw_bytes)
-    while records.left:
+    records = _BodyReader(file, start, header.raw_bytes)
+    while records.remaining:
         index, term, stamp_ms, length = _RECORD.unpack(records.take(_RECORD.size))
         if index != expected:
-            raise records.damage(f"found entry {index} where {expected} was expected")
-        yield Archived(index, term, stamp_ms, records.take(length))
+            raise records.corruption(f"found entry {index} where {expected} was expected")
+        yield ArchivedEntry(index, term, stamp_ms, records.take(length))
         expected += 1
     if expected != header.last + 1:
-        raise records.damage(f"it ends with entry {expected - 1}, its header says {header.last}")
+        raise records.corruption(f"it ends with entry {expected - 1}, its header says {header.last}")
     records.finish()
 
 
-class _Records:
+class _BodyReader:
     """Reads the decompressed body sequentially, never past its declared length."""
 
     def __init__(self, file: Readable, start: int, raw_bytes: int) -> None:
-        self.left = raw_bytes
+        self.remaining = raw_bytes
         self._file = file
-        self._at = start
+        self._offset = start
         decompressor = zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX)
         self._read: Callable[[int], bytes] = decompressor.stream_reader(self, read_size=READ_BYTES).read
 
     def read(self, size: int = -1) -> bytes:
         """Supply compressed bytes to the decompressor, which treats this object as a file."""
-        data = self._file.pread(READ_BYTES if size < 0 else size, self._at)
-        self._at += len(data)
+        data = self._file.pread(READ_BYTES if size < 0 else size, self._offset)
+        self._offset += len(data)
         return data
 
     def take(self, length: int) -> bytes:
-        if length > self.left:
-            raise self.damage(f"a record of {length} bytes is declared, {self.left} are left")
-        self.left -= length
+        if length > self.remaining:
+            raise self.corruption(f"a record of {length} bytes is declared, {self.remaining} are left")
+        self.remaining -= length
         pieces = []
         while length:
-            piece = self._piece(min(length, READ_BYTES))
+            piece = self._read_chunk(min(length, READ_BYTES))
             if not piece:
-                raise self.damage("the entries end early")
+                raise self.corruption("the entries end early")
             pieces.append(piece)
             length -= len(piece)
         return b"".join(pieces)
 
     def finish(self) -> None:
-        if self._piece(1):
-            raise self.damage("more entries follow than the header says")
+        if self._read_chunk(1):
+            raise self.corruption("more entries follow than the header says")
 
-    def _piece(self, length: int) -> bytes:
+    def _read_chunk(self, length: int) -> bytes:
         try:
             return self._read(length)
         except zstandard.ZstdError as error:
-            raise self.damage(f"it does not decompress: {error}") from error
+            raise self.corruption(f"it does not decompress: {error}") from error
 
-    def damage(self, reason: str) -> CorruptArchiveError:
-        return CorruptArchiveError(self._file.path, self._at, reason)
+    def corruption(self, reason: str) -> CorruptArchiveError:
+        return CorruptArchiveError(self._file.path, self._offset, reason)
 
 
-def _take(file: Readable, at: int, length: int) -> bytes:
+def _read_exact(file: Readable, at: int, length: int) -> bytes:
     data = file.pread(length, at)
     if len(data) < length:
         raise CorruptArchiveError(file.path, file.size(), f"the file ends after {file.size()} bytes")

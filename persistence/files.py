@@ -77,7 +77,7 @@ class File(Protocol):
         """Make the content and the size durable."""
         ...
 
-    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:
+    def preallocate(self, size: int, cancelled: Callable[[], bool]) -> bool:
         """Fill the file with ``size`` durable zero bytes, so that later writes in that range need no new blocks.
 
         Poll ``cancelled`` between slices, and return False if it stopped the work.
@@ -111,7 +111,7 @@ class LockHeldError(Exception):
         super().__init__("the lock is held by another process")
 
 
-class Space(NamedTuple):
+class DiskSpace(NamedTuple):
     """The total and free bytes of a file system."""
 
     total: int
@@ -148,7 +148,7 @@ class Files(Protocol):
 
     def fsync_dir(self, path: str) -> None: ...
 
-    def space(self, path: str) -> Space:
+    def space(self, path: str) -> DiskSpace:
         """Return the total and free space of the file system that holds ``path``."""
         ...
 
@@ -215,12 +215,12 @@ class OsFile:
     def fdatasync(self) -> None:
         os.fdatasync(self._fd)
 
-    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:
+    def preallocate(self, size: int, cancelled: Callable[[], bool]) -> bool:
         # fallocate claims the blocks (and finds a full disk) at once, but leaves them "unwritten": the first
         # sync of each would have to change metadata. Real zeros make later syncs pure data writes.
         self._allocate(size)
         for offset in range(0, size, ZERO_SLICE_BYTES):
-            if give_up():
+            if cancelled():
                 return False
             started = time.monotonic()
             self._pwritev([_ZEROS[: size - offset]], offset, 0)
@@ -333,9 +333,9 @@ class OsFiles:
         finally:
             os.close(fd)
 
-    def space(self, path: str) -> Space:
+    def space(self, path: str) -> DiskSpace:
         found = os.statvfs(path)
-        return Space(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
+        return DiskSpace(found.f_blocks * found.f_frsize, found.f_bavail * found.f_frsize)
 
     def lock(self, path: str, note: bytes) -> OsFileLock:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

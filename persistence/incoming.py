@@ -29,7 +29,7 @@ from persistence.snapshot_file import (
     SEAL_BYTES,
     SUFFIX,
     WINDOW_BYTES_MAX,
-    Reader,
+    ChunkReader,
     SnapshotInfo,
 )
 
@@ -37,7 +37,7 @@ INPUT_BYTES = 1024
 """The decompressor's input size per step, which limits each step's output to 32 MiB."""
 
 
-class Directory(Protocol):
+class SnapshotDirectory(Protocol):
     """The part of :class:`persistence.snapshots.SnapshotStore` that an incoming snapshot uses."""
 
     directory: str
@@ -56,7 +56,7 @@ class IncomingSnapshot:
     ``offset`` is where the next piece must start. It can move backwards, because corrupt data is truncated.
     """
 
-    def __init__(self, store: Directory, name: str, total_bytes: int, seal: bytes) -> None:
+    def __init__(self, store: SnapshotDirectory, name: str, total_bytes: int, seal: bytes) -> None:
         self.name = name
         self.total_bytes = total_bytes
         self._seal = seal
@@ -74,13 +74,13 @@ class IncomingSnapshot:
         if self.offset > total_bytes:
             self._file.truncate(0)
             self.offset = 0
-        self._refuse_without_room()
+        self._require_space()
         self.resumed_bytes = self.offset
         """The number of bytes received before this transfer resumed. They are verified again before use."""
-        self._written_again = 0
-        self._start_over()
+        self._rewritten_bytes = 0
+        self._reset_reader()
 
-    def _refuse_without_room(self) -> None:
+    def _require_space(self) -> None:
         """Raise OSError (ENOSPC) if the rest of the snapshot cannot fit, instead of filling the disk.
 
         Data that was already received is kept. Quotas are not taken into account.
@@ -97,15 +97,15 @@ class IncomingSnapshot:
         reason = f"{os.strerror(errno.ENOSPC)}: {missing} bytes are needed, {free} are left"
         raise OSError(errno.ENOSPC, reason, self._path)
 
-    def _start_over(self) -> None:
-        self._reader: Reader | None = None
+    def _reset_reader(self) -> None:
+        self._reader: ChunkReader | None = None
         self._body = memoryview(b"")
         self._decompressor = zstandard.ZstdDecompressor(max_window_size=WINDOW_BYTES_MAX).decompressobj()
         self._content_bytes = self._content_crc = 0
         self._info: SnapshotInfo | None = None
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the whole snapshot has been received and verified."""
         return self._info is not None
 
@@ -125,7 +125,7 @@ class IncomingSnapshot:
                 self._file.pwrite([data], offset)
                 written = True
             except OSError as error:
-                if not self._store.reserve.helps(error, "a snapshot from the leader"):
+                if not self._store.reserve.release_if_full(error, "a snapshot from the leader"):
                     raise
         self.offset += len(data)
 
@@ -136,29 +136,27 @@ class IncomingSnapshot:
         chunk and raise CorruptSnapshotError. The content then restarts from the beginning and needs a new sink.
         """
         file = self._opened()
-        given = 0
+        delivered = 0
         try:
-            while given < limit:
+            while delivered < limit:
                 if not self._body:
-                    end = 0 if self.is_whole else self._end_of_next(file)
+                    end = 0 if self.is_complete else self._end_of_next(file)
                     if not end:
                         return False
-                    self._write_again(file, end)
+                    self._rewrite_resumed(file, end)
                     self._read_next(file)
                     continue
                 piece = self._decompressor.decompress(self._body[:INPUT_BYTES])
                 self._body = self._body[INPUT_BYTES:]
                 self._content_bytes += len(piece)
                 if self._content_bytes > self._content_bytes_max:
-                    self._cut(0)
-                    raise CorruptSnapshotError(
-                        self._path, 0, "it decompresses to more than the announced size"
-                    )
+                    self._truncate(0)
+                    raise CorruptSnapshotError(self._path, 0, "it decompresses to more than the announced size")
                 self._content_crc = crc32c(piece, self._content_crc)
-                given += len(piece)
+                delivered += len(piece)
                 sink(piece)
         except zstandard.ZstdError as error:
-            self._cut(0)
+            self._truncate(0)
             raise CorruptSnapshotError(self._path, 0, f"it does not decompress: {error}") from error
         return True
 
@@ -184,29 +182,29 @@ class IncomingSnapshot:
         start = 0 if reader is None else reader.offset
         try:
             if reader is None:
-                self._reader = reader = Reader(file)
-                reader.refuse_other_name(self.name)
+                self._reader = reader = ChunkReader(file)
+                reader.check_name(self.name)
                 return
             reader.size = self.offset
             self._body = memoryview(reader.read())
         except CorruptSnapshotError:
-            self._cut(start)
+            self._truncate(start)
             raise
         if not self._body:
-            self._end(reader)
+            self._verify_end(reader)
 
-    def _write_again(self, file: File, end: int) -> None:
+    def _rewrite_resumed(self, file: File, end: int) -> None:
         """Rewrite the bytes received before the transfer resumed, up to ``end``.
 
         After a failed sync the page cache may hold data that is not on disk, and the next sync would skip that data.
         """
         end = min(end, self.resumed_bytes)
-        while self._written_again < end:
-            piece = file.pread(min(CHUNK_BYTES, end - self._written_again), self._written_again)
-            file.pwrite([piece], self._written_again)
-            self._written_again += len(piece)
+        while self._rewritten_bytes < end:
+            piece = file.pread(min(CHUNK_BYTES, end - self._rewritten_bytes), self._rewritten_bytes)
+            file.pwrite([piece], self._rewritten_bytes)
+            self._rewritten_bytes += len(piece)
 
-    def _end(self, reader: Reader) -> None:
+    def _verify_end(self, reader: ChunkReader) -> None:
         announced = (self._seal, self.total_bytes)
         content = (self._content_bytes, self._content_crc)
         stream = self._decompressor
@@ -217,11 +215,11 @@ class IncomingSnapshot:
         else:
             self._info = SnapshotInfo(self.name, reader.meta, self.total_bytes, self._content_bytes, self._seal)
             return
-        self._cut(0)
+        self._truncate(0)
         raise CorruptSnapshotError(self._path, 0, reason)
 
-    def _cut(self, offset: int) -> None:
-        self._start_over()
+    def _truncate(self, offset: int) -> None:
+        self._reset_reader()
         self.offset = min(offset, self.offset)
         self._opened().truncate(self.offset)
 
@@ -248,7 +246,7 @@ class IncomingSnapshot:
         Raises SnapshotError if the snapshot is incomplete (the transfer can continue), or CorruptSnapshotError if it is
         corrupt (see :meth:`advance`). Existing snapshots are unaffected in both cases.
         """
-        while self.advance(_nowhere, CHUNK_BYTES):
+        while self.advance(_discard, CHUNK_BYTES):
             pass
         self.sync()
         return self.publish()
@@ -271,5 +269,5 @@ class IncomingSnapshot:
         return self._file
 
 
-def _nowhere(_piece: bytes) -> None:
+def _discard(_piece: bytes) -> None:
     return None

@@ -32,7 +32,7 @@ from persistence.segment import (
     walk,
 )
 from persistence.snapshot_file import PART_SUFFIX, SUFFIX, SnapshotContent, SnapshotMeta, snapshot_name
-from persistence.spares import PREPARATION_SUFFIX, READY_SUFFIX, Spares
+from persistence.spares import PREPARATION_SUFFIX, READY_SUFFIX, SparePool
 from persistence.writer import DiskState
 
 LOOKS_MAX = 20
@@ -103,7 +103,7 @@ class LogView:
 
     @property
     def records(self) -> int:
-        return sum(one.records for one in self.segments)
+        return sum(view.records for view in self.segments)
 
 
 def look(directory: str, files: Files) -> LogView:
@@ -111,16 +111,16 @@ def look(directory: str, files: Files) -> LogView:
 
     Raises OSError, or BusyLogError if segments keep disappearing during the scan.
     """
-    seen: LogView | None = None
+    previous: LogView | None = None
     for _ in range(LOOKS_MAX):
         try:
-            view = _look_once(directory, files)
+            view = _scan_once(directory, files)
         except FileNotFoundError:
             files.listdir(directory)  # raises if the whole directory is gone, not just a segment
             continue
-        if view.damage is None or (seen is not None and _same(seen.damage, view.damage)):
+        if view.damage is None or (previous is not None and _same_error(previous.damage, view.damage)):
             return view
-        seen = view
+        previous = view
     raise BusyLogError(f"the log in {directory} changes too quickly to be inspected; try again")
 
 
@@ -146,19 +146,19 @@ def records(
         found, gaps = _all_records(content, _marker(content, number, own, following), following)
         view = memoryview(content)
         parts: list[Record | Gap] = [*found, *gaps]
-        for one in sorted(parts, key=_place):
-            if isinstance(one, Gap):
-                yield segment_name(number), one, b""
-            elif _within(one, low, high):
+        for part in sorted(parts, key=_start_offset):
+            if isinstance(part, Gap):
+                yield segment_name(number), part, b""
+            elif _within(part, low, high):
                 try:
-                    body = body_of(view, one)
+                    body = body_of(view, part)
                 except ValueError as error:
-                    yield segment_name(number), Gap(one.offset, one.end, str(error)), b""
+                    yield segment_name(number), Gap(part.offset, part.end, str(error)), b""
                 else:
-                    yield segment_name(number), one, body
+                    yield segment_name(number), part, body
 
 
-def _place(one: Record | Gap) -> int:
+def _start_offset(one: Record | Gap) -> int:
     return one.start if isinstance(one, Gap) else one.offset
 
 
@@ -176,23 +176,23 @@ def _header(content: bytes, number: int) -> SegmentHeader | None:
         return None
 
 
-def _same(one: CorruptLogError | None, other: CorruptLogError) -> bool:
+def _same_error(one: CorruptLogError | None, other: CorruptLogError) -> bool:
     return one is not None and (one.path, one.offset, one.reason) == (other.path, other.offset, other.reason)
 
 
-def _look_once(directory: str, files: Files) -> LogView:
+def _scan_once(directory: str, files: Files) -> LogView:
     names = files.listdir(directory)
     numbers = _numbers(names)
-    state, damage, tail_bytes = _verdict(directory, files) if numbers else (DiskState(), None, 0)
+    state, damage, tail_bytes = _dry_run_recovery(directory, files) if numbers else (DiskState(), None, 0)
     first_needed = state.first_segment if state is not None else _first_needed(directory, files, numbers)
     found: list[SegmentView] = []
     following: SegmentHeader | None = None
     for number in reversed(numbers):
-        one = _segment(directory, files, number, following, needed=number >= first_needed)
-        found.append(one)
-        following = one.header
-    others = tuple(_other(directory, files, name) for name in names if segment_number(name) is None)
-    moving = bool(found) and _moved(directory, files, names, found[0])
+        view = _segment(directory, files, number, following, needed=number >= first_needed)
+        found.append(view)
+        following = view.header
+    others = tuple(_other_file(directory, files, name) for name in names if segment_number(name) is None)
+    moving = bool(found) and _changed_since_scan(directory, files, names, found[0])
     return LogView(directory, tuple(reversed(found)), others, state, tail_bytes, damage, moving)
 
 
@@ -200,15 +200,15 @@ def _numbers(names: list[str]) -> list[int]:
     return sorted(number for name in names if (number := segment_number(name)) is not None)
 
 
-def _verdict(directory: str, files: Files) -> tuple[DiskState | None, CorruptLogError | None, int]:
+def _dry_run_recovery(directory: str, files: Files) -> tuple[DiskState | None, CorruptLogError | None, int]:
     """Run recovery on an overlay and return (state, corruption error, bytes of torn tail)."""
-    layer = OverlayFiles(files)
+    overlay = OverlayFiles(files)
     try:
-        found = recover(directory, layer, Spares(directory, layer, segment_bytes=0, preallocate=False))
+        found = recover(directory, overlay, SparePool(directory, overlay, segment_bytes=0, preallocate=False))
     except CorruptLogError as error:
         return None, error, 0
     finally:
-        layer.close()
+        overlay.close()
     return found.state, None, found.cut_bytes
 
 
@@ -223,7 +223,7 @@ def _first_needed(directory: str, files: Files, numbers: list[int]) -> int:
     except CorruptLogError:
         return 0
     found, _ = _all_records(content, header.marker, None)
-    return max([header.first_segment, *(one.term for one in found if one.kind in (CLEAR, COMPACT))])
+    return max([header.first_segment, *(record.term for record in found if record.kind in (CLEAR, COMPACT))])
 
 
 def _read(files: Files, path: str, length: int | None = None) -> bytes:
@@ -332,7 +332,7 @@ def _undecodable(content: bytes, found: list[Record]) -> list[Gap]:
     return gaps
 
 
-def _other(directory: str, files: Files, name: str) -> OtherFile:
+def _other_file(directory: str, files: Files, name: str) -> OtherFile:
     kinds = {READY_SUFFIX: "spare", PREPARATION_SUFFIX: "preparation"}
     kind = next((kind for suffix, kind in kinds.items() if name.endswith(suffix)), "unknown")
     file = files.open_read(join(directory, name))
@@ -342,7 +342,7 @@ def _other(directory: str, files: Files, name: str) -> OtherFile:
         file.close()
 
 
-def _moved(directory: str, files: Files, names: list[str], newest: SegmentView) -> bool:
+def _changed_since_scan(directory: str, files: Files, names: list[str], newest: SegmentView) -> bool:
     """Return whether the directory listing changed, or a record was appended, since the scan began."""
     if files.listdir(directory) != names:
         return True
@@ -401,9 +401,9 @@ def look_at_snapshot(path: str, files: Files, *, everything: bool) -> SnapshotVi
     except CorruptSnapshotError as error:
         damage = str(error) if complete else ""
     finally:
-        bytes_there = file.size()
+        size_bytes = file.size()
         file.close()
-    return SnapshotView(path, bytes_there, complete, meta, size, damage)
+    return SnapshotView(path, size_bytes, complete, meta, size, damage)
 
 
 def _is_stored_name(name: str) -> bool:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from persistence.errors import CorruptLogError
-from persistence.positions import Places, Positions
+from persistence.positions import EntrySpan, Positions
 from persistence.records import ENTRY, FLAG_LZ4, FLAGS_AT, HEADER_BYTES, body_of, decode_at
 from persistence.segment import Segment
 from persistence.writer import Entry
@@ -23,15 +23,15 @@ class LogReader:
         self._positions = positions
         self._segment_of = segment_of
 
-    def run(self, index: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
+    def read_adjacent(self, index: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
         """Read 1 to ``count`` adjacent entries starting at ``index``, stopping once ``bytes_max`` is exceeded."""
-        places = self._places(index, count, min(READ_AHEAD_BYTES, bytes_max))
-        start = places.offsets[0]
-        segment = self._segment_of(places.segment)
+        span = self._span(index, count, min(READ_AHEAD_BYTES, bytes_max))
+        start = span.offsets[0]
+        segment = self._segment_of(span.segment)
         file, marker = segment.file, segment.marker
-        content = memoryview(file.pread(places.end - start, start))
+        content = memoryview(file.pread(span.end - start, start))
         found = []
-        for number, offset in enumerate(places.offsets, index):
+        for number, offset in enumerate(span.offsets, index):
             record = decode_at(content, offset - start, marker, start)
             if record is None or record.kind != ENTRY or record.entry_index != number:
                 raise CorruptLogError(file.path, offset, f"entry {number} does not verify any more")
@@ -51,17 +51,17 @@ class LogReader:
         """
         first = bytes([mark])
         while low < high:
-            places = self._places(low, high - low, READ_AHEAD_BYTES)
-            start, offsets = places.offsets[0], places.offsets
-            content = self._segment_of(places.segment).file.pread(offsets[-1] + HEADER_BYTES + 1 - start, start)
+            span = self._span(low, high - low, READ_AHEAD_BYTES)
+            start, offsets = span.offsets[0], span.offsets
+            content = self._segment_of(span.segment).file.pread(offsets[-1] + HEADER_BYTES + 1 - start, start)
             for index, offset in enumerate(offsets, low):
                 body = offset - start + HEADER_BYTES
                 if content[body : body + 1] == first or content[offset - start + FLAGS_AT] & FLAG_LZ4:
-                    entry = self.run(index, 1)[0]
+                    entry = self.read_adjacent(index, 1)[0]
                     if entry[0].startswith(first):
                         yield entry
             low += len(offsets)
 
-    def _places(self, index: int, count: int, bytes_max: int) -> Places:
+    def _span(self, index: int, count: int, bytes_max: int) -> EntrySpan:
         with self._positions.lock:
-            return self._positions.places(index, count, bytes_max)
+            return self._positions.span(index, count, bytes_max)

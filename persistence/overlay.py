@@ -10,16 +10,16 @@ import errno
 import os
 from collections.abc import Callable, Sequence
 
-from persistence.files import Buffer, File, FileLock, Files, Space
+from persistence.files import Buffer, DiskSpace, File, FileLock, Files
 
 
 class _Content:
     """A file's content: the underlying file, if any, plus the writes made over it, oldest first."""
 
-    def __init__(self, below: File | None) -> None:
-        self.below = below
-        self.size = 0 if below is None else below.size()
-        self._below_bytes = self.size
+    def __init__(self, lower: File | None) -> None:
+        self.lower = lower
+        self.size = 0 if lower is None else lower.size()
+        self._lower_bytes = self.size
         self._written: list[tuple[int, bytes]] = []
 
     def write(self, data: bytes, offset: int) -> None:
@@ -27,19 +27,19 @@ class _Content:
             self._written.append((offset, data))
             self.size = max(self.size, offset + len(data))
 
-    def cut(self, size: int) -> None:
-        self._below_bytes = min(self._below_bytes, size)
+    def truncate(self, size: int) -> None:
+        self._lower_bytes = min(self._lower_bytes, size)
         self._written = [(offset, data[: size - offset]) for offset, data in self._written if offset < size]
         self.size = size
 
     def read(self, length: int, offset: int) -> bytes:
         end = min(offset + length, self.size)
-        if self.below is not None and not self._written and offset < end <= self._below_bytes:
+        if self.lower is not None and not self._written and offset < end <= self._lower_bytes:
             # Fast path for reading whole segments. The general path would copy each segment twice more.
-            return self.below.pread(end - offset, offset).ljust(end - offset, b"\0")
+            return self.lower.pread(end - offset, offset).ljust(end - offset, b"\0")
         found = bytearray(max(0, end - offset))
-        if self.below is not None and offset < self._below_bytes:
-            data = self.below.pread(min(end, self._below_bytes) - offset, offset)
+        if self.lower is not None and offset < self._lower_bytes:
+            data = self.lower.pread(min(end, self._lower_bytes) - offset, offset)
             found[: len(data)] = data
         for start, data in self._written:
             low, high = max(start, offset), min(start + len(data), end)
@@ -72,12 +72,12 @@ class OverlayFile:
         return self._content.size
 
     def truncate(self, size: int) -> None:
-        self._content.cut(size)
+        self._content.truncate(size)
 
     def fdatasync(self) -> None:
         pass
 
-    def preallocate(self, size: int, give_up: Callable[[], bool]) -> bool:  # noqa: ARG002 -- required by File
+    def preallocate(self, size: int, cancelled: Callable[[], bool]) -> bool:  # noqa: ARG002 -- required by File
         self._content.size = max(self._content.size, size)
         return True
 
@@ -91,10 +91,10 @@ class OverlayFile:
 class OverlayFiles:
     """Implements :class:`persistence.files.Files` on top of another file system, which is never modified."""
 
-    def __init__(self, below: Files) -> None:
-        self._below = below
+    def __init__(self, lower: Files) -> None:
+        self._lower = lower
         self._contents: dict[str, _Content] = {}
-        self._gone: set[str] = set()
+        self._removed: set[str] = set()
         """Underlying paths that were removed or renamed in the overlay."""
         self._directories: set[str] = set()
         self._opened: list[File] = []
@@ -108,9 +108,9 @@ class OverlayFiles:
         if create:
             self._contents[path] = _Content(None)
         elif path not in self._contents:
-            if path in self._gone:
+            if path in self._removed:
                 raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
-            self._opened.append(self._below.open_read(path))
+            self._opened.append(self._lower.open_read(path))
             self._contents[path] = _Content(self._opened[-1])
         return OverlayFile(path, self._contents[path])
 
@@ -123,32 +123,32 @@ class OverlayFiles:
     def exists(self, path: str) -> bool:
         if path in self._contents or path in self._directories:
             return True
-        return path not in self._gone and self._below.exists(path)
+        return path not in self._removed and self._lower.exists(path)
 
     def listdir(self, path: str) -> list[str]:
         prefix = path.rstrip("/") + "/"
-        made = [name for name in (*self._contents, *self._directories) if name.startswith(prefix)]
-        names = {name.removeprefix(prefix) for name in made if "/" not in name.removeprefix(prefix)}
-        if path not in self._directories or self._below.exists(path):
-            names.update(name for name in self._below.listdir(path) if prefix + name not in self._gone)
+        created = [name for name in (*self._contents, *self._directories) if name.startswith(prefix)]
+        names = {name.removeprefix(prefix) for name in created if "/" not in name.removeprefix(prefix)}
+        if path not in self._directories or self._lower.exists(path):
+            names.update(name for name in self._lower.listdir(path) if prefix + name not in self._removed)
         return sorted(names)
 
     def rename(self, old: str, new: str) -> None:
         self.open(old)
         self._contents[new] = self._contents.pop(old)
-        self._gone.add(old)
+        self._removed.add(old)
 
     def unlink(self, path: str) -> None:
         self.open(path)
         del self._contents[path]
-        self._gone.add(path)
+        self._removed.add(path)
 
     def fsync_dir(self, path: str) -> None:
         pass
 
-    def space(self, path: str) -> Space:
-        return self._below.space(path)
+    def space(self, path: str) -> DiskSpace:
+        return self._lower.space(path)
 
     def lock(self, path: str, note: bytes) -> FileLock:
         """Take the real lock, so that other processes stay out during the inspection."""
-        return self._below.lock(path, note)
+        return self._lower.lock(path, note)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from persistence.archive import BaseFile, Place, Run, base_info, entries_after, header_of, runs
-from persistence.backup import Backup, BackupInfo, show_time
+from persistence.archive import BaseFile, LogPosition, Run, base_info, entries_after, header_of, runs
+from persistence.backup import Backup, BackupInfo, format_timestamp
 from persistence.errors import (
     ArchiveError,
     CorruptArchiveError,
@@ -16,12 +16,12 @@ from persistence.errors import (
 )
 from persistence.files import Files
 
-DAMAGED_BASE = "move it out of the archive; the previous base, or entry 1, is then used if there is one"
+DAMAGED_BASE_ADVICE = "move it out of the archive; the previous base, or entry 1, is then used if there is one"
 """The advice appended to the error about a corrupt base backup."""
 
 
 @dataclass(frozen=True, slots=True)
-class Range:
+class RestoreRange:
     """The range of points to which a run can be restored. Timestamps are Unix milliseconds."""
 
     run: Run
@@ -32,13 +32,11 @@ class Range:
     last_stamp_ms: int
 
     def __str__(self) -> str:
-        return (
-            f"entries {self.first} to {self.last} ({show_time(self.first_stamp_ms)} to {show_time(self.last_stamp_ms)})"
-        )
+        return f"entries {self.first} to {self.last} ({format_timestamp(self.first_stamp_ms)} to {format_timestamp(self.last_stamp_ms)})"
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class RestorePlan:
     """The way to restore a point: load ``base`` (None: start empty), then apply the later entries of ``run``."""
 
     run: Run
@@ -46,63 +44,65 @@ class Route:
     base: BaseFile | None
 
 
-def ranges(path: str, files: Files) -> list[Range]:
+def restore_ranges(path: str, files: Files) -> list[RestoreRange]:
     """Return the range of each restorable run, oldest first. Raises ArchiveError, CorruptionError, OSError."""
     return [found for run in runs(path, files) if (found := _range(run, files)) is not None]
 
 
-def _range(run: Run, files: Files) -> Range | None:
+def _range(run: Run, files: Files) -> RestoreRange | None:
     if not run.first:
         return None
-    bases = [_info(files, one.path) for one in (run.bases[0], run.bases[-1])] if run.bases else []
-    headers = [header_of(files, one.path) for one in (run.entries[0], run.entries[-1])] if run.entries else []
-    ends = [(one.origin.index, one.facts.stamp_ms) for one in bases] + [
-        (one.last, one.last_stamp_ms) for one in headers
+    bases = [_info(files, file.path) for file in (run.bases[0], run.bases[-1])] if run.bases else []
+    headers = [header_of(files, file.path) for file in (run.entries[0], run.entries[-1])] if run.entries else []
+    ends = [(info.origin.index, info.facts.stamp_ms) for info in bases] + [
+        (header.last, header.last_stamp_ms) for header in headers
     ]
     begin = (1, headers[0].first_stamp_ms) if headers and run.first == 1 else (run.first, bases[0].facts.stamp_ms)
     cluster_id = headers[0].cluster_id if headers else bases[0].origin.cluster_id
     last, last_stamp_ms = max(ends)
-    return Range(run, cluster_id, *begin, last, last_stamp_ms)
+    return RestoreRange(run, cluster_id, *begin, last, last_stamp_ms)
 
 
 def _info(files: Files, path: str) -> BackupInfo:
     try:
         return base_info(files, path)
     except (CorruptBackupError, CorruptSnapshotError) as error:
-        raise CorruptBackupError(error.path, error.offset, f"{error.reason}; {DAMAGED_BASE}") from error
+        raise CorruptBackupError(error.path, error.offset, f"{error.reason}; {DAMAGED_BASE_ADVICE}") from error
 
 
-def route(path: str, files: Files, *, to_index: int | None = None, to_ms: int | None = None) -> Route:
+def plan_restore(path: str, files: Files, *, to_index: int | None = None, to_ms: int | None = None) -> RestorePlan:
     """Plan a restore to entry ``to_index``, to the last entry at or before ``to_ms``, or to the newest point.
 
     If two runs contain the point, use the newer one, because the cluster continued with its entries. If none does,
     raise an ArchiveError that lists the available ranges.
     """
-    found = ranges(path, files)
+    found = restore_ranges(path, files)
     if not found:
         raise ArchiveError(f"{path} has no restore point: neither a base nor entry 1")
-    _refuse_two_clusters(path, found)
+    _require_one_cluster(path, found)
     if to_index is None and to_ms is None:
-        _refuse_lost_run(path, found, runs(path, files)[-1])
-    for one in reversed(found):
-        at_index = to_index is None or one.first <= to_index <= one.last
-        at_time = to_ms is None or one.first_stamp_ms <= to_ms <= one.last_stamp_ms
+        _reject_run_without_base(path, found, runs(path, files)[-1])
+    for restore_range in reversed(found):
+        at_index = to_index is None or restore_range.first <= to_index <= restore_range.last
+        at_time = to_ms is None or restore_range.first_stamp_ms <= to_ms <= restore_range.last_stamp_ms
         if at_index and at_time:
-            return Route(one.run, one.cluster_id, _base(one.run, files, to_index, to_ms))
-    wanted = f"entry {to_index}" if to_index is not None else show_time(to_ms or 0)
+            return RestorePlan(
+                restore_range.run, restore_range.cluster_id, _base(restore_range.run, files, to_index, to_ms)
+            )
+    wanted = f"entry {to_index}" if to_index is not None else format_timestamp(to_ms or 0)
     raise ArchiveError(f"{wanted} is not in {path}, which holds {'; '.join(map(str, found))}")
 
 
-def _refuse_two_clusters(path: str, found: list[Range]) -> None:
-    for one in found:
-        if one.cluster_id != found[0].cluster_id:
+def _require_one_cluster(path: str, found: list[RestoreRange]) -> None:
+    for restore_range in found:
+        if restore_range.cluster_id != found[0].cluster_id:
             raise ArchiveError(
-                f"{path} holds two archives: run {found[0].run.number} belongs to cluster {found[0].cluster_id!r}, run {one.run.number} "
-                f"to {one.cluster_id!r}: keep them apart"
+                f"{path} holds two archives: run {found[0].run.number} belongs to cluster {found[0].cluster_id!r}, run {restore_range.run.number} "
+                f"to {restore_range.cluster_id!r}: keep them apart"
             )
 
 
-def _refuse_lost_run(path: str, found: list[Range], newest: Run) -> None:
+def _reject_run_without_base(path: str, found: list[RestoreRange], newest: Run) -> None:
     """Raise ArchiveError if the newest run has entries but no base: the latest restore point would be stale."""
     if newest.number > found[-1].run.number and newest.entries:
         raise ArchiveError(
@@ -113,12 +113,12 @@ def _refuse_lost_run(path: str, found: list[Range], newest: Run) -> None:
 
 def _base(run: Run, files: Files, to_index: int | None, to_ms: int | None) -> BaseFile | None:
     """Return the newest base backup at or before the requested point."""
-    for one in reversed(run.bases):
-        if to_index is not None and one.index > to_index:
+    for file in reversed(run.bases):
+        if to_index is not None and file.index > to_index:
             continue
-        if to_ms is not None and _info(files, one.path).facts.stamp_ms > to_ms:
+        if to_ms is not None and _info(files, file.path).facts.stamp_ms > to_ms:
             continue
-        return one
+        return file
     return None
 
 
@@ -126,7 +126,7 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
     """Verify the whole archive, and yield (path, description) for each problem."""
     cluster_id = ""
     for run in runs(path, files):
-        start = Place(0, 0)
+        start = LogPosition(0, 0)
         for base in run.bases:
             try:
                 found = _verify_base(base, files)
@@ -137,7 +137,7 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
                 if found != cluster_id:
                     yield base.path, f"it belongs to cluster {found!r}, not {cluster_id!r}"
         if run.bases and not (run.entries and run.entries[0].first == 1):
-            start = Place(run.bases[0].index, run.bases[0].term)
+            start = LogPosition(run.bases[0].index, run.bases[0].term)
         if run.entries:
             cluster_id = cluster_id or _cluster_of(run, files)
             yield from _verify_entries(run, start, cluster_id, files)
@@ -164,12 +164,15 @@ def _verify_base(base: BaseFile, files: Files) -> str:
     return backup.origin.cluster_id
 
 
-def _verify_entries(run: Run, start: Place, cluster_id: str, files: Files) -> Iterator[tuple[str, str]]:
+def _verify_entries(run: Run, start: LogPosition, cluster_id: str, files: Files) -> Iterator[tuple[str, str]]:
     try:
         terms = {base.index: base.term for base in run.bases}
         for entry in entries_after(files, run, start, cluster_id):
             if terms.get(entry.index, entry.term) != entry.term:
-                yield run.path, f"the base of entry {entry.index} has a different term than the entry: the histories diverge"
+                yield (
+                    run.path,
+                    f"the base of entry {entry.index} has a different term than the entry: the histories diverge",
+                )
     except (ArchiveError, CorruptionError, OSError) as error:
         yield run.path, str(error)
 
@@ -180,9 +183,13 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
     Files are deleted oldest first, so a crash leaves a valid, shorter archive. The newest base backup and everything
     after it are always kept. Raises CorruptionError, deleting nothing, if the oldest base backup to keep is corrupt.
     """
-    found = ranges(path, files)
-    _refuse_two_clusters(path, found)
-    needed = [one for one in found if one.last >= (from_index or 0) and one.last_stamp_ms >= (from_ms or 0)]
+    found = restore_ranges(path, files)
+    _require_one_cluster(path, found)
+    needed = [
+        restore_range
+        for restore_range in found
+        if restore_range.last >= (from_index or 0) and restore_range.last_stamp_ms >= (from_ms or 0)
+    ]
     needed = needed or found[-1:]
     if not needed:
         return []
@@ -190,14 +197,14 @@ def prune(path: str, files: Files, *, from_index: int | None = None, from_ms: in
     base = _base(oldest, files, from_index, from_ms)
     if base is not None:
         _verify_base(base, files)
-    gone: list[str] = []
+    obsolete: list[str] = []
     for run in runs(path, files):
         if run.number < oldest.number:
-            gone += [*(one.path for one in run.bases), *(one.path for one in run.entries)]
+            obsolete += [*(file.path for file in run.bases), *(file.path for file in run.entries)]
         elif run.number == oldest.number and base is not None:
-            gone += [one.path for one in run.bases if one.index < base.index]
-            gone += [one.path for one in run.entries if one.last <= base.index]
-    for one in gone:
-        files.unlink(one)
-        files.fsync_dir(one.rpartition("/")[0])  # sync each deletion, so that a power cut leaves no gap
-    return gone
+            obsolete += [file.path for file in run.bases if file.index < base.index]
+            obsolete += [file.path for file in run.entries if file.last <= base.index]
+    for item in obsolete:
+        files.unlink(item)
+        files.fsync_dir(item.rpartition("/")[0])  # sync each deletion, so that a power cut leaves no gap
+    return obsolete

@@ -18,7 +18,7 @@ class Position(NamedTuple):
     stored_bytes: int
 
 
-class Places(NamedTuple):
+class EntrySpan(NamedTuple):
     """The locations of consecutive entries within one segment."""
 
     segment: int
@@ -73,10 +73,10 @@ class Positions:
         return self._terms[index - self.first]
 
     def position(self, index: int) -> Position:
-        place = index - self.first
-        return Position(self._segments[place], self._offsets[place], self._sizes[place])
+        slot = index - self.first
+        return Position(self._segments[slot], self._offsets[slot], self._sizes[slot])
 
-    def places(self, index: int, count: int, bytes_max: int) -> Places:
+    def span(self, index: int, count: int, bytes_max: int) -> EntrySpan:
         """Locate 1 to ``count`` entries from ``index`` on that start within ``bytes_max`` of the first, in
         one segment.
         """
@@ -86,7 +86,7 @@ class Positions:
         stop = bisect_right(self._segments, segment, first, stop)
         stop = bisect_right(self._offsets, offset + bytes_max, first, stop)
         end = self._offsets[stop - 1] + HEADER_BYTES + self._sizes[stop - 1]
-        return Places(segment, self._offsets[first:stop], end)
+        return EntrySpan(segment, self._offsets[first:stop], end)
 
     def truncate_from(self, index: int) -> None:
         """Forget the entries from ``index`` on."""

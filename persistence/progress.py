@@ -9,5 +9,5 @@ Progress: TypeAlias = Callable[[int, int], None]
 """Called with (bytes read, total bytes) many times per second. An exception from the callback aborts the read."""
 
 
-def untold(_done: int, _total: int) -> None:
+def no_progress(_done: int, _total: int) -> None:
     """Ignore a progress report. This is the default callback."""

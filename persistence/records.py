@@ -62,7 +62,7 @@ class HardState(NamedTuple):
     voted_for: str | None = None
 
 
-class Control(NamedTuple):
+class ControlRecord(NamedTuple):
     """A record other than an entry, waiting to be written.
 
     ========== ============================== ================================
@@ -101,11 +101,11 @@ class Record(NamedTuple):
         return self.offset + HEADER_BYTES + self.stored_bytes
 
 
-def hard_state_control(state: HardState) -> Control:
+def hard_state_control(state: HardState) -> ControlRecord:
     """Build the control record that stores ``state``."""
     if state.voted_for is None:
-        return Control(HARD_STATE, state.term, 0)
-    return Control(HARD_STATE, state.term, 0, state.voted_for.encode(), FLAG_VOTED)
+        return ControlRecord(HARD_STATE, state.term, 0)
+    return ControlRecord(HARD_STATE, state.term, 0, state.voted_for.encode(), FLAG_VOTED)
 
 
 def hard_state_of(record: Record, body: bytes) -> HardState:

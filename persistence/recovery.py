@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from persistence.errors import CorruptLogError
 from persistence.files import ZERO_SLICE_BYTES, File, Files, join
 from persistence.positions import Positions
-from persistence.progress import Progress, untold
+from persistence.progress import Progress, no_progress
 from persistence.records import (
     CLEAR,
     COMPACT,
@@ -46,15 +46,15 @@ from persistence.segment import (
     segment_number,
     walk,
 )
-from persistence.spares import Spares
+from persistence.spares import SparePool
 from persistence.writer import DiskState, begin_segment
 
-TOLD_EVERY = 4096
+PROGRESS_INTERVAL = 4096
 """The number of records between two progress reports."""
 
 
 @dataclass(slots=True)
-class Recovered:
+class RecoveredLog:
     """A recovered log, ready for appends."""
 
     state: DiskState
@@ -64,7 +64,9 @@ class Recovered:
     """The length of the truncated torn tail, up to the last record marker in it."""
 
 
-def recover(directory: str, files: Files, spares: Spares, progress: Progress = untold, salt: int = 0) -> Recovered:
+def recover(
+    directory: str, files: Files, spares: SparePool, progress: Progress = no_progress, salt: int = 0
+) -> RecoveredLog:
     """Recover the log in the existing ``directory``. A log without a salt gets a new segment with ``salt``.
 
     Raises CorruptLogError or OSError.
@@ -77,7 +79,7 @@ def recover(directory: str, files: Files, spares: Spares, progress: Progress = u
         # The first segment is not preallocated, which would take from 0.25 s to many seconds on a busy disk. The writer
         # switches to a preallocated segment as soon as one is ready.
         state = DiskState(salt=salt)
-        return Recovered(state, [begin_segment(spares, None, state)], Positions())
+        return RecoveredLog(state, [begin_segment(spares, None, state)], Positions())
     recovered = _replay_all(directory, files, numbers, progress)
     files.fsync_dir(directory)
     if salt and not recovered.state.salt:
@@ -89,7 +91,7 @@ def recover(directory: str, files: Files, spares: Spares, progress: Progress = u
     return recovered
 
 
-def _replay_all(directory: str, files: Files, numbers: list[int], progress: Progress) -> Recovered:
+def _replay_all(directory: str, files: Files, numbers: list[int], progress: Progress) -> RecoveredLog:
     """Replay the newest segment to learn which older segments are needed, then replay those.
 
     Only one segment is held in memory at a time.
@@ -97,21 +99,21 @@ def _replay_all(directory: str, files: Files, numbers: list[int], progress: Prog
     newest, older = Replay(), Replay()
     sizes = {number: _size_of(directory, files, number) for number in numbers}
     try:
-        content = Content(directory, files, numbers[-1])
-        newest.segment(content, None, lambda offset: progress(offset, sum(sizes.values())))
+        content = LoadedSegment(directory, files, numbers[-1])
+        newest.replay_segment(content, None, lambda offset: progress(offset, sum(sizes.values())))
         tail = content.tail()
         del content
         first = _first_segment(directory, newest, numbers, tail)
         done, total = sizes[numbers[-1]], sum(sizes[number] for number in numbers if number >= first)
         for number in range(first, numbers[-1]):
-            older.segment(
-                Content(directory, files, number),
+            older.replay_segment(
+                LoadedSegment(directory, files, number),
                 _read_header(directory, files, number + 1).previous_end,
                 lambda offset, done=done: progress(done + offset, total),  # type: ignore[misc]  # bound now
             )
             done += sizes[number]
-        recovered = newest.following(older)
-        recovered.cut_bytes = tail.settle(recovered.segments[-1])
+        recovered = newest.merge_with(older)
+        recovered.cut_bytes = tail.repair(recovered.segments[-1])
     except BaseException:
         newest.close()
         older.close()
@@ -125,7 +127,7 @@ def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tai
     if first > segment.number:
         raise CorruptLogError(segment.file.path, 0, f"it says that nothing before segment {first} is needed")
     missing = [number for number in range(first, segment.number) if number not in numbers]
-    if missing and tail.traces:
+    if missing and tail.marker_offsets:
         # This cannot be a torn write: a segment is deleted only after the record that obsoletes it is durable.
         reason = (
             f"no valid record here; segment {missing[0]} is missing, and only this record could have made it obsolete"
@@ -143,16 +145,16 @@ class Tail:
 
     last_round: bytes
     """The records of the last sync round."""
-    traces: list[int]
+    marker_offsets: list[int]
     """The offsets after the last round at which a record marker appears."""
     size: int
 
-    def settle(self, segment: Segment) -> int:
+    def repair(self, segment: Segment) -> int:
         """Rewrite the last round, zero any torn data after it, and sync. Return the number of bytes discarded."""
         file, end = segment.file, segment.end
         if self.last_round:
             file.pwrite([self.last_round], end - len(self.last_round))
-        if self.traces:
+        if self.marker_offsets:
             # Otherwise a record that survived the torn write would become live again if a new record ended exactly
             # where it starts.
             self._wipe(file, end)
@@ -161,14 +163,14 @@ class Tail:
 
     def cut_bytes(self, end: int) -> int:
         """Return the length of the torn data after ``end``, up to the last record marker."""
-        return min(self.size, self.traces[-1] + HEADER_BYTES) - end if self.traces else 0
+        return min(self.size, self.marker_offsets[-1] + HEADER_BYTES) - end if self.marker_offsets else 0
 
     def _wipe(self, file: File, start: int) -> None:
         for offset in range(start, self.size, ZERO_SLICE_BYTES):
             file.pwrite([bytes(min(ZERO_SLICE_BYTES, self.size - offset))], offset)
 
 
-class Content:
+class LoadedSegment:
     """A segment read fully into memory, with its file left open. Raises CorruptLogError if the header is corrupt."""
 
     def __init__(self, directory: str, files: Files, number: int) -> None:
@@ -193,7 +195,7 @@ class Content:
         for record in walk(memoryview(content)[:limit], segment.marker):
             segment.end, self._round_start = record.end, record.round_start
             yield record
-        self._refuse_damage(expected_end)
+        self._check_end(expected_end)
 
     def tail(self) -> Tail:
         """Return the tail of the newest segment. Call this after :meth:`records` is exhausted."""
@@ -201,7 +203,7 @@ class Content:
         traces = marker_offsets(self.content, self.segment.marker, end)
         return Tail(self.content[self._round_start : end], traces, len(self.content))
 
-    def _refuse_damage(self, expected_end: int | None) -> None:
+    def _check_end(self, expected_end: int | None) -> None:
         path, end = self.segment.file.path, self.segment.end
         if expected_end is not None:
             if end != expected_end:
@@ -236,33 +238,33 @@ class Replay:
     def __init__(self) -> None:
         self.state: DiskState
         self.segments: list[Segment] = []
-        self._born: DiskState
+        self._initial: DiskState
         """The state in the first segment's header."""
         self._positions = Positions()
-        self._kept_to: int
+        self._kept_through: int
         """The last index of the initial state that was not truncated since. Entries up to it are in older segments."""
 
-    def segment(self, found: Content, expected_end: int | None, progress: Callable[[int], None]) -> None:
+    def replay_segment(self, loaded: LoadedSegment, expected_end: int | None, progress: Callable[[int], None]) -> None:
         """Replay the next segment. ``expected_end`` is None for the newest segment, whose tail may be torn."""
-        is_first, born = not self.segments, _state_at_birth(found.header)
-        self.segments.append(found.segment)
+        is_first, initial = not self.segments, _initial_state(loaded.header)
+        self.segments.append(loaded.segment)
         if is_first:
-            self.state, self._born, self._kept_to = replace(born), born, born.last_index
+            self.state, self._initial, self._kept_through = replace(initial), initial, initial.last_index
         else:
-            self._refuse_gap(found.segment, born)
-            self.state.salt = born.salt
-        path, content = found.segment.file.path, memoryview(found.content)
-        for count, record in enumerate(found.records(expected_end)):
-            if not count % TOLD_EVERY:
+            self._check_continuity(loaded.segment, initial)
+            self.state.salt = initial.salt
+        path, content = loaded.segment.file.path, memoryview(loaded.content)
+        for count, record in enumerate(loaded.records(expected_end)):
+            if not count % PROGRESS_INTERVAL:
                 progress(record.offset)
             if record.kind == HARD_STATE:
                 self.state.hard_state = _hard_state(path, record, content)
             else:
-                self._record(self.state, record, found.segment)
+                self._record(self.state, record, loaded.segment)
 
-    def _refuse_gap(self, segment: Segment, born: DiskState) -> None:
-        if born != self.state:
-            reason = f"its header says {born}, the records before it {self.state}"
+    def _check_continuity(self, segment: Segment, initial: DiskState) -> None:
+        if initial != self.state:
+            reason = f"its header says {initial}, the records before it {self.state}"
             raise CorruptLogError(segment.file.path, 0, reason)
 
     def _record(self, state: DiskState, record: Record, segment: Segment) -> None:
@@ -285,10 +287,10 @@ class Replay:
         state.apply(kind, record.term, index)
         if kind == TRUNCATE:
             self._positions.truncate_from(index)
-            self._kept_to = min(self._kept_to, index - 1)
+            self._kept_through = min(self._kept_through, index - 1)
         elif kind == CLEAR:
             self._positions.clear()
-            self._kept_to = 0
+            self._kept_through = 0
         elif kind == COMPACT:
             self._positions.compact_to(index)
 
@@ -297,20 +299,20 @@ class Replay:
         for segment in self.segments:
             segment.file.close()
 
-    def following(self, older: Replay) -> Recovered:
+    def merge_with(self, older: Replay) -> RecoveredLog:
         """Combine this replay with the replay of the ``older`` segments into the recovered log."""
         state, positions, last = self.state, self._positions, self.segments[-1]
         if older.segments:
-            older._refuse_gap(self.segments[0], self._born)
+            older._check_continuity(self.segments[0], self._initial)
             positions = older._positions
-            positions.truncate_from(self._kept_to + 1)
+            positions.truncate_from(self._kept_through + 1)
             positions.compact_to(state.first_index)
             positions.extend(self._positions)
         held = (positions.first, positions.last) if len(positions) else (0, 0)
         if held != (state.first_index, state.last_index):
             reason = f"the segments hold entries {held}, the log should hold {(state.first_index, state.last_index)}"
             raise CorruptLogError(last.file.path, 0, reason)
-        return Recovered(state, older.segments + self.segments, positions)
+        return RecoveredLog(state, older.segments + self.segments, positions)
 
 
 def _hard_state(path: str, record: Record, content: memoryview) -> HardState:
@@ -320,7 +322,7 @@ def _hard_state(path: str, record: Record, content: memoryview) -> HardState:
         raise CorruptLogError(path, record.offset, f"a vote that cannot be read: {error}") from error
 
 
-def _state_at_birth(header: SegmentHeader) -> DiskState:
+def _initial_state(header: SegmentHeader) -> DiskState:
     return DiskState(
         header.first_index, header.last_index, header.last_term, header.hard_state, header.first_segment, header.salt
     )

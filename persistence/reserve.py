@@ -19,12 +19,12 @@ from persistence.files import Files, join
 
 RESERVE = "reserve"
 PROBE_SUFFIX = ".probe"
-FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
-def is_full(error: BaseException) -> bool:
+def is_disk_full(error: BaseException) -> bool:
     """Return whether ``error`` reports a full disk or an exhausted quota."""
-    return isinstance(error, OSError) and error.errno in FULL
+    return isinstance(error, OSError) and error.errno in DISK_FULL_ERRNOS
 
 
 class Reserve:
@@ -40,7 +40,7 @@ class Reserve:
         self._lock = threading.Lock()
         self._held = files.exists(self._path)
         self._held_bytes = self._size() if self._held else 0
-        self._made = False
+        self._allocated = False
         self._spent = False
 
     def _size(self) -> int:
@@ -61,16 +61,16 @@ class Reserve:
         return self._held_bytes if self._held else 0
 
     @property
-    def wanting(self) -> bool:
+    def needs_allocation(self) -> bool:
         """Whether :meth:`allocate` should be called, as far as this process knows."""
-        return bool(self.shortage) or self._spent or not self._made
+        return bool(self.shortage) or self._spent or not self._allocated
 
     @property
     def spent(self) -> bool:
         """Whether the reserve was released and not yet recreated. Optional writes must not use the freed space."""
         return self._spent
 
-    def make(self) -> bool:
+    def allocate(self) -> bool:
         """Allocate the reserve. Return False if space is short; no partial file is left behind.
 
         After a shortage, a probe file of the same size must also fit, because that is the only way to check a quota.
@@ -80,10 +80,10 @@ class Reserve:
             if not self.size_bytes:
                 self._drop()
             elif not self._claim(self._path):
-                self._held = self._made = False
+                self._held = self._allocated = False
                 return False
             self._held, self._held_bytes = self.size_bytes > 0, self.size_bytes
-            self._made, self._spent = True, False
+            self._allocated, self._spent = True, False
             if self.shortage and self.size_bytes:
                 probe = self._path + PROBE_SUFFIX
                 if not self._claim(probe):
@@ -105,7 +105,7 @@ class Reserve:
         except OSError as error:
             if self._files.exists(path):
                 self._files.unlink(path)
-            if not is_full(error):
+            if not is_disk_full(error):
                 raise
             self.shortage = f"the reserve file: {os.strerror(error.errno or 0)}"
             return False
@@ -116,18 +116,18 @@ class Reserve:
             self._files.unlink(self._path)
             self._held = False
 
-    def helps(self, error: OSError, what: str) -> bool:
+    def release_if_full(self, error: OSError, what: str) -> bool:
         """Release the reserve if the operation ``what`` failed on a full disk. Return whether to retry."""
-        if not is_full(error):
+        if not is_disk_full(error):
             return False
         with self._lock:
             self.shortage = f"{what}: {os.strerror(error.errno or 0)}"
             self._spent = True
-            helps = self._held
+            released = self._held
             self._drop()
-            return helps
+            return released
 
-    def note(self, error: OSError, what: str) -> None:
+    def record_shortage(self, error: OSError, what: str) -> None:
         """Record a full-disk ``error`` of the optional operation ``what``, without releasing the reserve."""
-        if is_full(error):
+        if is_disk_full(error):
             self.shortage = f"{what}: {os.strerror(error.errno or 0)}"

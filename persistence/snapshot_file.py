@@ -25,7 +25,7 @@ from crc32c import crc32c
 
 from persistence.errors import CorruptSnapshotError, UnknownVersionError
 from persistence.files import Files, Readable
-from persistence.progress import Progress, untold
+from persistence.progress import Progress, no_progress
 
 MAGIC = b"RAFTSNAP"
 FORMAT_VERSION = 1
@@ -81,7 +81,7 @@ class SnapshotInfo:
         return self.meta.term
 
 
-def order(name: str) -> tuple[int, int]:
+def index_and_term(name: str) -> tuple[int, int]:
     """Return the (index, term) in the name of a complete or partial snapshot file."""
     index, term = name.removeprefix(PART_PREFIX).removesuffix(SUFFIX).split("-")[:2]
     return int(index), int(term)
@@ -98,7 +98,7 @@ def encode_header(meta: SnapshotMeta) -> bytes:
     return MAGIC + crc32c(checked).to_bytes(4, "little") + checked
 
 
-class Reader:
+class ChunkReader:
     """Reads a snapshot file's header, chunks and footer, verifying each before returning it."""
 
     def __init__(self, file: Readable) -> None:
@@ -118,45 +118,45 @@ class Reader:
         """Return the next chunk's body, or b"" after the last. The decompressor calls this as a file's ``read``."""
         if self._at_end:
             return b""
-        stored, expected = CHUNK.unpack(self._take(CHUNK.size))
+        stored, expected = CHUNK.unpack(self._read_exact(CHUNK.size))
         if not stored:
             self._read_footer(expected)
             return b""
         if stored > CHUNK_BYTES_MAX:
-            raise self.damage(f"a chunk of {stored} bytes is declared")
-        body = self._take(stored)
+            raise self.corruption(f"a chunk of {stored} bytes is declared")
+        body = self._read_exact(stored)
         running = crc32c(body, self._running)
         if running != expected:
-            raise self.damage("the checksum of a chunk does not match")
+            raise self.corruption("the checksum of a chunk does not match")
         self._running = running
         self._chunks += 1
         return body
 
-    def refuse_other_name(self, name: str) -> None:
+    def check_name(self, name: str) -> None:
         """Raise CorruptSnapshotError unless ``name`` matches the snapshot's index and term."""
         if snapshot_name(self.meta.index, self.meta.term) != name:
-            raise self.damage(f"it holds the snapshot of index {self.meta.index}, term {self.meta.term}")
+            raise self.corruption(f"it holds the snapshot of index {self.meta.index}, term {self.meta.term}")
 
-    def damage(self, reason: str) -> CorruptSnapshotError:
+    def corruption(self, reason: str) -> CorruptSnapshotError:
         return CorruptSnapshotError(self._file.path, self.offset, reason)
 
-    def _take(self, length: int) -> bytes:
+    def _read_exact(self, length: int) -> bytes:
         data = self._file.pread(min(length, max(0, self.size - self.offset)), self.offset)
         if len(data) < length:
-            raise self.damage(f"the file ends after {self.size} bytes")
+            raise self.corruption(f"the file ends after {self.size} bytes")
         self.offset += length
         return data
 
     def _read_header(self) -> SnapshotMeta:
-        prefix = self._take(PREFIX.size)
+        prefix = self._read_exact(PREFIX.size)
         magic, crc, version, length = PREFIX.unpack(prefix)
         if magic != MAGIC:
-            raise self.damage("it does not begin with a snapshot header")
+            raise self.corruption("it does not begin with a snapshot header")
         if not _META.size <= length <= _META.size + EXTRA_BYTES_MAX:
-            raise self.damage(f"a header of {length} bytes is declared")
-        rest = self._take(length)
+            raise self.corruption(f"a header of {length} bytes is declared")
+        rest = self._read_exact(length)
         if crc32c(rest, crc32c(prefix[12:])) != crc:
-            raise self.damage("the checksum of the header does not match")
+            raise self.corruption("the checksum of the header does not match")
         if version != FORMAT_VERSION:
             reason = f"format version {version} is unknown, this program reads {FORMAT_VERSION}"
             raise UnknownVersionError(self._file.path, self.offset, reason)
@@ -165,24 +165,24 @@ class Reader:
         return SnapshotMeta(index, term, rest[_META.size :])
 
     def _read_footer(self, expected: int) -> None:
-        footer = self._take(FOOTER.size)
+        footer = self._read_exact(FOOTER.size)
         if crc32c(footer, self._running) != expected:
-            raise self.damage("the checksum over the whole file does not match")
+            raise self.corruption("the checksum over the whole file does not match")
         self.content_bytes, self.content_crc, chunks = FOOTER.unpack(footer)
         self.seal = expected.to_bytes(4, "little") + footer
         if chunks != self._chunks or self.offset != self.size:
-            raise self.damage("the file's length does not match its footer")
+            raise self.corruption("the file's length does not match its footer")
         self._at_end = True
 
 
-def inspect(files: Files, path: str, name: str) -> SnapshotInfo:
+def verify_snapshot(files: Files, path: str, name: str) -> SnapshotInfo:
     """Verify all stored bytes without decompressing them. Raises CorruptSnapshotError."""
     file = files.open_read(path)
     try:
-        reader = Reader(file)
+        reader = ChunkReader(file)
         while reader.read():
             pass
-        reader.refuse_other_name(name)
+        reader.check_name(name)
         return SnapshotInfo(name, reader.meta, file.size(), reader.content_bytes, reader.seal)
     finally:
         file.close()
@@ -196,11 +196,11 @@ class SnapshotContent:
     constructor and the iteration raise CorruptSnapshotError.
     """
 
-    def __init__(self, file: Readable, progress: Progress = untold, bytes_max: int | None = None) -> None:
+    def __init__(self, file: Readable, progress: Progress = no_progress, bytes_max: int | None = None) -> None:
         """``bytes_max`` limits the content size (see :func:`declared_bytes`). Pass None if the content is not
         retained.
         """
-        self._reader = Reader(file)
+        self._reader = ChunkReader(file)
         self._progress = progress
         self._bytes_max = bytes_max
         self.meta = self._reader.meta
@@ -212,9 +212,9 @@ class SnapshotContent:
         """The file's seal, available once the iteration has ended."""
         return self._reader.seal
 
-    def refuse_other_name(self, name: str) -> None:
+    def check_name(self, name: str) -> None:
         """Raise CorruptSnapshotError unless ``name`` matches the snapshot's index and term."""
-        self._reader.refuse_other_name(name)
+        self._reader.check_name(name)
 
     def __iter__(self) -> Iterator[bytes]:
         reader, crc = self._reader, 0
@@ -224,21 +224,23 @@ class SnapshotContent:
                 while piece := stream.read(CHUNK_BYTES):
                     self.content_bytes += len(piece)
                     if self._bytes_max is not None and self.content_bytes > self._bytes_max:
-                        self._refuse_excess()
+                        self._reject_oversized()
                     crc = crc32c(piece, crc)
                     self._progress(reader.offset, reader.size)
                     yield piece
             except zstandard.ZstdError as error:
-                raise reader.damage(f"it does not decompress: {error}") from error
+                raise reader.corruption(f"it does not decompress: {error}") from error
         while reader.read():
-            raise reader.damage("chunks follow the end of the compressed stream")
+            raise reader.corruption("chunks follow the end of the compressed stream")
         if (self.content_bytes, crc) != (reader.content_bytes, reader.content_crc):
-            raise reader.damage("the checksum of the content does not match")
+            raise reader.corruption("the checksum of the content does not match")
 
-    def _refuse_excess(self) -> None:
+    def _reject_oversized(self) -> None:
         while self._reader.read():
             pass  # report truncation or later corruption in preference to the excess size
-        raise self._reader.damage(f"it decompresses to more than the {self._bytes_max} bytes of content that it declares")
+        raise self._reader.corruption(
+            f"it decompresses to more than the {self._bytes_max} bytes of content that it declares"
+        )
 
 
 def declared_bytes(file: Readable) -> int:

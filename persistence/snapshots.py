@@ -19,7 +19,7 @@ from crc32c import crc32c
 from persistence.errors import CorruptSnapshotError, SnapshotError, UnknownVersionError
 from persistence.files import Buffer, File, Files, OsFiles, join
 from persistence.incoming import IncomingSnapshot
-from persistence.progress import Progress, untold
+from persistence.progress import Progress, no_progress
 from persistence.reserve import Reserve
 from persistence.snapshot_file import (
     CHUNK,
@@ -35,10 +35,10 @@ from persistence.snapshot_file import (
     SnapshotMeta,
     declared_bytes,
     encode_header,
-    inspect,
-    order,
+    index_and_term,
     read_content,
     snapshot_name,
+    verify_snapshot,
 )
 
 __all__ = [
@@ -154,7 +154,7 @@ class SnapshotStore:
         self.files.make_dir(directory)
         self._finish_replacing()
         parts, names = self.parts(), self._names()
-        useful = parts[-1:] if not names or (parts and order(parts[-1]) > order(names[0])) else []
+        useful = parts[-1:] if not names or (parts and index_and_term(parts[-1]) > index_and_term(names[0])) else []
         for name in self.files.listdir(directory):
             if name.endswith(PART_SUFFIX) and name not in useful:
                 self.files.unlink(join(directory, name))
@@ -177,7 +177,7 @@ class SnapshotStore:
             if info is not None and info.size_bytes == self._size_of(name):  # a forked child may have rewritten it
                 return info
             try:
-                info = inspect(self.files, join(self.directory, name), name)
+                info = verify_snapshot(self.files, join(self.directory, name), name)
             except CorruptSnapshotError as error:
                 self._skip(name, error)
                 continue
@@ -186,7 +186,9 @@ class SnapshotStore:
             return info
         return None
 
-    def load_newest(self, load: Callable[[Iterable[bytes]], None], progress: Progress = untold) -> SnapshotInfo | None:
+    def load_newest(
+        self, load: Callable[[Iterable[bytes]], None], progress: Progress = no_progress
+    ) -> SnapshotInfo | None:
         """Pass the newest valid snapshot's content to ``load``, and return that snapshot's info.
 
         This combines :meth:`newest` and :meth:`read` so that a large file is read only once. It also prunes old
@@ -199,7 +201,7 @@ class SnapshotStore:
             file = self.files.open_read(join(self.directory, name))
             try:
                 content = SnapshotContent(file, progress, declared_bytes(file))
-                content.refuse_other_name(name)
+                content.check_name(name)
                 pieces = iter(content)
                 load(pieces)
                 for _ in pieces:  # whatever load() left unread has to verify, too
@@ -232,7 +234,7 @@ class SnapshotStore:
             info = SnapshotInfo(name, meta, size, FOOTER.unpack_from(seal, 4)[0], seal)
         finally:
             file.close()
-        self._verified = {one: known for one, known in self._verified.items() if one in self._names()}
+        self._verified = {item: known for item, known in self._verified.items() if item in self._names()}
         self._verified[name] = info
         return info
 
@@ -250,7 +252,7 @@ class SnapshotStore:
         """
         return read_content(self.files, join(self.directory, info.name))
 
-    def raw(self, info: SnapshotInfo, offset: int, length: int) -> bytes:
+    def read_raw(self, info: SnapshotInfo, offset: int, length: int) -> bytes:
         """Read raw file bytes to send to a follower. Raises SnapshotError if the snapshot has been deleted."""
         file = self.open(info)
         try:
@@ -300,7 +302,7 @@ class SnapshotStore:
         self.damaged.pop(info.name, None)
         self._prune()
         for part in self.parts():
-            if order(part) <= order(info.name):
+            if index_and_term(part) <= index_and_term(info.name):
                 self.remove_part(part)
 
     def replace(self, path: str, info: SnapshotInfo) -> None:
@@ -315,21 +317,21 @@ class SnapshotStore:
         return join(self.directory, REPLACED)
 
     def _finish_replacing(self) -> None:
-        files, aside = self.files, self.replaced_path
+        files, replaced_dir = self.files, self.replaced_path
         for marked in files.listdir(self.directory):
             name = marked.removesuffix(REPLACING_SUFFIX)
             if name == marked or not NAME.fullmatch(name):
                 continue
             files.fsync_dir(self.directory)  # the replacement must be durable before any snapshot is moved
-            files.make_dir(aside)
+            files.make_dir(replaced_dir)
             for old in self._names():
                 if old <= name:
-                    files.rename(join(self.directory, old), join(aside, old))
+                    files.rename(join(self.directory, old), join(replaced_dir, old))
                     self._verified.pop(old, None)
                     self.damaged.pop(old, None)
-            for old in [one for one in files.listdir(aside) if NAME.fullmatch(one)][:-REPLACED_MAX]:
-                files.unlink(join(aside, old))
-            files.fsync_dir(aside)
+            for old in [item for item in files.listdir(replaced_dir) if NAME.fullmatch(item)][:-REPLACED_MAX]:
+                files.unlink(join(replaced_dir, old))
+            files.fsync_dir(replaced_dir)
             files.fsync_dir(self.directory)
             files.rename(join(self.directory, marked), join(self.directory, name))
             files.fsync_dir(self.directory)

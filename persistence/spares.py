@@ -20,7 +20,7 @@ SPARES_MAX = 2
 """The maximum number of ready files. Further obsolete segments are deleted instead of recycled."""
 
 
-class Spares:
+class SparePool:
     """The spare files of one log directory. The writer and preallocator threads may use it concurrently."""
 
     def __init__(
@@ -57,7 +57,7 @@ class Spares:
             self._files.unlink(path)
 
     @property
-    def wanted(self) -> bool:
+    def needs_spare(self) -> bool:
         """Whether a new spare should be preallocated now."""
         return self._preallocate and not self._ready and not self.reserve.spent
 
@@ -66,7 +66,7 @@ class Spares:
         """Whether a spare file is available."""
         return bool(self._ready)
 
-    def prepare(self, give_up: Callable[[], bool] = lambda: False) -> None:
+    def prepare(self, cancelled: Callable[[], bool] = lambda: False) -> None:
         """Preallocate a zero-filled spare. This is slow, and raises OSError on a full disk.
 
         If ``cancelled`` returns True, stop and delete the partial file.
@@ -74,7 +74,7 @@ class Spares:
         path = self._new_path(PREPARATION_SUFFIX)
         file = self._files.open(path, create=True)
         try:
-            complete = file.preallocate(self._segment_bytes, give_up)
+            complete = file.preallocate(self._segment_bytes, cancelled)
         except OSError:
             self._files.unlink(path)  # on a full disk, other writes need this space
             raise
@@ -88,19 +88,19 @@ class Spares:
         with self._lock:
             self._ready.append(ready)
 
-    def become_segment(self, header: SegmentHeader) -> Segment:
+    def create_segment(self, header: SegmentHeader) -> Segment:
         """Durably create a live segment from a spare file, or from an empty file if there is no spare.
 
         On a full disk, release the reserve and retry. The failed attempt held no records.
         """
         try:
-            return self._become_segment(header)
+            return self._create_segment(header)
         except OSError as error:
-            if not self.reserve.helps(error, "a new segment of the log"):
+            if not self.reserve.release_if_full(error, "a new segment of the log"):
                 raise
-            return self._become_segment(header)
+            return self._create_segment(header)
 
-    def _become_segment(self, header: SegmentHeader) -> Segment:
+    def _create_segment(self, header: SegmentHeader) -> Segment:
         with self._lock:
             path = self._ready.pop() if self._ready else None
         file: File

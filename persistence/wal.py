@@ -29,22 +29,22 @@ from persistence.committer import Committer
 from persistence.errors import LogClosedError, LogFailedError, OutOfRangeError, PersistenceError
 from persistence.files import Files, OsFiles
 from persistence.log_reader import LogReader
-from persistence.progress import Progress, untold
+from persistence.progress import Progress, no_progress
 from persistence.records import (
     BODY_BYTES_MAX,
     CLEAR,
     COMPACT,
     TRUNCATE,
     Compressor,
-    Control,
+    ControlRecord,
     HardState,
     hard_state_control,
 )
-from persistence.recovery import Recovered, recover
+from persistence.recovery import RecoveredLog, recover
 from persistence.reserve import Reserve
 from persistence.segment import DATA_START, VOTE_BYTES_MAX
-from persistence.spares import Spares
-from persistence.writer import Entry, Item, LogWriter
+from persistence.spares import SparePool
+from persistence.writer import Entry, LogItem, LogWriter
 
 ENTRY_OVERHEAD_BYTES = 128
 """The memory used by a cached entry in addition to its payload."""
@@ -53,7 +53,7 @@ WARM_STEP_BYTES = 128 << 10
 ENTRIES_MIN = 2
 """The number of entries read regardless of size. Raft needs two to position a snapshot or detect a conflict."""
 SLOW_WRITE_S = 0.01
-PATIENCE_S = 2.0
+SLOW_WRITE_BACKOFF_S = 2.0
 """How long the owner leaves all writes to the committer after one slow write."""
 SEGMENT_BYTES_MIN = DATA_START * 2
 SEGMENT_BYTES_MAX = 1 << 30
@@ -93,30 +93,30 @@ class Log:
     ``failed`` are plain attributes because they are read on the hot path. Callers must not assign them.
     """
 
-    def __init__(self, directory: str, options: LogOptions, spares: Spares, found: Recovered) -> None:
+    def __init__(self, directory: str, options: LogOptions, spares: SparePool, recovered: RecoveredLog) -> None:
         """Use :meth:`open`."""
         self.directory = directory
         self.options = options
-        self.first_index = found.state.first_index
-        self.last_index = found.state.last_index
-        self.last_term = found.state.last_term
-        self.hard_state = found.state.hard_state
+        self.first_index = recovered.state.first_index
+        self.last_index = recovered.state.last_index
+        self.last_term = recovered.state.last_term
+        self.hard_state = recovered.state.hard_state
         self.sequence = 0
         self.failed: Exception | None = None
-        self.torn_bytes = found.cut_bytes
+        self.torn_bytes = recovered.cut_bytes
         """The size of the torn tail that recovery truncated; 0 after a clean stop."""
-        self._positions = found.positions
+        self._positions = recovered.positions
         self._spares = spares
         self._writer = LogWriter(
-            found.segments,
-            found.state,
-            found.positions,
+            recovered.segments,
+            recovered.state,
+            recovered.positions,
             spares,
             options.segment_bytes,
             Compressor(options.compress_bytes_min),
         )
-        self._reader = LogReader(found.positions, self._writer.segment_of)
-        self._pending: list[Item] = []
+        self._reader = LogReader(recovered.positions, self._writer.segment_of)
+        self._pending: list[LogItem] = []
         self._durable = self._synced = (0, self.last_index)
         self._rewind_sequence = 0
         self._rewind_floor = 0
@@ -127,7 +127,7 @@ class Log:
         self._round = threading.Lock()
         self._in_flight = False
         self._closed = False
-        self._patient_until = 0.0
+        self._backoff_until = 0.0
         self._committer: Committer | None = None
 
     @classmethod
@@ -137,7 +137,7 @@ class Log:
         options: LogOptions | None = None,
         files: Files | None = None,
         reserve: Reserve | None = None,
-        progress: Progress = untold,
+        progress: Progress = no_progress,
     ) -> Log:
         """Open or create the log in ``directory`` and recover it, releasing ``reserve`` if the disk is full.
 
@@ -146,15 +146,15 @@ class Log:
         options = options or LogOptions()
         files = files or OsFiles()
         files.make_dir(directory)
-        spares = Spares(directory, files, options.segment_bytes, options.preallocate, reserve)
+        spares = SparePool(directory, files, options.segment_bytes, options.preallocate, reserve)
         try:
-            found = recover(directory, files, spares, progress, options.salt)
+            recovered = recover(directory, files, spares, progress, options.salt)
         except OSError as error:
-            if not spares.reserve.helps(error, "recovery of the log"):
+            if not spares.reserve.release_if_full(error, "recovery of the log"):
                 raise
-            spares = Spares(directory, files, options.segment_bytes, options.preallocate, reserve)
-            found = recover(directory, files, spares, progress, options.salt)
-        log = cls(directory, options, spares, found)
+            spares = SparePool(directory, files, options.segment_bytes, options.preallocate, reserve)
+            recovered = recover(directory, files, spares, progress, options.salt)
+        log = cls(directory, options, spares, recovered)
         log._warm_cache()
         return log
 
@@ -232,7 +232,7 @@ class Log:
             or self.failed is not None
             or self._closed
         ):
-            self._append_unusual(index, payload_bytes)
+            self._check_append(index, payload_bytes)
         entry = (payload, index, term)
         self._cache.append(entry)
         self._pending.append(entry)
@@ -243,7 +243,7 @@ class Log:
         if self._cached_bytes > self._evict_above:
             self._evict()
 
-    def _append_unusual(self, index: int, payload_bytes: int) -> None:
+    def _check_append(self, index: int, payload_bytes: int) -> None:
         self._check_usable()
         if payload_bytes > BODY_BYTES_MAX:
             raise OutOfRangeError(f"an entry of {payload_bytes} bytes, {BODY_BYTES_MAX} are the most")
@@ -269,7 +269,7 @@ class Log:
         del self._cache[kept:]
         self._cache_first = min(self._cache_first, index)
         self.last_index, self.last_term = index - 1, term
-        self._buffer_rewind(Control(TRUNCATE, term, index), index - 1)
+        self._buffer_rewind(ControlRecord(TRUNCATE, term, index), index - 1)
 
     def clear(self) -> None:
         """Drop all entries and keep the hard state; the next append may have any index."""
@@ -278,7 +278,7 @@ class Log:
         self._cached_bytes = 0
         self._cache_first = 1
         self.first_index = self.last_index = self.last_term = 0
-        self._buffer_rewind(Control(CLEAR, 0, 0), 0)
+        self._buffer_rewind(ControlRecord(CLEAR, 0, 0), 0)
 
     def compact_to(self, index: int) -> None:
         """Drop the entries below ``index`` (at most ``last_index + 1``). Obsolete segments are freed after a sync."""
@@ -295,7 +295,7 @@ class Log:
         del self._cache[:dropped]
         self._cache_first += dropped
         self.first_index = index
-        self._pending.append(Control(COMPACT, 0, index))
+        self._pending.append(ControlRecord(COMPACT, 0, index))
         self.sequence += 1
 
     def set_hard_state(self, term: int, voted_for: str | None) -> None:
@@ -310,12 +310,12 @@ class Log:
         self._pending.append(hard_state_control(self.hard_state))
         self.sequence += 1
 
-    def _buffer_rewind(self, control: Control, kept_to: int) -> None:
+    def _buffer_rewind(self, control: ControlRecord, kept_through: int) -> None:
         # Until the rewind is synced, the disk's end says nothing about entries that came after it.
         rewinding = self._synced[0] < self._rewind_sequence
         self._pending.append(control)
         self.sequence += 1
-        self._rewind_floor = min(self._rewind_floor, kept_to) if rewinding else kept_to
+        self._rewind_floor = min(self._rewind_floor, kept_through) if rewinding else kept_through
         self._rewind_sequence = self.sequence
 
     # -- reads --------------------------------------------------------------------------------------------------
@@ -325,10 +325,10 @@ class Log:
 
         Raises OutOfRangeError outside ``first_index .. last_index``, or CorruptLogError if the copy on disk is corrupt.
         """
-        place = index - self._cache_first
-        if place >= 0:
+        slot = index - self._cache_first
+        if slot >= 0:
             try:
-                return self._cache[place]
+                return self._cache[slot]
             except IndexError:
                 raise self._out_of_range(index) from None
         return self._read(index, 1)[0]
@@ -339,9 +339,9 @@ class Log:
         The result ends with the entry that takes the total payload size over ``bytes_max``, but that limit never
         reduces it below two entries. Raises OutOfRangeError if ``low`` is below ``first_index``.
         """
-        place = low - self._cache_first
-        if place >= 0:
-            return _bounded(self._cache[place : place + count], bytes_max)
+        slot = low - self._cache_first
+        if slot >= 0:
+            return _bounded(self._cache[slot : slot + count], bytes_max)
         high = min(low + count, self.last_index + 1)
         found: list[Entry] = []
         left = bytes_max
@@ -369,10 +369,10 @@ class Log:
 
     def term_at(self, index: int) -> int | None:
         """Return the term of entry ``index``, or None if the entry is not in the log."""
-        place = index - self._cache_first
-        if place >= 0:
+        slot = index - self._cache_first
+        if slot >= 0:
             try:
-                return self._cache[place][2]
+                return self._cache[slot][2]
             except IndexError:
                 return None
         if index < self.first_index or not self.first_index:
@@ -388,7 +388,7 @@ class Log:
         if index < self.first_index or not self.first_index:
             raise self._out_of_range(index)
         self._check_usable()
-        return self._reader.run(index, count, bytes_max)
+        return self._reader.read_adjacent(index, count, bytes_max)
 
     def _warm_cache(self) -> None:
         """Load the newest entries into the cache after recovery, so that the first reads are as fast as later ones."""
@@ -414,9 +414,9 @@ class Log:
         with self._positions.lock:
             # Until the last truncation is written, the position table may still list the entries that it replaces.
             settled = self._positions.sequence >= self._rewind_sequence
-            placed = self._positions.last - self._cache_first + 1 if settled else 0
+            evictable = self._positions.last - self._cache_first + 1 if settled else 0
         dropped = 0
-        while dropped < placed and self._cached_bytes > target:
+        while dropped < evictable and self._cached_bytes > target:
             self._cached_bytes -= len(self._cache[dropped][0]) + ENTRY_OVERHEAD_BYTES
             dropped += 1
         del self._cache[:dropped]
@@ -471,7 +471,7 @@ class Log:
         caller must then use :meth:`request_sync`.
         """
         began = time.monotonic()
-        if self.options.fsync == "always" or began < self._patient_until or not self._round.acquire(blocking=False):
+        if self.options.fsync == "always" or began < self._backoff_until or not self._round.acquire(blocking=False):
             return False
         try:
             if self.failed is not None or self._closed or self._in_flight or not self._writer.has_room(self._pending):
@@ -482,7 +482,7 @@ class Log:
         if self._committer is not None:
             self._committer.sync_later()
         if time.monotonic() - began > SLOW_WRITE_S:
-            self._patient_until = began + PATIENCE_S  # the kernel is throttling writers
+            self._backoff_until = began + SLOW_WRITE_BACKOFF_S  # the kernel is throttling writers
         return True
 
     def retire_segments(self) -> None:
@@ -492,20 +492,20 @@ class Log:
                 if self.failed is None and not self._closed:
                     self._guarded(self._writer.retire_segments)
 
-    def _take(self) -> list[Item]:
+    def _take(self) -> list[LogItem]:
         # The owner may append meanwhile: both statements are single operations on one list object.
         count = len(self._pending)
         items = self._pending[:count]
         del self._pending[:count]
         return items
 
-    def _write_and_sync(self, items: list[Item]) -> None:
+    def _write_and_sync(self, items: list[LogItem]) -> None:
         self._writer.write(items, sync=True)
         self._publish()
         if self._committer is None:
             self._writer.retire_segments()
 
-    def _write_only(self, items: list[Item]) -> None:
+    def _write_only(self, items: list[LogItem]) -> None:
         self._writer.write(items, sync=False)
         if self._writer.must_sync:
             self._writer.sync()

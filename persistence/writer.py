@@ -22,16 +22,16 @@ from persistence.records import (
     MARK,
     TRUNCATE,
     Compressor,
-    Control,
+    ControlRecord,
     HardState,
     encode_header,
 )
 from persistence.segment import DATA_START, Segment, SegmentHeader
-from persistence.spares import Spares
+from persistence.spares import SparePool
 
 Entry: TypeAlias = tuple[bytes, int, int]
 """(payload, index, term)"""
-Item: TypeAlias = Entry | Control
+LogItem: TypeAlias = Entry | ControlRecord
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class LogWriter:
         segments: list[Segment],
         state: DiskState,
         positions: Positions,
-        spares: Spares,
+        spares: SparePool,
         segment_bytes: int,
         compressor: Compressor,
     ) -> None:
@@ -91,11 +91,11 @@ class LogWriter:
         self.has_deletable = False
         """Whether compaction may have made some segments obsolete."""
         self._buffers: list[Buffer] = []
-        self._places: list[tuple[int, int, int, int, int]] = []
+        self._pending_positions: list[tuple[int, int, int, int, int]] = []
         self._offset = segments[-1].end
-        self._prefilled = self._is_prefilled()
+        self._preallocated = self._is_preallocated()
 
-    def _is_prefilled(self) -> bool:
+    def _is_preallocated(self) -> bool:
         """Whether the newest segment has its full size already, so that a sync need not allocate."""
         return self.segments[-1].file.size() >= self._segment_bytes
 
@@ -109,9 +109,9 @@ class LogWriter:
         with positions.lock:
             if index > positions.last or not len(positions):
                 return 0
-            place = positions.position(max(index, positions.first))
-        return sum(one.end - DATA_START for one in segments if one.number > place.segment) + sum(
-            one.end - place.offset for one in segments if one.number == place.segment
+            position = positions.position(max(index, positions.first))
+        return sum(segment.end - DATA_START for segment in segments if segment.number > position.segment) + sum(
+            segment.end - position.offset for segment in segments if segment.number == position.segment
         )
 
     @property
@@ -127,12 +127,12 @@ class LogWriter:
         """Whether every written record has been synced."""
         return not self._unsynced
 
-    def write(self, items: Sequence[Item], *, sync: bool) -> None:
+    def write(self, items: Sequence[LogItem], *, sync: bool) -> None:
         """Write ``items`` in order; with ``sync`` they, and all before them, are durable on return."""
-        if items and self._makeshift:
+        if items and self._should_roll_early:
             self._roll()
         for item in items:
-            if isinstance(item, Control):
+            if isinstance(item, ControlRecord):
                 self._put_control(item)
             else:
                 self._put_entry(*item)
@@ -141,19 +141,19 @@ class LogWriter:
         if sync:
             self.sync()
 
-    def has_room(self, items: Sequence[Item]) -> bool:
+    def has_room(self, items: Sequence[LogItem]) -> bool:
         """Return whether ``items`` are all entries and fit in the current segment, so writing needs no rollover or
         sync.
         """
-        if self._makeshift or any(isinstance(item, Control) for item in items):
+        if self._should_roll_early or any(isinstance(item, ControlRecord) for item in items):
             return False
         size = sum([HEADER_BYTES + len(cast("Entry", item)[0]) for item in items])
         return self._offset + size <= self._segment_bytes
 
     @property
-    def _makeshift(self) -> bool:
+    def _should_roll_early(self) -> bool:
         """Whether the current segment was not preallocated and a preallocated spare is now ready."""
-        return not self._prefilled and self._spares.ready and self._offset > DATA_START
+        return not self._preallocated and self._spares.ready and self._offset > DATA_START
 
     def sync(self) -> None:
         """Make everything written so far durable."""
@@ -193,11 +193,13 @@ class LogWriter:
             self._put(ENTRY, FLAG_LZ4, term, index, block, len(payload))
             stored_bytes = len(block)
         segment = self.segments[-1]
-        self._places.append((index, term, segment.number, self._offset - HEADER_BYTES - stored_bytes, stored_bytes))
+        self._pending_positions.append(
+            (index, term, segment.number, self._offset - HEADER_BYTES - stored_bytes, stored_bytes)
+        )
         segment.index_max = index
         self.state.apply_entry(index, term)
 
-    def _put_control(self, control: Control) -> None:
+    def _put_control(self, control: ControlRecord) -> None:
         kind, term, index, body, flags = control
         if kind == HARD_STATE:
             voted_for = body.decode() if flags else None
@@ -249,17 +251,17 @@ class LogWriter:
             segment.end = self._offset
             self._unsynced = not covers_all
             self._buffers = []
-        places, self._places = self._places, []
+        pending, self._pending_positions = self._pending_positions, []
         with self._positions.lock:
-            for place in places:
-                self._positions.add(*place)
+            for position in pending:
+                self._positions.add(*position)
             self._positions.sequence = self.written
 
     def _write_out(self, segment: Segment, *, sync: bool) -> None:
         try:
             segment.file.pwrite(self._buffers, segment.end, sync=sync)
         except OSError as error:
-            if not self._spares.reserve.helps(error, "a write to the log"):
+            if not self._spares.reserve.release_if_full(error, "a write to the log"):
                 raise
             # The retry is safe even if the sync is what failed, because it dirties every page that the sync covered
             # again.
@@ -273,10 +275,10 @@ class LogWriter:
             self._unsynced = False
         self.segments.append(begin_segment(self._spares, self.segments[-1], self.state))
         self._offset = self._round_start = DATA_START
-        self._prefilled = self._is_prefilled()
+        self._preallocated = self._is_preallocated()
 
 
-def begin_segment(spares: Spares, previous: Segment | None, state: DiskState) -> Segment:
+def begin_segment(spares: SparePool, previous: Segment | None, state: DiskState) -> Segment:
     """Create the segment after ``previous`` (or the first segment, if None), with ``state`` in its header."""
     header = SegmentHeader(
         number=1 if previous is None else previous.number + 1,
@@ -288,4 +290,4 @@ def begin_segment(spares: Spares, previous: Segment | None, state: DiskState) ->
         hard_state=state.hard_state,
         salt=state.salt,
     )
-    return spares.become_segment(header)
+    return spares.create_segment(header)

@@ -5,7 +5,7 @@
   history checker records it as *fail*. False means that the outcome is *unknown*;
 * ``deterministic``: True if every replica that applies the same entry raises the same error. Such an
   error is a reply. Any other exception inside apply pauses the replica, because skipping the entry would
-  let its state diverge (:mod:`raftkv.consensus.apply_recovery`).
+  let its state diverge (:mod:`raftkv.consensus.repair.apply_recovery`).
 """
 
 from __future__ import annotations

@@ -15,9 +15,9 @@ CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
 SIMULATED = ("tests/simulation/test_matrix.py", "tests/simulation/")
 """Tests in virtual time, which need CPU but are not timing-sensitive. The longest come first."""
-SHARING = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
+SHARED_FIXTURE_PATHS = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
 """Paths in which the tests of a file share an expensive fixture."""
-PATIENCE = 10
+NICENESS = 10
 """Niceness of the background worker: about a tenth of a contended core, plus all idle time."""
 YOUNG_OBJECTS = 50_000
 """The GC threshold that nodes use. A database is 16,384 dicts, which triggers twenty collections by default."""
@@ -30,7 +30,7 @@ class ByCost(LoadScopeScheduling):
     """
 
     def _split_scope(self, nodeid: str) -> str:
-        return nodeid.split("::", maxsplit=1)[0] if nodeid.startswith(SHARING) else nodeid
+        return nodeid.split("::", maxsplit=1)[0] if nodeid.startswith(SHARED_FIXTURE_PATHS) else nodeid
 
     def _assign_work_unit(self, node: Any) -> None:
         if self.config.getoption("patient") and node.gateway.id == f"gw{self.numnodes - 1}":
@@ -55,7 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     gc.set_threshold(YOUNG_OBJECTS)
     if config.getoption("patient") and hasattr(config, "workerinput") and WORKER == WORKERS - 1:
-        os.nice(PATIENCE)
+        os.nice(NICENESS)
 
 
 def pytest_xdist_make_scheduler(config: Any, log: Any) -> ByCost:

@@ -19,25 +19,25 @@ import time
 from importlib import import_module
 from pathlib import Path
 
-from raftkv.cli import topology
+from raftkv.admin import topology
 
 ROOT = Path(__file__).resolve().parents[1]
 POLL_S = 0.005
-NURSERIES = 3
+FORK_SERVERS = 3
 PR_SET_PDEATHSIG = 1
 
 
 class Forked:
     """The subset of :class:`subprocess.Popen` that clusters use, for a child of a :class:`ForkServer`."""
 
-    def __init__(self, nursery, pid):
-        self._nursery = nursery
+    def __init__(self, server, pid):
+        self._server = server
         self.pid = pid
         self.returncode = None
 
     def poll(self):
         if self.returncode is None:
-            self.returncode = self._nursery.ask({"ended": self.pid})
+            self.returncode = self._server.request({"ended": self.pid})
         return self.returncode
 
     def wait(self, timeout=None):
@@ -59,7 +59,7 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-class Nursery:
+class ForkServer:
     """A handle to one fork server process."""
 
     def __init__(self):
@@ -72,7 +72,7 @@ class Nursery:
             process_group=0,  # a Ctrl-C reaches pytest alone, which closes clusters in order
         )
 
-    def ask(self, request):
+    def request(self, request):
         with self._lock:
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
             self._process.stdin.flush()
@@ -82,14 +82,14 @@ class Nursery:
         self._process.communicate()
 
 
-class Nurseries:
+class ForkServerPool:
     """The fork servers of a test run, started on first use."""
 
     def __init__(self):
-        self._nurseries = []
+        self._servers = []
 
     def spawn(self, member, members, extra=(), env=None):
-        """Like :func:`raftkv.cli.topology.spawn`, and falls back to it if ``env`` holds more than settings."""
+        """Like :func:`raftkv.admin.topology.spawn`, and falls back to it if ``env`` holds more than settings."""
         if not all(name.startswith("RAFTKV_") for name in env or {}):
             return topology.spawn(member, members, extra, env)
         member.directory.mkdir(parents=True, exist_ok=True)
@@ -99,16 +99,16 @@ class Nurseries:
         member.pid_file.write_text(f"{process.pid}\n")
         return process
 
-    def run(self, *words, timeout=90.0):
+    def run(self, *args, timeout=90.0):
         """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
         with tempfile.TemporaryDirectory() as folder:
             out, err = Path(folder, "out"), Path(folder, "err")
-            process = self._fork(0, words, out, err)
+            process = self._fork(0, args, out, err)
             try:
                 code = process.wait(timeout)
             finally:
                 process.kill()
-            return subprocess.CompletedProcess(words, code, out.read_text(), err.read_text())
+            return subprocess.CompletedProcess(args, code, out.read_text(), err.read_text())
 
     def start(self, *words, output):
         """Start ``raftkv`` in the background, with its output going to the file ``output``."""
@@ -116,19 +116,19 @@ class Nurseries:
         return self._fork(0, words, output, output)
 
     def _fork(self, number, words, out, err, env=None):
-        if not self._nurseries:
-            self._nurseries = [Nursery() for _ in range(NURSERIES)]
-        nursery = self._nurseries[number % NURSERIES]
+        if not self._servers:
+            self._servers = [ForkServer() for _ in range(FORK_SERVERS)]
+        server = self._servers[number % FORK_SERVERS]
         environment = {**os.environ, **(env or {})}
         request = {"words": words, "env": environment, "cwd": str(Path.cwd()), "out": str(out), "err": str(err)}
-        return Forked(nursery, nursery.ask(request))
+        return Forked(server, server.request(request))
 
     def close(self):
-        while self._nurseries:
-            self._nurseries.pop().close()
+        while self._servers:
+            self._servers.pop().close()
 
 
-FORKS = Nurseries()
+FORKS = ForkServerPool()
 """The fork servers of this run. ``tests/integration/conftest.py`` shuts them down."""
 
 
@@ -137,25 +137,25 @@ def main():
     for name in (
         "raftkv.server.start",
         "raftkv.server.eventual",
-        "raftkv.server.api",
+        "raftkv.server.http_api",
         "raftkv.cli.app",
-        "raftkv.cli.members",
+        "raftkv.cli.cluster.members",
     ):
         import_module(name)
     for line in sys.stdin.buffer:
         request = json.loads(line)
         if "ended" in request:
             pid, status = os.waitpid(request["ended"], os.WNOHANG)
-            answer = os.waitstatus_to_exitcode(status) if pid else None
+            reply = os.waitstatus_to_exitcode(status) if pid else None
         else:
-            answer = os.fork()
-            if answer == 0:
-                become(request)
-        sys.stdout.write(json.dumps(answer) + "\n")
+            reply = os.fork()
+            if reply == 0:
+                run_child(request)
+        sys.stdout.write(json.dumps(reply) + "\n")
         sys.stdout.flush()
 
 
-def become(request):
+def run_child(request):
     """Run the requested command in the forked child. Never returns."""
     from raftkv.cli.main import main as run
 

@@ -11,10 +11,10 @@ from typing import Final, TypeAlias
 
 import raftkv.machine.machine
 import raftkv.server.commands  # noqa: F401 -- both fill the command table
-from chaos.fuzz import fixtures, lua, payloads, syntax, words
-from chaos.fuzz.words import Pool
+from chaos.fuzz import arguments, fixtures, lua, payloads, syntax
+from chaos.fuzz.arguments import Pool
 from raftkv.commands.registry import Argv, Command, all_commands
-from raftkv.store.function_dump import dump_functions
+from raftkv.store.rdb.functions import dump_functions
 
 OFFSET_MAX: Final = 70_000
 """Valid offsets reach 512 MB. Those above this one are lowered, so that several replicas fit in memory."""
@@ -38,7 +38,7 @@ Emit: TypeAlias = Callable[["Generator", Argv], None]
 
 def data_commands() -> list[Command]:
     """Return every command and subcommand that runs on the keyspace."""
-    found = {one.full_name: one for top in all_commands() for one in (top, *top.subcommands.values())}
+    found = {command.full_name: command for top in all_commands() for command in (top, *top.subcommands.values())}
     return [found[name] for name in sorted(found) if found[name].scope == "data"]
 
 
@@ -67,9 +67,9 @@ class Generator:
         """Whether the calls are for entries before version 4 (see :func:`chaos.fuzz.lua.unusual_script`)."""
         self._nested = False
         self._commands = data_commands()
-        focus = rng.sample(sorted({one.group for one in self._commands} - {*without}), 2)
+        focus = rng.sample(sorted({command.group for command in self._commands} - {*without}), 2)
         factors = dict.fromkeys(focus, _FOCUS_WEIGHT) | dict.fromkeys(without, 0.05)
-        self._totals = list(accumulate(_weight(one) * factors.get(one.group, 1) for one in self._commands))
+        self._totals = list(accumulate(_weight(command) * factors.get(command.group, 1) for command in self._commands))
 
     def pick(self, options: Sequence[bytes]) -> bytes:
         """Choose a random option, like :meth:`Random.choice` but several times faster."""
@@ -112,9 +112,9 @@ class Generator:
     def _mutate(self, argv: Argv) -> None:
         draw, at = self.random(), self.rng.randint(1, len(argv))
         if draw < 0.002:
-            argv[at : at + 1], self.costly = [self.pick(words.COSTLY)], True
+            argv[at : at + 1], self.costly = [self.pick(arguments.COSTLY)], True
         elif draw < 0.5:
-            argv[at : at + 1] = [self.pick(words.ANY)]
+            argv[at : at + 1] = [self.pick(arguments.ANY)]
         elif draw < 0.6:
             argv.insert(at, self.pick(_literals()))
         elif draw < 0.7:
@@ -145,14 +145,14 @@ def _weight(command: Command) -> float:
 
 @cache
 def _literals() -> tuple[bytes, ...]:
-    leaves = {leaf for one in data_commands() for leaf in syntax.leaves(syntax.parse(one.syntax))}
+    leaves = {leaf for command in data_commands() for leaf in syntax.leaves(syntax.parse(command.syntax))}
     return tuple(sorted(leaf for leaf in leaves if isinstance(leaf, bytes)))
 
 
 # ------------------------------------------------------------------ from a syntax to a function
 @cache
 def _compiled(name: str) -> tuple[Argv, Emit]:
-    (command,) = [one for one in data_commands() if one.full_name == name]
+    (command,) = [command for command in data_commands() if command.full_name == name]
     text = command.syntax.replace("command arg [arg ...]", "script-call").replace("[arg [arg ...]]", "nested-call")
     return name.encode().split(), _compile(syntax.parse(text), command)
 
@@ -175,20 +175,20 @@ def _compile(node: syntax.Node, command: Command) -> Emit:
 
 
 def _placeholder(name: str, command: Command) -> Emit:
-    if name in words.KEY_NAMES:
-        return _key(words.KEYS_BY_GROUP.get(command.group, words.KEYS))
+    if name in arguments.KEY_NAMES:
+        return _key(arguments.KEYS_BY_GROUP.get(command.group, arguments.KEYS))
     for qualified in (f"{command.full_name} {name}", f"{command.group} {name}", name):
         if qualified in _COMPUTED:
             return _COMPUTED[qualified]
         if qualified in _POOLS:
             return _from_pool(_POOLS[qualified])
-    return _from_pool(Pool(words.ANY, words.ANY))
+    return _from_pool(Pool(arguments.ANY, arguments.ANY))
 
 
-def _key(usual: words.Words) -> Emit:
+def _key(usual: arguments.Values) -> Emit:
     def emit(generator: Generator, argv: Argv) -> None:
         generator.keys += 1
-        argv.append(generator.pick(usual if generator.random() < 0.95 else words.KEYS))
+        argv.append(generator.pick(usual if generator.random() < 0.95 else arguments.KEYS))
 
     return emit
 
@@ -218,7 +218,7 @@ def _script_call(generator: Generator, argv: Argv) -> None:
     emit(generator, argv)
 
 
-def _text(usual: words.Words, unusual: Callable[[Random, bool], bytes]) -> Emit:
+def _text(usual: arguments.Values, unusual: Callable[[Random, bool], bytes]) -> Emit:
     def emit(generator: Generator, argv: Argv) -> None:
         is_unusual = generator.random() < 2 * generator.boundary_share
         argv.append(unusual(generator.rng, generator.legacy) if is_unusual else generator.pick(usual))
@@ -226,7 +226,7 @@ def _text(usual: words.Words, unusual: Callable[[Random, bool], bytes]) -> Emit:
     return emit
 
 
-def _payload(valid: Callable[[], words.Words]) -> Emit:
+def _payload(valid: Callable[[], arguments.Values]) -> Emit:
     def emit(generator: Generator, argv: Argv) -> None:
         is_damaged = generator.random() < min(7 * generator.boundary_share, 0.8)
         argv.append(payloads.damaged(generator.rng, valid()) if is_damaged else generator.pick(valid()))
@@ -236,10 +236,10 @@ def _payload(valid: Callable[[], words.Words]) -> Emit:
     return emit
 
 
-_POOLS: Final = words.POOLS | {
+_POOLS: Final = arguments.POOLS | {
     "sha1": Pool(lua.SHAS[:3], lua.SHAS),
-    "function": Pool(lua.FUNCTIONS, words.TEXTS),
-    "library-name": Pool(lua.LIBRARY_NAMES, words.TEXTS),
+    "function": Pool(lua.FUNCTIONS, arguments.TEXTS),
+    "library-name": Pool(lua.LIBRARY_NAMES, arguments.TEXTS),
 }
 _COMPUTED: Final[dict[str, Emit]] = {
     "numkeys": _numkeys,

@@ -7,13 +7,13 @@ from itertools import count
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.fuzz import fixtures, words
+from chaos.fuzz import arguments, fixtures
 from chaos.fuzz.calls import Generator
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
-from raftkv.machine import batch, memory, quarantine, waiting
-from raftkv.machine.batch import Group, Run, Watched, commands_in
-from raftkv.machine.receipts import once
+from raftkv.machine import batch, blocked_clients, memory, quarantine
+from raftkv.machine.batch import Group, SessionRequest, WatchedKey, commands_in
+from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.sessions import Sessions
 from raftkv.protocol.encoder import encode_commands
 from raftkv.versions import LATEST, V3, V4
@@ -21,7 +21,7 @@ from raftkv.versions import LATEST, V3, V4
 _PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
 """Possible time differences between two entries. One is negative, because a new leader's clock may be behind."""
 _SESSION_TTL_MS: Final = 3_600_000
-_HOME: Final = b"n1"
+_ORIGIN: Final = b"n1"
 _KIND_NAMES: Final = {
     getattr(batch, name): name.lower() for name in ("PLAIN", "TXN", "OPEN", "WATCH", "ALARM", "WAITING", "ORDER")
 }
@@ -32,7 +32,7 @@ class Step(NamedTuple):
 
     position: int
     """The log index."""
-    stamp_ms: int
+    timestamp_ms: int
     version: int
     groups: Sequence[Group]
     reads: Sequence[Argv] = ()
@@ -52,14 +52,14 @@ class Step(NamedTuple):
         if self.forwarded:
             commands = sum(group.commands for group in self.groups)
             body = batch.encode_group(Group(batch.FORWARDED, 0, commands, body, numbers=(1, self.forwarded, 0)))
-        return batch.header(self.stamp_ms, self.version) + body
+        return batch.header(self.timestamp_ms, self.version) + body
 
 
 def group_of(kind: int, database: int, commands: Sequence[Argv]) -> Group:
     return Group(kind, database, len(commands), encode_commands(commands))
 
 
-class CaseWriter:
+class CaseGenerator:
     """Generates the steps of one case."""
 
     def __init__(self, rng: Random, *, without: Sequence[str] = ()) -> None:
@@ -69,8 +69,8 @@ class CaseWriter:
         self._sequence = 0
         self._written = 0
         self._end_of_limit: Group | None = None
-        self._blocking = [one for one in self._generator.commands(300) if one.blocking is not None]
-        self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, words.START_MS).decode())
+        self._blocking = [command for command in self._generator.commands(300) if command.blocking is not None]
+        self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, arguments.START_MS).decode())
 
     def log(self, commands: int, version: int | None = None) -> list[Step]:
         """Generate entries with every kind of group.
@@ -81,7 +81,7 @@ class CaseWriter:
         rng, boundary_share = self._rng, self._generator.boundary_share
         upgrade_at = commands // 4 if rng.random() < 0.1 else 0
         opening = Group(batch.OPEN, 0, 0, b"", numbers=(_SESSION_TTL_MS,))
-        steps = [Step(1, words.START_MS, version or V3, [opening, self._fixtures()])]
+        steps = [Step(1, arguments.START_MS, version or V3, [opening, self._fixtures()])]
         while self._written < commands:
             self._index += 1
             now = version or (V3 if self._written < upgrade_at else LATEST)
@@ -89,17 +89,17 @@ class CaseWriter:
             self._generator.boundary_share = boundary_share if version or now >= V4 else 0.0
             groups = [group for _ in range(rng.randint(1, 12)) for group in self._requests()]
             self._add_limits(groups, now)
-            reads = [self._generator.call(one) for one in self._generator.commands(3) if not one.write]
+            reads = [self._generator.call(command) for command in self._generator.commands(3) if not command.write]
             self._written += len(reads)
-            stamp_ms = steps[-1].stamp_ms + rng.choice(_PAUSES_MS)
-            step = Step(self._index, stamp_ms, now, groups, reads, rng.random() < 0.012)
+            timestamp_ms = steps[-1].timestamp_ms + rng.choice(_PAUSES_MS)
+            step = Step(self._index, timestamp_ms, now, groups, reads, rng.random() < 0.012)
             steps.append(self._with_failures(step, steps[-1]) if now >= V4 else step)
         return steps
 
     def _with_failures(self, step: Step, previous: Step) -> Step:
         """Randomly mark a step as forwarded or resent, or as having an aborted command."""
         rng = self._rng
-        groups = [quarantine.clearing(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
+        groups = [quarantine.clear_group(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
         forwarded = 0
         if groups[-1].kind != batch.ALARM and rng.random() < 0.2:
             forwarded = previous.forwarded if previous.forwarded and rng.random() < 0.2 else step.position
@@ -107,11 +107,11 @@ class CaseWriter:
 
     def pipelines(self, commands: int, fault_share: float) -> list[Step]:
         """Generate entries that each hold one pipeline."""
-        steps = [Step(1, words.START_MS, LATEST, [self._fixtures()])]
+        steps = [Step(1, arguments.START_MS, LATEST, [self._fixtures()])]
         while self._written < commands:
             group = group_of(batch.PLAIN, self._database(), self._calls())
-            stamp_ms = steps[-1].stamp_ms + abs(self._rng.choice(_PAUSES_MS))
-            steps.append(Step(len(steps) + 1, stamp_ms, LATEST, [group], (), self._rng.random() < fault_share))
+            timestamp_ms = steps[-1].timestamp_ms + abs(self._rng.choice(_PAUSES_MS))
+            steps.append(Step(len(steps) + 1, timestamp_ms, LATEST, [group], (), self._rng.random() < fault_share))
         return steps
 
     def _fixtures(self) -> Group:
@@ -122,12 +122,12 @@ class CaseWriter:
 
     def _calls(self) -> list[Argv]:
         rng, generator = self._rng, self._generator
-        calls = [generator.call(one) for one in generator.commands(rng.randint(1, 16))]
+        calls = [generator.call(command) for command in generator.commands(rng.randint(1, 16))]
         self._written += len(calls)
         draw = rng.random()
         if generator.costly:  # a large value would slow down the rest of the case
             generator.costly = False
-            calls.append([b"DEL", *words.KEYS])
+            calls.append([b"DEL", *arguments.KEYS])
         elif draw < 0.3:
             calls += rng.choice(fixtures.SMALL)
         elif draw < 0.306:
@@ -145,18 +145,22 @@ class CaseWriter:
             return self._in_session(database)
         if draw < 0.8:
             name, calls = b"%d" % rng.randrange(8), self._calls()
-            return [once(b"user", name, b"", calls, database=database, proto=3, window_ms=99, room=20_000)]
+            return [
+                idempotent_group(b"user", name, b"", calls, database=database, proto=3, window_ms=99, capacity=20_000)
+            ]
         if draw < 0.84:
-            return [group_of(batch.WATCH, database, [rng.sample(words.KEYS, 6)])]
+            return [group_of(batch.WATCH, database, [rng.sample(arguments.KEYS, 6)])]
         if draw < 0.86:
-            return [memory.evicting(database, rng.sample(words.KEYS, 2), 0, expiring=rng.random() < 0.5)]
-        return self._waiting(database)
+            return [memory.evict_group(database, rng.sample(arguments.KEYS, 2), 0, expiring=rng.random() < 0.5)]
+        return self._blocking_requests(database)
 
     def _transaction(self, database: int) -> list[Group]:
         rng, calls = self._rng, self._calls()
         if rng.random() < 0.1:
             calls.insert(rng.randrange(len(calls)), [b"SELECT", rng.choice((b"0", b"1", b"16"))])
-        watches = (Watched(database, rng.choice(words.KEYS), max(self._index - 2, 0)),) if rng.random() < 0.3 else ()
+        watches = (
+            (WatchedKey(database, rng.choice(arguments.KEYS), max(self._index - 2, 0)),) if rng.random() < 0.3 else ()
+        )
         return [group_of(batch.TXN, database, calls)._replace(watches=watches)]
 
     def _in_session(self, database: int) -> list[Group]:
@@ -166,17 +170,17 @@ class CaseWriter:
         groups.append(group_of(batch.PLAIN, database, calls[:1]))
         for at, group in enumerate(groups):
             self._sequence += 1
-            groups[at] = group._replace(run=Run(self._session, self._sequence, max(self._sequence - 3, 0)))
+            groups[at] = group._replace(run=SessionRequest(self._session, self._sequence, max(self._sequence - 3, 0)))
         return groups + groups[-1:] * (self._rng.random() < 0.2)
 
-    def _waiting(self, database: int) -> list[Group]:
+    def _blocking_requests(self, database: int) -> list[Group]:
         rng, client = self._rng, self._rng.randrange(4)
         turn = self._index - rng.randrange(2)
         if rng.random() < 0.3 or not self._blocking:
             ends = (
-                waiting.leaving(_HOME, client, turn - 1),
-                waiting.unblocking(_HOME, client, turn, error=rng.random() < 0.5),
-                waiting.gone(_HOME, [(client, turn)]),
+                blocked_clients.leave_group(_ORIGIN, client, turn - 1),
+                blocked_clients.unblock_group(_ORIGIN, client, turn, error=rng.random() < 0.5),
+                blocked_clients.origin_unreachable_group(_ORIGIN, [(client, turn)]),
             )
             return [rng.choice(ends)]
         argv = self._generator.call(rng.choice(self._blocking))
@@ -188,7 +192,7 @@ class CaseWriter:
             timeout_ms = None
         if timeout_ms is None:  # a server logs such a call like any other
             return [group_of(batch.PLAIN, database, [argv])]
-        return [waiting.asking(_HOME, client, self._index, timeout_ms, database, argv)]
+        return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
         """Occasionally simulate full memory or a full disk, from a point in this entry to a point in the next."""
@@ -196,13 +200,15 @@ class CaseWriter:
         if self._end_of_limit is not None:
             groups.insert(len(groups) if self._end_of_limit.kind == batch.ALARM else at, self._end_of_limit)
             self._end_of_limit = None
-        elif draw > 0.97 and version >= V4:  # commands are rejected, or evict keys, once they have added this many bytes
+        elif (
+            draw > 0.97 and version >= V4
+        ):  # commands are rejected, or evict keys, once they have added this many bytes
             evictable = self._rng.choice((memory.NONE, memory.ANY, memory.EXPIRING))
-            groups.insert(at, memory.capping(0, self._rng.choice((0, 2000, 20_000)), evictable))
-            self._end_of_limit = memory.capping(0, None)
+            groups.insert(at, memory.ceiling_group(0, self._rng.choice((0, 2000, 20_000)), evictable))
+            self._end_of_limit = memory.ceiling_group(0, None)
         elif draw < 0.02:
-            groups.insert(at, memory.filling(full=True))
-            self._end_of_limit = memory.filling(full=False)
+            groups.insert(at, memory.full_group(full=True))
+            self._end_of_limit = memory.full_group(full=False)
         elif draw < 0.04:  # a leader ends an entry after an alarm
             groups.append(group_of(batch.ALARM, 0, [[b"RAISE", b"n2", b"NOSPACE", b"full"]]))
             self._end_of_limit = group_of(batch.ALARM, 0, [[b"CLEAR", b"n2", b"NOSPACE"]])
@@ -237,7 +243,7 @@ def select(steps: Sequence[Step], kept: Container[int]) -> list[Step]:
     return found
 
 
-def show(argv: Argv) -> str:
+def format_command(argv: Argv) -> str:
     """Format a command for a report, truncating long arguments."""
     return " ".join(repr(word)[1:] if len(word) < 400 else f"<{word[:20]!r}... {len(word)} bytes>" for word in argv)
 
@@ -247,9 +253,9 @@ def describe(steps: Sequence[Step]) -> Iterator[str]:
     for step in steps:
         notes = ", after a fault" * step.fault + ", first command aborted" * step.abort
         notes += f", forwarded batch {step.forwarded}" if step.forwarded else ""
-        yield f"entry {step.position}, version {step.version}, at {step.stamp_ms - words.START_MS} ms{notes}"
+        yield f"entry {step.position}, version {step.version}, at {step.timestamp_ms - arguments.START_MS} ms{notes}"
         for group in step.groups:
             session = "" if group.run is None else f", session request {group.run.sequence}"
             yield f"  {_KIND_NAMES[group.kind]}, database {group.database}{session}"
-            yield from (f"    {show(argv)}" for argv in commands_in(group))
-        yield from (f"  read: {show(argv)}" for argv in step.reads)
+            yield from (f"    {format_command(argv)}" for argv in commands_in(group))
+        yield from (f"  read: {format_command(argv)}" for argv in step.reads)

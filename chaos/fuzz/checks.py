@@ -10,10 +10,10 @@ from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
-from raftkv.store import rdb, rebuild
 from raftkv.store.digest import digest_of
 from raftkv.store.keyspace import Keyspace, type_name
-from raftkv.store.rdb_reader import RdbReader, Source
+from raftkv.store.rdb import rebuild, writer
+from raftkv.store.rdb.reader import RdbReader, Source
 from raftkv.store.stream import Stream
 
 _LONG_INTEGER: Final = re.compile(rb"\r\n:(-?[0-9]{19,})(?=\r\n)")
@@ -48,8 +48,8 @@ def check_replies(raw: bytes, *, integers: bool = True) -> None:
 
 def state_of(machine: StateMachine) -> tuple[object, ...]:
     """Return the replicated state for comparison, with the keyspace represented by its digest."""
-    parts = {name: part.packed() for name, part in machine.parts.items()}
-    return machine.digest(), parts, machine.waiting.packed(), machine.sessions.by_id, machine.watches.by_key
+    parts = {name: part.packed() for name, part in machine.components.items()}
+    return machine.digest(), parts, machine.blocked.packed(), machine.sessions.by_id, machine.watches.by_key
 
 
 def check_same_full_state(kind: str, one: StateMachine, other: StateMachine) -> None:
@@ -76,7 +76,7 @@ def _content(value: Any) -> object:
             name: (
                 group.last_id,
                 sorted(group.consumers),
-                [(one.entry_id, one.consumer.name) for one in group.pending() if one.entry_id in value],
+                [(entry.entry_id, entry.consumer.name) for entry in group.pending() if entry.entry_id in value],
             )
             for name, group in value.groups.items()
         }
@@ -89,19 +89,19 @@ def _contents(keyspace: Keyspace) -> dict[tuple[int, bytes], tuple[object, int |
         (number, key): (_content(value), expiry_ms)
         for number, database in enumerate(keyspace.databases)
         if database.size
-        for key, value, expiry_ms in rebuild.live(database)
+        for key, value, expiry_ms in rebuild.live_items(database)
     }
 
 
 def check_redis_formats(keyspace: Keyspace) -> None:
     """Check that all keys survive a round trip through an RDB import, and through DUMP and RESTORE."""
     expected = _contents(keyspace)
-    reader = RdbReader(Source(io.BytesIO(b"".join(rdb.dump(keyspace.databases, {}))), "the RDB file"))
-    pieces = [one for one in reader if isinstance(one, rebuild.Piece)]
-    imports = [(one.database, argv) for one in pieces for argv in rebuild.commands(one)]
+    reader = RdbReader(Source(io.BytesIO(b"".join(writer.dump(keyspace.databases, {}))), "the RDB file"))
+    pieces = [item for item in reader if isinstance(item, rebuild.Piece)]
+    imports = [(piece.database, argv) for piece in pieces for argv in rebuild.commands(piece)]
     restores = []
     for (number, key), (_, expiry_ms) in expected.items():
-        payload = rdb.payload(keyspace[number].raw(key))
+        payload = writer.payload(keyspace[number].raw(key))
         restores.append((number, [b"RESTORE", key, b"%d" % (expiry_ms or 0), payload, b"ABSTTL"]))
     copy = Keyspace()
     copy.now_ms = keyspace.now_ms
@@ -112,6 +112,6 @@ def check_redis_formats(keyspace: Keyspace) -> None:
             except CommandError as error:
                 raise CheckError(f"{kind} is refused", f"{argv[0].decode()} {argv[1]!r}: {error}") from error
         found = _contents(copy)
-        for place in sorted({*expected, *found}):
-            check_equal(f"{kind} differs", (place, expected.get(place)), (place, found.get(place)))
-            copy[place[0]].delete(place[1])
+        for location in sorted({*expected, *found}):
+            check_equal(f"{kind} differs", (location, expected.get(location)), (location, found.get(location)))
+            copy[location[0]].delete(location[1])

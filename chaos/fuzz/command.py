@@ -13,7 +13,8 @@ from raftkv.errors import ConfigError
 def fuzz(
     seeds: Annotated[str, typer.Option("--seeds", metavar="N|A..B", help="One case per seed.")] = "1..20",
     commands: Annotated[
-        int | None, typer.Option("--commands", metavar="N", help="Total number of commands to run, starting at the first seed.")
+        int | None,
+        typer.Option("--commands", metavar="N", help="Total number of commands to run, starting at the first seed."),
     ] = None,
     length: Annotated[int, typer.Option("--length", metavar="N", help="Commands in a case.")] = 5000,
     mode: Annotated[
@@ -43,12 +44,12 @@ def fuzz(
     Exit code 1 when a case fails. Each distinct failure is shrunk and printed with the command that replays it.
     """
     from chaos.fuzz import modes, search
-    from chaos.sim import plan
+    from chaos.sim.explore import plan
 
-    plan.within("--jobs", jobs, 1, plan.JOBS_MAX)
-    plan.within("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
-    plan.within("--length", length, 1, 100_000)
-    plan.within("--commands", commands, 1, 10**9)
+    plan.check_range("--jobs", jobs, 1, plan.JOBS_MAX)
+    plan.check_range("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
+    plan.check_range("--length", length, 1, 100_000)
+    plan.check_range("--commands", commands, 1, 10**9)
     if mode not in {modes.MIXED, *modes.MODES}:
         raise ConfigError(f"--mode is {mode!r}; allowed: {', '.join((modes.MIXED, *modes.MODES))}")
     if (mode == "release") != (release is not None):

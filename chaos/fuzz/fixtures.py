@@ -6,11 +6,11 @@ from functools import cache
 from typing import Final
 
 from chaos.fuzz import lua
+from chaos.fuzz.arguments import START_MS
 from chaos.fuzz.payloads import compact_payloads
-from chaos.fuzz.words import START_MS
 from raftkv.commands.registry import Argv, Context, lookup
-from raftkv.store import rdb
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.rdb import writer
 
 
 def _commands(text: str) -> list[Argv]:
@@ -55,5 +55,5 @@ def payloads() -> tuple[bytes, ...]:
     for commands in SMALL:
         for argv in commands:
             lookup(argv).function(context, argv)
-    streams = [rdb.payload(context.db.get(b"stream"))] * 6  # the format with the most fields
-    return (*(rdb.payload(value) for _, value in context.db.items()), *streams, *compact_payloads())
+    streams = [writer.payload(context.db.get(b"stream"))] * 6  # the format with the most fields
+    return (*(writer.payload(value) for _, value in context.db.items()), *streams, *compact_payloads())

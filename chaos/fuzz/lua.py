@@ -10,7 +10,7 @@ from hashlib import sha1
 from random import Random
 from typing import Final
 
-from raftkv.commands.lock_scripts import LOCK_SCRIPTS
+from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 
 _BODIES: Final = (
     "return redis.call(unpack(ARGV))",
@@ -24,8 +24,8 @@ _BODIES: Final = (
     "return redis.call('RESTORE', KEYS[#KEYS] or 'set', 0, redis.call('DUMP', KEYS[1] or 'stream'), 'REPLACE')",
     "return {redis.acl_check_cmd(unpack(ARGV)), redis.call('PUBLISH', 'channel', ARGV[1])}",
 )
-_HEADS: Final = ("#!lua\n", "#!lua flags=allow-oom\n", "#!lua flags=no-writes\n")
-SCRIPTS: Final = tuple(text.encode() for text in (*_BODIES, *(head + _BODIES[1] for head in _HEADS)))
+_SHEBANGS: Final = ("#!lua\n", "#!lua flags=allow-oom\n", "#!lua flags=no-writes\n")
+SCRIPTS: Final = tuple(text.encode() for text in (*_BODIES, *(head + _BODIES[1] for head in _SHEBANGS)))
 SHAS: Final = (*(sha1(text).hexdigest().encode() for text in SCRIPTS), *LOCK_SCRIPTS)  # noqa: S324 -- Redis identifies scripts by SHA-1
 
 

@@ -9,9 +9,9 @@ from random import Random
 from typing import Final, NamedTuple
 
 from chaos.fuzz import eventual, processes, replicated, single
-from chaos.fuzz.cases import CaseWriter, Step
+from chaos.fuzz.cases import CaseGenerator, Step
 from chaos.fuzz.checks import CheckError
-from raftkv.eventual.runner import ABSENT
+from raftkv.eventual.runner import UNSUPPORTED_GROUPS
 from raftkv.versions import V3
 
 MODES: Final = ("replicated", "single", "eventual", "process", "release")
@@ -45,10 +45,10 @@ class Case(NamedTuple):
         """Generate the steps. The result is the same in every process."""
         rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
         if self.mode == "eventual":
-            return CaseWriter(rng, without=tuple(ABSENT)).pipelines(self.length, fault_share=0.1)
+            return CaseGenerator(rng, without=tuple(UNSUPPORTED_GROUPS)).pipelines(self.length, fault_share=0.1)
         if self.mode == "single":
-            return CaseWriter(rng).pipelines(self.length, fault_share=0.005)
-        return CaseWriter(rng).log(self.length, V3 if self.mode == "release" else None)
+            return CaseGenerator(rng).pipelines(self.length, fault_share=0.005)
+        return CaseGenerator(rng).log(self.length, V3 if self.mode == "release" else None)
 
     def failure(self, steps: Sequence[Step]) -> Failure | None:
         """Run all or some of the case's steps and return the failure, if any."""
@@ -63,6 +63,8 @@ class Case(NamedTuple):
             cause = error
             while isinstance(cause.__cause__, Exception):
                 cause = cause.__cause__
-            place = "".join(f" in {frame.name}" for frame in traceback.extract_tb(cause.__traceback__)[-1:])
-            return Failure(type(cause).__name__ + place, "".join(traceback.format_exception(error, limit=-6)).rstrip())
+            location = "".join(f" in {frame.name}" for frame in traceback.extract_tb(cause.__traceback__)[-1:])
+            return Failure(
+                type(cause).__name__ + location, "".join(traceback.format_exception(error, limit=-6)).rstrip()
+            )
         return None

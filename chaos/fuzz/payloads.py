@@ -7,24 +7,25 @@ from collections.abc import Iterable
 from random import Random
 from typing import Final
 
-from raftkv.store import listpack, rdb
+from raftkv.store import listpack
+from raftkv.store.rdb import writer
 
 _FOOTER_BYTES: Final = 10
 _SPLICES: Final = (
     *(b"", b"\x00", b"\x01", b"\x7f", b"\xff", b"\xc0\x80", b"\xc3", b"\x80\xff\xff\xff\xff"),
-    *(rdb.length(number) for number in (2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)),
+    *(writer.length(number) for number in (2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)),
     *(listpack.integer(number) for number in (-1, -(2**63), 2**63 - 1)),
     *(struct.pack("<d", float(text)) for text in ("nan", "-inf", "-0")),
 )
 
 
-def _sealed(body: bytes) -> bytes:
-    body += rdb.VERSION.to_bytes(2, "little")
-    return body + int(rdb.CRC64.calc(body)).to_bytes(8, "little")
+def _with_footer(body: bytes) -> bytes:
+    body += writer.VERSION.to_bytes(2, "little")
+    return body + int(writer.CRC64.calc(body)).to_bytes(8, "little")
 
 
 def _string(data: bytes) -> bytes:
-    return rdb.length(len(data)) + data
+    return writer.length(len(data)) + data
 
 
 def compact_payloads() -> list[bytes]:
@@ -42,7 +43,7 @@ def compact_payloads() -> list[bytes]:
         b"\x00\xc1\x39\x30",  # an integer
         b"\x00\xc3\x05\x14\x00a\xe0\x0a\x00",  # LZF
     ]
-    return [_sealed(body) for body in bodies]
+    return [_with_footer(body) for body in bodies]
 
 
 def damaged(rng: Random, payloads: Iterable[bytes]) -> bytes:
@@ -52,4 +53,4 @@ def damaged(rng: Random, payloads: Iterable[bytes]) -> bytes:
         at = rng.randrange(len(body) + 1)
         piece = rng.choice(_SPLICES) if rng.random() < 0.6 else rng.randbytes(1)
         body[at : at + rng.choice((0, 1, 1, len(piece), len(piece)))] = piece
-    return _sealed(bytes(body))
+    return _with_footer(bytes(body))

@@ -14,7 +14,7 @@ from pathlib import Path
 from chaos.fuzz import replay
 from chaos.fuzz.cases import Step
 from chaos.fuzz.checks import CheckError, check_equal
-from raftkv.cli.children import PYTHON, search_path
+from raftkv.admin.children import PYTHON, search_path
 
 
 def run(steps: Sequence[Step], release: Path | None = None) -> None:
@@ -39,11 +39,11 @@ def run(steps: Sequence[Step], release: Path | None = None) -> None:
     )
     if done.returncode:
         raise CheckError("the other process failed", done.stderr[-2000:])
-    theirs, halts = json.loads(done.stdout)
+    other_outcomes, halts = json.loads(done.stdout)
     if halts and release is None:
         raise CheckError("the other process halted", str(halts[0]))
     halted = dict(halts)
-    ours = replay.outcomes(one for one in log if one[0] not in halted)
-    for (their_digest, *their_replies), (digest, *replies) in zip(theirs, ours, strict=True):
-        check_equal("the other process replies differently", their_replies, replies)
-        check_equal("the other process has another state", their_digest, digest)
+    own_outcomes = replay.outcomes(item for item in log if item[0] not in halted)
+    for (other_digest, *other_replies), (digest, *replies) in zip(other_outcomes, own_outcomes, strict=True):
+        check_equal("the other process replies differently", other_replies, replies)
+        check_equal("the other process has another state", other_digest, digest)

@@ -19,9 +19,9 @@ from chaos.fuzz.checks import (
 )
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, Position
-from raftkv.fast import Ledger
+from raftkv.fast import MemoryAccounting
 from raftkv.machine.batch import PLAIN, Group
-from raftkv.machine.events import Events
+from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
 from raftkv.machine.stepper import ABORTED, QUARANTINED
@@ -29,13 +29,13 @@ from raftkv.protocol.encoder import encode, encode_many
 from raftkv.versions import V4
 
 _ABORT_REPLIES: Final = re.compile(
-    "|".join(re.escape(AbortedError(one).message) for one in (ABORTED, QUARANTINED)).encode()
+    "|".join(re.escape(AbortedError(item).message) for item in (ABORTED, QUARANTINED)).encode()
 )
 """The internal errors that are expected once a case has aborted a command."""
 
 
 class _Pipeline(NamedTuple):
-    """A client that waits for encoded replies. Implements :class:`raftkv.machine.answers.Asker`."""
+    """A client that waits for encoded replies. Implements :class:`raftkv.machine.results.Requester`."""
 
     raw: Any
     count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed
@@ -43,7 +43,7 @@ class _Pipeline(NamedTuple):
     proto: int
     parsed: list[Argv] | None = None
     encoded: bool = True
-    room: int = 1 << 30
+    max_reply_bytes: int = 1 << 30
 
 
 def _is_pipeline(group: Group) -> bool:
@@ -68,8 +68,10 @@ def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = 
 def _index_entries(machine: StateMachine) -> list[object]:
     """Return the contents of all JSON indexes, which no digest covers."""
     found = [database.collections for database in machine.keyspace.databases if database.collections is not None]
-    collections = [collection for one in found for collection in one.by_name.values()]
-    return [(list(one.keys), [list(index.entries) for index in one.indexes]) for one in collections]
+    collections = [collection for collections in found for collection in collections.by_name.values()]
+    return [
+        (list(collection.keys), [list(index.entries) for index in collection.indexes]) for collection in collections
+    ]
 
 
 class Replicas:
@@ -84,9 +86,9 @@ class Replicas:
 
     def __init__(self) -> None:
         self.leader, self.observed = StateMachine(), StateMachine()
-        self.follower = StateMachine(answers_all=False)
-        self.observed.observe(Events(lambda: self.observed.keyspace, lambda *_: None), wanted=True)
-        self.leader.keyspace.databases[0].ledger = Ledger(1)
+        self.follower = StateMachine(collect_replies=False)
+        self.observed.observe(KeyspaceNotifier(lambda: self.observed.keyspace, lambda *_: None), wanted=True)
+        self.leader.keyspace.databases[0].ledger = MemoryAccounting(1)
         self._has_aborted = False
 
     def apply(self, step: Step) -> None:
@@ -105,7 +107,7 @@ class Replicas:
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         if step.reads:
             rng = Random(index)  # noqa: S311 -- seeded on purpose
-            check_replies(encode_many(self.leader.read(0, step.reads, step.stamp_ms + 50, rng), proto))
+            check_replies(encode_many(self.leader.read(0, step.reads, step.timestamp_ms + 50, rng), proto))
         state = state_of(self.observed)
         check_equal("the leader's state differs", state, state_of(self.leader))
         check_equal("the follower's state differs", state, state_of(self.follower))
@@ -114,8 +116,10 @@ class Replicas:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
 
     def _apply_as_leader(self, step: Step, entry: bytes, proto: int) -> list[bytes]:
-        askers: list[Any] = [[_Pipeline(one.data, one.commands, one.database, proto)] for one in step.groups]
-        self.leader.prepare(entry, [[SimpleNamespace(owners=askers)]] if step.forwarded else askers)
+        requesters: list[Any] = [
+            [_Pipeline(group.data, group.commands, group.database, proto)] for group in step.groups
+        ]
+        self.leader.prepare(entry, [[SimpleNamespace(owners=requesters)]] if step.forwarded else requesters)
         results = _apply(self.leader, step, entry)
         self.leader.forget(entry)
         return [
@@ -134,7 +138,7 @@ class Replicas:
             self.follower.discard()
             self.follower.take_over(scratch)
         else:
-            self.follower = StateMachine(answers_all=False)
+            self.follower = StateMachine(collect_replies=False)
             self.follower.load(source.dump())
         check_equal("snapshot round trip differs", state_of(source), state_of(self.follower))
         check_same_full_state("snapshot round trip differs", source, self.follower)

@@ -29,14 +29,14 @@ _PROGRESS_S: Final = 30.0
 
 def replay_command(case: Case, only: Sequence[int] = ()) -> str:
     """Return the command line that reruns the case, or only the given items of it."""
-    words = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
+    args = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
     if case.release is not None:
-        words += ["--release", str(case.release)]
+        args += ["--release", str(case.release)]
     if only:
         kept = set(only)
         spans = zip([n for n in only if n - 1 not in kept], [n for n in only if n + 1 not in kept], strict=True)
-        words += ["--only", ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)]
-    return shlex.join(words)
+        args += ["--only", ",".join(str(first) if first == last else f"{first}-{last}" for first, last in spans)]
+    return shlex.join(args)
 
 
 def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
@@ -59,15 +59,15 @@ def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] 
     steps = case.steps()
     numbers = sorted(only) if only is not None else range(1, size_of(steps) + 1)
 
-    def fails(places: list[int]) -> bool:
+    def fails(positions: list[int]) -> bool:
         nonlocal failure
-        found = _failure(case, select(steps, {numbers[place - 1] for place in places}))
+        found = _failure(case, select(steps, {numbers[position - 1] for position in positions}))
         if found is None or found.kind != failure.kind:
             return False
         failure = found
         return True
 
-    kept = [numbers[place - 1] for place in shrink(len(numbers), fails, shrink_runs)]
+    kept = [numbers[position - 1] for position in shrink(len(numbers), fails, shrink_runs)]
     shown = describe(select(steps, set(kept))) if len(kept) <= _SHOWN_ITEMS_MAX else [f"{len(kept)} items remain"]
     return "\n".join(
         [f"seed {case.seed}, {case.mode}: {failure.report}", *shown, f"replay: {replay_command(case, kept)}"]
@@ -114,8 +114,8 @@ def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozense
             if time.monotonic() - printed_at > _PROGRESS_S:
                 printed_at = time.monotonic()
                 print(f"seed {case.seed}: {commands:,} commands, {kinds.total()} failed cases", flush=True)
-        for one in reports:
-            print(f"\n{one.result()}\n", flush=True)
+        for item in reports:
+            print(f"\n{item.result()}\n", flush=True)
     for kind, count in kinds.most_common():
         print(f"{count:6} {kind}")
     rate = f"{commands / cpu_s:,.0f} commands per CPU second"

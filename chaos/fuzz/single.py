@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from chaos.fuzz.cases import Step, show
+from chaos.fuzz.cases import Step, format_command
 from chaos.fuzz.checks import CheckError, check_equal, check_redis_formats, check_replies
 from raftkv.access.scripts import SCRIPTS
 from raftkv.commands.registry import Argv, Context, lookup
@@ -32,7 +32,7 @@ class CheckedKeyspace:
         Raise CheckError if a read or a rejected command changed the state, or if any command changed a key without
         reporting it.
         """
-        words, context = list(argv), Context(self.keyspace, database, index)
+        original_argv, context = list(argv), Context(self.keyspace, database, index)
         try:
             command = lookup(argv)
         except CommandError as error:
@@ -45,14 +45,14 @@ class CheckedKeyspace:
             reply = command.function(context, argv)
         except CommandError as error:
             reply = error
-        check_equal("a command changed its arguments", words, argv)
+        check_equal("a command changed its arguments", original_argv, argv)
         is_script = argv[0].upper() in {*SCRIPTS, b"RAFT.AS"}  # a failing script keeps its earlier writes
         may_change = command.write and (is_script or not isinstance(reply, CommandError))
         if not may_change and (self._touched or library != self.keyspace.library.digest()):
-            raise CheckError("a read or a refused command changed the state", show(argv))
+            raise CheckError("a read or a refused command changed the state", format_command(argv))
         for slot in slots.difference(map(key_slot, self._touched)):
             if slot_digest(context.db, slot) != before[slot]:
-                raise CheckError("a command changed a key without reporting it", show(argv))
+                raise CheckError("a command changed a key without reporting it", format_command(argv))
         return reply
 
 
@@ -60,7 +60,7 @@ def run(steps: Sequence[Step]) -> None:
     """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
     checked = CheckedKeyspace()
     for step in steps:
-        checked.keyspace.now_ms = step.stamp_ms
+        checked.keyspace.now_ms = step.timestamp_ms
         for database in checked.keyspace.expiring():
             database.expire_due(1)  # other expired keys remain, and commands must treat them as missing
         if step.fault:

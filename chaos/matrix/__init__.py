@@ -12,7 +12,7 @@ Afterwards production code reopens the files, and the scenario checks that:
 * the storage is usable again, and new writes are as safe as before.
 
 :mod:`chaos.matrix.sites` finds every mutating call in the source, and a test fails if no scenario reaches one of them.
-Injected bugs (:mod:`chaos.matrix.plants`) show that the matrix can detect failures.
+Injected bugs (:mod:`chaos.matrix.injected_bugs`) show that the matrix can detect failures.
 
 ``raftkv matrix`` prints the results. docs/architecture/durability.md explains what they do and do not prove.
 """

@@ -7,11 +7,11 @@ from contextlib import suppress
 from typing import Final
 
 from chaos.disk import Disk
-from chaos.matrix.cells import Judgement, LostError
+from chaos.matrix.cells import DataLossError, Verdict
 from chaos.matrix.faults import CellDisk
-from persistence.archive import ArchiveWriter, Place, entries_after, runs
-from persistence.backup import Origin
-from persistence.entries import Archived
+from persistence.archive import ArchiveWriter, LogPosition, entries_after, runs
+from persistence.backup import BackupHeader
+from persistence.entries import ArchivedEntry
 from persistence.errors import ArchiveError, CorruptionError, SnapshotError
 from persistence.points import prune, verify
 from persistence.snapshots import SnapshotMeta, SnapshotStore
@@ -22,12 +22,12 @@ CLUSTER: Final = "c1"
 FIRST_BASE, SECOND_BASE, LAST = 3, 12, 30
 
 
-def entry(index: int) -> Archived:
+def entry(index: int) -> ArchivedEntry:
     """Return the deterministic test entry for ``index``."""
-    return Archived(index, 1, 1_000_000 + index, b"entry %d " % index * 20)
+    return ArchivedEntry(index, 1, 1_000_000 + index, b"entry %d " % index * 20)
 
 
-class _Facts:
+class _StubObserver:
     """A stub observer that supplies the trailer values of a base backup."""
 
     def __init__(self, index: int) -> None:
@@ -40,23 +40,23 @@ class _Facts:
         return entry(self._index).stamp_ms, 1
 
 
-def base(index: int) -> tuple[Origin, Callable[[int, int], bytes], _Facts]:
+def base(index: int) -> tuple[BackupHeader, Callable[[int, int], bytes], _StubObserver]:
     """Return the (header, read, observer) arguments for a base backup at ``index``."""
-    elsewhere = Disk()
-    elsewhere.make_dir("leader")
-    store = SnapshotStore("leader/snapshots", elsewhere)
+    other_disk = Disk()
+    other_disk.make_dir("leader")
+    store = SnapshotStore("leader/snapshots", other_disk)
     writer = store.begin(SnapshotMeta(index, 1))
     writer.write(b"state after %d" % index)
     info = writer.commit()
-    raw = store.raw(info, 0, info.size_bytes)
+    raw = store.read_raw(info, 0, info.size_bytes)
     return (
-        Origin(CLUSTER, "n1", index, 1, len(raw), 5, "matrix"),
+        BackupHeader(CLUSTER, "n1", index, 1, len(raw), 5, "matrix"),
         lambda at, length: raw[at : at + length],
-        _Facts(index),
+        _StubObserver(index),
     )
 
 
-class ArchiveLife:
+class ArchiveScenario:
     """Archives entries and a second base backup, reopens the archive several times, and prunes it."""
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ class ArchiveLife:
         disk.open(f"{PATH}/00000001/left-over.part", create=True).append(b"x")
         disk.kill()
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         with ArchiveWriter.open(NEW_PATH, cluster_id=CLUSTER, files=disk) as writer:
             origin, _, facts = base(FIRST_BASE)
             with suppress(SnapshotError):
@@ -102,17 +102,17 @@ class ArchiveLife:
     def open(self, disk: CellDisk) -> None:
         ArchiveWriter.open(PATH, cluster_id=CLUSTER, files=disk).close()
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         with ArchiveWriter.open(PATH, cluster_id=CLUSTER, files=disk) as writer:
-            told = writer.archived.index  # the log may now drop the entries up to here
+            reported = writer.archived.index  # the log may now drop the entries up to here
         problems = list(verify(PATH, disk))
         if damaged and problems:
             return "refused"
         if problems:
-            raise LostError("; ".join(reason for _, reason in problems))
+            raise DataLossError("; ".join(reason for _, reason in problems))
         self._check(disk, self.last)
         disk.power_cut(0, "nothing")
-        self._check(disk, max(told, self.last))
+        self._check(disk, max(reported, self.last))
         self._archive(disk, LAST + 5)
         disk.power_cut(0, "nothing")
         self._check(disk, LAST + 5)
@@ -123,14 +123,16 @@ class ArchiveLife:
         run = runs(PATH, disk)[-1]
         start = run.bases[0].index if run.bases else 0
         if self.base and (not run.bases or run.bases[-1].index < self.base):
-            raise LostError(f"the base at {self.base} is not there")
+            raise DataLossError(f"the base at {self.base} is not there")
         if start > self.first:
-            raise LostError(f"the archive begins at {start}, everything from {self.first} on was to be kept")
+            raise DataLossError(f"the archive begins at {start}, everything from {self.first} on was to be kept")
         try:
-            found = list(entries_after(disk, run, Place(start, 1), CLUSTER))
+            found = list(entries_after(disk, run, LogPosition(start, 1), CLUSTER))
         except (ArchiveError, CorruptionError) as error:
-            raise LostError(str(error)) from error
-        if [one.index for one in found] != list(range(start + 1, start + 1 + len(found))) or start + len(found) < last:
-            raise LostError(f"entries up to {last} were archived, there are {len(found)} after {start}")
-        if any(one != entry(one.index) for one in found):
-            raise LostError("an entry differs from what was archived")
+            raise DataLossError(str(error)) from error
+        if [entry.index for entry in found] != list(range(start + 1, start + 1 + len(found))) or start + len(
+            found
+        ) < last:
+            raise DataLossError(f"entries up to {last} were archived, there are {len(found)} after {start}")
+        if any(archived_entry != entry(archived_entry.index) for archived_entry in found):
+            raise DataLossError("an entry differs from what was archived")

@@ -6,21 +6,21 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol
 
-from chaos.disk import Call, PowerCut, ProcessEnd
-from chaos.matrix.faults import AGAIN_MAX, SEEDS, CellDisk, Fault
+from chaos.disk import Call, PowerCut, ProcessCrash
+from chaos.matrix.faults import RECOVERY_FAULTS_MAX, SEEDS, CellDisk, Fault
 from chaos.matrix.sites import called_from, name_of
-from chaos.sim.checks import Violation
-from chaos.sim.verbs import ScriptError
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.scripted.verbs import ScriptError
 from persistence.errors import PersistenceError
 from raftkv.errors import RaftKVError
 
 Outcome = Literal["survived", "refused", "LOST"]
-Judgement = Literal["survived", "refused"]
-SAMPLE_AGAIN: Final = 2
+Verdict = Literal["survived", "refused"]
+SAMPLED_RECOVERY_FAULTS: Final = 2
 """The number of recovery calls that get a second fault in a sampled run."""
 
 
-class LostError(Exception):
+class DataLossError(Exception):
     """Acknowledged data is missing, or data appeared that was never written."""
 
 
@@ -31,7 +31,7 @@ class Scenario(Protocol):
         """Create the initial files. No faults are injected here."""
         ...
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         """Run the workload. Any disk call may abort it with ProcessCrash, OSError, PersistenceError or RaftKVError."""
         ...
 
@@ -39,7 +39,7 @@ class Scenario(Protocol):
         """Run recovery on the remaining files. A second fault may interrupt this."""
         ...
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         """Recover, check the data, and check that new writes work. Raises DataLossError.
 
         ``damaged`` means that a bit was flipped. The code may then refuse to start, or lose its last sync round if the
@@ -49,7 +49,7 @@ class Scenario(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class Failpoint:
     """The ``number``-th mutating call of a scenario."""
 
     number: int
@@ -64,101 +64,103 @@ class Cell:
     """One combination of failpoint and fault, with its outcome."""
 
     scenario: str
-    point: Point
+    point: Failpoint
     fault: Fault
     seed: int = 0
     outcome: Outcome = "survived"
     reason: str = ""
     """The reason for a refusal or data loss."""
-    lives: int = 0
+    recoveries: int = 0
     """The number of recoveries that were verified."""
 
     def __str__(self) -> str:
         return f"{self.scenario}, call {self.point.number} ({self.point.name}), {self.fault.name}, seed {self.seed}"
 
 
-def rehearse(name: str, make: Callable[[], Scenario]) -> list[Point]:
+def find_failpoints(name: str, make: Callable[[], Scenario]) -> list[Failpoint]:
     """Run and verify a scenario without faults, and return its failpoints in order. Raises DataLossError."""
     disk, scenario = CellDisk(name), make()
-    points: list[Point] = []
+    points: list[Failpoint] = []
     scenario.prepare(disk)
     disk.arm(0)
 
     def note(call: Call) -> None:
-        place = called_from()
-        points.append(Point(len(points) + 1, name_of(place, call), call, (place.path, place.line, call.operation)))
+        location = called_from()
+        points.append(
+            Failpoint(len(points) + 1, name_of(location, call), call, (location.path, location.line, call.operation))
+        )
 
     disk.on_call = note
-    scenario.live(disk)
+    scenario.run(disk)
     disk.on_call = None
     disk.kill()
-    scenario.judge(disk, damaged=False)
+    scenario.verify(disk, damaged=False)
     return points
 
 
-def cells(name: str, points: Sequence[Point], faults: Sequence[Fault], *, full: bool) -> Iterator[Cell]:
+def cells(name: str, points: Sequence[Failpoint], faults: Sequence[Fault], *, full: bool) -> Iterator[Cell]:
     """Yield the cells to run: every call with ``full``, otherwise a sample of calls and faults."""
-    for point in points if full else _some(points):
+    for point in points if full else _sample(points):
         for fault in faults:
             if fault.applies(point.call.operation) and (full or fault.sampled):
                 for seed in range(SEEDS if full and fault.raises is not None else 1):
                     yield Cell(name, point, fault, seed)
 
 
-def _some(points: Sequence[Point]) -> list[Point]:
+def _sample(points: Sequence[Failpoint]) -> list[Failpoint]:
     """Return the middle call of each failpoint name."""
-    by_name: dict[str, list[Point]] = {}
+    by_name: dict[str, list[Failpoint]] = {}
     for point in points:
         by_name.setdefault(point.name, []).append(point)
-    return sorted((same[len(same) // 2] for same in by_name.values()), key=lambda one: one.number)
+    return sorted((same[len(same) // 2] for same in by_name.values()), key=lambda failpoint: failpoint.number)
 
 
-def play(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> Cell:
+def run_cell(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> Cell:
     """Run a cell, and return it with its outcome filled in."""
     try:
-        if cell.fault.again:
-            _play_again(cell, make, full=full)
+        if cell.fault.during_recovery:
+            _run_with_recovery_faults(cell, make, full=full)
         else:
-            disk, scenario = _life(cell, make)
-            _judge(cell, disk, scenario)
-    except LostError as lost:
+            disk, scenario = _run_until_fault(cell, make)
+            _verify(cell, disk, scenario)
+    except DataLossError as lost:
         cell.outcome, cell.reason = "LOST", str(lost)
     except (Violation, ScriptError, PersistenceError, RaftKVError, OSError, AssertionError) as error:
         cell.outcome, cell.reason = "LOST", f"{type(error).__name__}: {error}"
     return cell
 
 
-def _life(cell: Cell, make: Callable[[], Scenario]) -> tuple[CellDisk, Scenario]:
+def _run_until_fault(cell: Cell, make: Callable[[], Scenario]) -> tuple[CellDisk, Scenario]:
     disk, scenario = CellDisk(f"{cell.scenario}/{cell.seed}"), make()
     scenario.prepare(disk)
     cell.fault.arm(disk, cell.point.number)
-    struck = ""
+    failure = ""
     try:
-        scenario.live(disk)
-    except (ProcessEnd, OSError, PersistenceError, RaftKVError) as error:
-        struck = repr(error)
-    met = disk.journal[cell.point.number - 1] if len(disk.journal) >= cell.point.number else None
-    if met != cell.point.call:
-        raise LostError(f"the run diverged from the fault-free run: {met}, not {cell.point.call} ({struck})")
+        scenario.run(disk)
+    except (ProcessCrash, OSError, PersistenceError, RaftKVError) as error:
+        failure = repr(error)
+    actual = disk.journal[cell.point.number - 1] if len(disk.journal) >= cell.point.number else None
+    if actual != cell.point.call:
+        raise DataLossError(f"the run diverged from the fault-free run: {actual}, not {cell.point.call} ({failure})")
     cell.fault.end(disk)
     return disk, scenario
 
 
-def _judge(cell: Cell, disk: CellDisk, scenario: Scenario) -> None:
-    cell.lives += 1
-    outcome = scenario.judge(disk, damaged=bool(disk.flipped))
+def _verify(cell: Cell, disk: CellDisk, scenario: Scenario) -> None:
+    cell.recoveries += 1
+    outcome = scenario.verify(disk, damaged=bool(disk.flipped))
     if outcome == "refused" and not disk.flipped:
-        raise LostError("it refuses to serve, though nothing is damaged")
+        raise DataLossError("it refuses to serve, though nothing is damaged")
     if outcome == "refused":
         cell.outcome, cell.reason = "refused", disk.flipped
 
 
-def _play_again(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None:
+def _run_with_recovery_faults(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None:
     """Cut the power at each call of the recovery in turn, one per run, until a recovery finishes first."""
     number = 0
-    while number < (AGAIN_MAX if full else SAMPLE_AGAIN):
+    while number < (RECOVERY_FAULTS_MAX if full else SAMPLED_RECOVERY_FAULTS):
         number += 1
-        disk, scenario = _life(cell, make)
+        disk, scenario = _run_until_fault(cell, make)
         disk.arm(number, PowerCut)
         try:
             scenario.open(disk)
@@ -166,6 +168,6 @@ def _play_again(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None
             disk.power_cut()
         if disk.armed:
             disk.kill()
-            _judge(cell, disk, scenario)
+            _verify(cell, disk, scenario)
             return
-        _judge(cell, disk, scenario)
+        _verify(cell, disk, scenario)

@@ -41,23 +41,23 @@ def matrix(
 
     Prints a table of failpoints and faults. Exits with code 1 if acknowledged data was lost.
     """
-    from chaos.document import Place
+    from chaos.document import MarkedRegion
     from chaos.matrix import report
     from chaos.matrix.scenarios import SCENARIOS
 
     names = scenario or list(SCENARIOS)
-    unknown = [one for one in names if one not in SCENARIOS]
+    unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         raise typer.BadParameter(f"no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
     try:
-        place = None if document is None else Place(document, "matrix")
+        region = None if document is None else MarkedRegion(document, "matrix")
     except ValueError as error:
         raise typer.BadParameter(f"--document: {error}") from None
     result = report.run(names, full=full or call is not None, jobs=jobs, call=call)
-    if place is None:
+    if region is None:
         typer.echo(report.table(result))
         typer.echo()
     else:
-        place.write(report.table(result))
+        region.write(report.table(result))
     typer.echo(report.summary(result))
     raise typer.Exit(1 if result.lost else 0)

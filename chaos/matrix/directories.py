@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from chaos.matrix.cells import Judgement, LostError
+from chaos.matrix.cells import DataLossError, Verdict
 from chaos.matrix.faults import CellDisk
 from chaos.matrix.logs import state_of
 from persistence.directory import DataDirectory, Identity
@@ -13,8 +13,8 @@ from persistence.errors import CorruptionError, IdentityError
 from persistence.overlay import OverlayFiles
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.consensus.configuration import Configuration, Member, wrap
-from raftkv.consensus.snapshots import NO_OP
+from raftkv.consensus.membership.configuration import Configuration, Member, wrap
+from raftkv.consensus.snapshots.manager import NO_OP
 from raftkv.errors import RaftKVError
 from raftkv.offline.recover import StoppedNode
 
@@ -24,7 +24,7 @@ RESTORED_PATH: Final = "data/restored"
 RESTORED: Final = Identity(NODE, "", DISK, "c-restored")
 OLD, NEW, OTHER = "c-old", "c-new", "c-other"
 OPTIONS: Final = LogOptions(segment_bytes=64 << 10, preallocate=False, salt=1 << 60)
-THREE: Final = Configuration.of(Member(f"n{one}", f"h{one}:1", f"disk{one}") for one in (1, 2, 3))
+THREE: Final = Configuration.of(Member(f"n{item}", f"h{item}:1", f"disk{item}") for item in (1, 2, 3))
 SNAPSHOT_INDEX: Final = 5
 LAST_INDEX: Final = 8
 STATE: Final = b"state up to 5"
@@ -34,7 +34,7 @@ def open_as(disk: CellDisk, cluster: str) -> DataDirectory:
     """Open the directory as a node of ``cluster``. Raises DataLossError if it reports a lost log."""
     directory = DataDirectory.open(PATH, node_id=NODE, cluster_id=cluster, new_disk_id=DISK, files=disk)
     if lost := directory.lost_log:
-        raise LostError(lost)
+        raise DataLossError(lost)
     return directory
 
 
@@ -45,7 +45,7 @@ def begin_log(directory: DataDirectory, disk: CellDisk) -> Log:
     return log
 
 
-class DirectoryLife:
+class DirectoryScenario:
     """Creates a directory, reopens it, starts its log, and moves it to another cluster."""
 
     def __init__(self) -> None:
@@ -58,18 +58,18 @@ class DirectoryLife:
     def prepare(self, disk: CellDisk) -> None:
         """Start with an empty disk."""
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         DataDirectory.create(RESTORED_PATH, RESTORED, disk).close()
         self.restored = True
-        self._to(OLD, lambda: open_as(disk, OLD).close())
+        self._transition(OLD, lambda: open_as(disk, OLD).close())
         with open_as(disk, OLD) as directory:
             begin_log(directory, disk).close()
             self.log_begun = True
-            self._to("moving", lambda: directory.begin_move(NEW, "disk2"))
-            self._to(NEW, directory.finish_move)
+            self._transition("moving", lambda: directory.begin_move(NEW, "disk2"))
+            self._transition(NEW, directory.finish_move)
         open_as(disk, NEW).close()
 
-    def _to(self, cluster: str, step: Callable[[], None]) -> None:
+    def _transition(self, cluster: str, step: Callable[[], None]) -> None:
         self.clusters.append(cluster)
         step()
         self.clusters = [cluster]
@@ -81,25 +81,25 @@ class DirectoryLife:
             self.clusters.append(OLD)
             open_as(disk, OLD).close()
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         try:
             found = self._belongs_to(disk)
             if found and not damaged:
                 self._check_log(disk)
         except IdentityError as error:
             if not damaged or "is damaged" not in str(error):
-                raise LostError(str(error)) from error
+                raise DataLossError(str(error)) from error
             return "refused"
         if self.restored and not damaged:
             with DataDirectory.open_stopped(RESTORED_PATH, disk) as directory:
                 if directory.identity != RESTORED:
-                    raise LostError(f"the directory that was created has the identity {directory.identity}")
+                    raise DataLossError(f"the directory that was created has the identity {directory.identity}")
         if found not in self.clusters:
-            raise LostError(f"it belongs to {found or 'no cluster'}, not to {' or '.join(self.clusters)}")
+            raise DataLossError(f"it belongs to {found or 'no cluster'}, not to {' or '.join(self.clusters)}")
         disk.power_cut(0, "nothing")
         if found and self._belongs_to(disk) != found:
-            raise LostError(f"the recovered identity ({found}) was not durable")
-        self._go_on(disk, found)
+            raise DataLossError(f"the recovered identity ({found}) was not durable")
+        self._check_usable(disk, found)
         return "survived"
 
     @staticmethod
@@ -112,21 +112,21 @@ class DirectoryLife:
     def _check_log(self, disk: CellDisk) -> None:
         with DataDirectory.open_stopped(PATH, disk) as directory:
             if self.log_begun and directory.log_salt != OPTIONS.salt:
-                raise LostError("the identity has lost the log's salt")
+                raise DataLossError("the identity has lost the log's salt")
             if lost := directory.lost_log:
-                raise LostError(lost)
+                raise DataLossError(lost)
             if directory.log_salt:
                 Log.open(directory.log_path, OPTIONS, OverlayFiles(disk)).close()
 
     @staticmethod
-    def _go_on(disk: CellDisk, found: str) -> None:
+    def _check_usable(disk: CellDisk, found: str) -> None:
         if found == "moving":
             for cluster in (OLD, NEW):
                 try:
                     open_as(disk, cluster).close()
                 except IdentityError:
                     continue
-                raise LostError(f"it opened for {cluster} in the middle of a move")
+                raise DataLossError(f"it opened for {cluster} in the middle of a move")
             with DataDirectory.open_stopped(PATH, disk) as directory:
                 directory.finish_move()
             found = NEW
@@ -134,7 +134,7 @@ class DirectoryLife:
         disk.power_cut(0, "nothing")
         with open_as(disk, found or OTHER) as directory:
             if directory.created:
-                raise LostError("the identity written after the recovery is missing")
+                raise DataLossError("the identity written after the recovery is missing")
 
 
 def fill(disk: CellDisk) -> None:
@@ -153,7 +153,7 @@ def fill(disk: CellDisk) -> None:
     disk.kill()
 
 
-class MoveLife:
+class MoveScenario:
     """Runs ``raftkv recover``, which makes a survivor the only member of a new cluster."""
 
     def __init__(self) -> None:
@@ -162,7 +162,7 @@ class MoveLife:
     def prepare(self, disk: CellDisk) -> None:
         fill(disk)
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         self._recover(disk)
         self.done = True
         open_as(disk, NEW).close()
@@ -170,7 +170,7 @@ class MoveLife:
     @staticmethod
     def _recover(disk: CellDisk) -> None:
         with StoppedNode(PATH, 0, disk) as node:
-            node.refuse(even_if_not_a_member=False)
+            node.check_recoverable(even_if_not_a_member=False)
             node.recover(NEW, "another-disk")
 
     def open(self, disk: CellDisk) -> None:
@@ -180,11 +180,11 @@ class MoveLife:
             if self._cluster(disk) != NEW:  # rerunning a completed recovery is rejected
                 raise
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         try:
             found = self._cluster(disk)
             if self.done and found != NEW and not damaged:
-                raise LostError(f"it was moved to {NEW}, and belongs to {found}")
+                raise DataLossError(f"it was moved to {NEW}, and belongs to {found}")
             if found == OLD:
                 self._check_untouched(disk)
             if found != NEW:
@@ -194,7 +194,7 @@ class MoveLife:
             self._check(disk, damaged=damaged)
         except (IdentityError, CorruptionError, RaftKVError) as error:
             if not damaged:
-                raise LostError(f"{type(error).__name__}: {error}") from error
+                raise DataLossError(f"{type(error).__name__}: {error}") from error
             return "refused"
         return "survived"
 
@@ -210,7 +210,7 @@ class MoveLife:
         entries, _ = state_of(Log.open(f"{PATH}/log", OPTIONS, overlay))
         overlay.close()
         if entries and entries[-1][1] > LAST_INDEX:
-            raise LostError("the old cluster's node would start as the only member of a new one")
+            raise DataLossError("the old cluster's node would start as the only member of a new one")
 
     @staticmethod
     def _check(disk: CellDisk, *, damaged: bool) -> None:
@@ -223,15 +223,15 @@ class MoveLife:
             store = SnapshotStore(directory.snapshot_path, disk)
             newest = store.newest()
             if newest is None or b"".join(store.read(newest)) != STATE:
-                raise LostError("the snapshot is not there")
+                raise DataLossError("the snapshot is not there")
         payloads = {index: payload for payload, index, _ in entries}
         missing = [index for index in range(SNAPSHOT_INDEX + 1, LAST_INDEX + 1) if payloads.get(index) != _entry(index)]
         if missing and not (damaged and missing == [LAST_INDEX]):
-            raise LostError(f"entries {missing} are missing or changed")
+            raise DataLossError(f"entries {missing} are missing or changed")
         last, index, _ = entries[-1]
         alone = Configuration.decode(last, index)
         if alone.ids != (NODE,):
-            raise LostError(f"the last entry says that the members are {', '.join(alone.ids)}")
+            raise DataLossError(f"the last entry says that the members are {', '.join(alone.ids)}")
 
 
 def _entry(index: int) -> bytes:
@@ -240,7 +240,7 @@ def _entry(index: int) -> bytes:
     return THREE.encode() if index == 2 else b"\x00entry %d" % index
 
 
-class AsideLife:
+class SetAsideScenario:
     """Runs ``raftkv repair``, which moves the log and snapshots aside and gives the node a new disk id."""
 
     def __init__(self) -> None:
@@ -250,7 +250,7 @@ class AsideLife:
         fill(disk)
         disk.open(f"{PATH}/identity.part", create=True).append(b"of a process that ended while it wrote")
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         with open_as(disk, OLD) as directory:
             directory.set_aside(NEW_DISK, b"why")
             self.done = True
@@ -259,11 +259,11 @@ class AsideLife:
     def open(self, disk: CellDisk) -> None:
         open_as(disk, OLD).close()
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         try:
             with open_as(disk, OLD) as directory:
                 if self.done and directory.disk_id != NEW_DISK:
-                    raise LostError("the data was set aside, but the node still has its old disk id")
+                    raise DataLossError("the data was set aside, but the node still has its old disk id")
                 self._check(disk, directory)
             disk.power_cut(0, "nothing")
             with open_as(disk, OLD) as directory:
@@ -274,10 +274,10 @@ class AsideLife:
             with open_as(disk, OLD) as directory:
                 self._check(disk, directory)
                 if directory.disk_id != NEW_DISK:
-                    raise LostError("what was set aside after the recovery is back")
+                    raise DataLossError("what was set aside after the recovery is back")
         except IdentityError as error:
             if not damaged:
-                raise LostError(str(error)) from error
+                raise DataLossError(str(error)) from error
             return "refused"
         return "survived"
 
@@ -287,13 +287,15 @@ class AsideLife:
         held = directory.log_path, directory.snapshot_path
         if directory.disk_id == NEW_DISK:
             if DISK not in directory.repairs:
-                raise LostError("the node has lost its former disk id")
+                raise DataLossError("the node has lost its former disk id")
             entries, _ = state_of(Log.open(directory.log_path, OPTIONS, disk))
             if entries:
-                raise LostError("the old log is present under the new disk id")
-            aside = directory.asides()[-1]
+                raise DataLossError("the old log is present under the new disk id")
+            aside = directory.damaged_dirs()[-1]
             held = f"{aside}/log", f"{aside}/snapshots"
         entries, hard_state = state_of(Log.open(held[0], OPTIONS, OverlayFiles(disk)))
         newest = SnapshotStore(held[1], disk).newest()
         if len(entries) != LAST_INDEX or hard_state != (3, "n2") or newest is None or newest.index != SNAPSHOT_INDEX:
-            raise LostError(f"{held[0]} holds {len(entries)} entries, term and vote {hard_state}, snapshot {newest}")
+            raise DataLossError(
+                f"{held[0]} holds {len(entries)} entries, term and vote {hard_state}, snapshot {newest}"
+            )

@@ -7,18 +7,18 @@ from random import Random
 from typing import Final
 
 import raftkv.commands  # noqa: F401 -- registers the commands
-from chaos.matrix.cells import Judgement, LostError
+from chaos.matrix.cells import DataLossError, Verdict
 from chaos.matrix.faults import CellDisk
 from persistence.errors import PersistenceError
 from raftkv.commands.registry import Context
 from raftkv.config import Settings
-from raftkv.consensus.fork import ForkedWriter
+from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.errors import RaftKVError
-from raftkv.eventual.operations import Told
+from raftkv.eventual.disk_format import encode_entry
+from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.runner import EventualRunner
-from raftkv.eventual.saved import entry_of
 from raftkv.offline.eventual import TERM
-from raftkv.server.eventual import Saved, open_saved
+from raftkv.server.eventual import EventualStorage, open_storage
 
 DIRECTORY: Final = "data"
 DATABASE: Final = 1
@@ -28,7 +28,7 @@ SETTINGS: Final = Settings(node_id="n1", eventual=(DATABASE,), eventual_fsync="a
 NOW_MS: Final = 1_700_000_000_000
 
 
-class _Writer(ForkedWriter):
+class _InlineWriter(ForkedWriter):
     """Writes snapshots synchronously in this process, so that faults can be injected into its calls."""
 
     _written = False
@@ -50,37 +50,37 @@ class _Writer(ForkedWriter):
         return True
 
 
-class EventualLife:
+class EventualScenario:
     """Increments a counter and adds a set element in each write, and restarts halfway through."""
 
     def __init__(self) -> None:
-        self.asked = self.certain = self.lives = 0
+        self.attempted = self.acknowledged = self.incarnations = 0
 
     def prepare(self, disk: CellDisk) -> None:
         disk.make_dir(DIRECTORY)
 
-    def _open(self, disk: CellDisk) -> Saved:
-        self.lives += 1
-        draw = Random(self.lives).randbytes  # noqa: S311 -- seeded on purpose
-        saved = open_saved(SETTINGS, DIRECTORY, lambda: NOW_MS, files=disk, draw=draw, make_writer=_Writer)
+    def _open(self, disk: CellDisk) -> EventualStorage:
+        self.incarnations += 1
+        draw = Random(self.incarnations).randbytes  # noqa: S311 -- seeded on purpose
+        saved = open_storage(SETTINGS, DIRECTORY, lambda: NOW_MS, files=disk, draw=draw, make_writer=_InlineWriter)
         saved.store.open(DATABASE)
         return saved
 
-    def _write(self, saved: Saved) -> None:
-        told: list[Told] = []
-        runner = EventualRunner(saved.store, told.extend, strict=True)
+    def _write(self, saved: EventualStorage) -> None:
+        operations: list[EncodedOperation] = []
+        runner = EventualRunner(saved.store, operations.extend, strict=True)
         saved.store.keyspace.now_ms = saved.store.clock.now_ms
-        self.asked += 1
-        context = Context(saved.store.keyspace, DATABASE, self.asked)
-        runner.run(context, [[b"INCR", b"n"], [b"SADD", b"s", b"%0100d" % self.asked]])
+        self.attempted += 1
+        context = Context(saved.store.keyspace, DATABASE, self.attempted)
+        runner.run(context, [[b"INCR", b"n"], [b"SADD", b"s", b"%0100d" % self.attempted]])
         runner.finish(DATABASE)
-        saved.log.append(saved.log.last_index + 1, TERM, entry_of([record for _, _, record in told]))
+        saved.log.append(saved.log.last_index + 1, TERM, encode_entry([record for _, _, record in operations]))
         saved.log.sync()
-        self.certain = self.asked
-        if saved.care(LOG_BYTES):
+        self.acknowledged = self.attempted
+        if saved.maintain(LOG_BYTES):
             saved.log.sync()
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         for _ in range(2):
             saved = self._open(disk)
             for _ in range(WRITES):
@@ -90,32 +90,34 @@ class EventualLife:
     def open(self, disk: CellDisk) -> None:
         self._open(disk)
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         try:
             saved = self._open(disk)
         except (RaftKVError, PersistenceError):
             if damaged:
                 return "refused"
             raise
-        least = self.certain - 1 if damaged else self.certain  # a bit flip in the last round looks like a torn write
+        least = (
+            self.acknowledged - 1 if damaged else self.acknowledged
+        )  # a bit flip in the last round looks like a torn write
         found = self._count(saved)
-        if not least <= found <= self.asked:
-            raise LostError(f"{found} writes are there, {self.certain} of {self.asked} were acknowledged")
+        if not least <= found <= self.attempted:
+            raise DataLossError(f"{found} writes are there, {self.acknowledged} of {self.attempted} were acknowledged")
         disk.power_cut(0, "nothing")
         again = self._open(disk)
         if self._count(again) != found:
-            raise LostError("the recovered state was not durable")
+            raise DataLossError("the recovered state was not durable")
         self._write(again)
         disk.power_cut(0, "scattered")
         if self._count(self._open(disk)) != found + 1:
-            raise LostError("a write after the recovery is not there")
+            raise DataLossError("a write after the recovery is not there")
         return "survived"
 
     @staticmethod
-    def _count(saved: Saved) -> int:
+    def _count(saved: EventualStorage) -> int:
         """Return the number of writes present, checking that the counter and the set agree."""
         view = saved.store.views[DATABASE]
         counted, added = int(view.get(b"n") or 0), len(view.get(b"s") or ())
         if counted != added:
-            raise LostError(f"{counted} were counted, and {added} are in the set")
+            raise DataLossError(f"{counted} were counted, and {added} are in the set")
         return counted

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from chaos.disk import SURVIVALS, Call, Disk, Killed, PowerCut, ProcessEnd, Survival
+from chaos.disk import SURVIVALS, Call, Disk, Killed, PowerCut, ProcessCrash, Survival
 
 SEEDS: Final = 3
 """The number of seeds per fault in a full run."""
 SAMPLED: Final = ("nothing", "names", "scattered")
 """The power cut survival modes used in a sampled run."""
-AGAIN_MAX: Final = 40
+RECOVERY_FAULTS_MAX: Final = 40
 """The maximum number of calls in one recovery that get a second fault."""
 
 
@@ -70,10 +70,10 @@ class Fault:
     name: str
     applies: Callable[[str], bool]
     """Tests whether the fault applies to an operation."""
-    raises: int | type[ProcessEnd] | None = None
+    raises: int | type[ProcessCrash] | None = None
     lasting: bool = False
     survival: Survival = "random"
-    again: bool = False
+    during_recovery: bool = False
     """Whether a second power cut is injected during recovery."""
     sampled: bool = True
     """Whether the fault is included in a sampled run."""
@@ -113,10 +113,12 @@ def _writes(operation: str) -> bool:
 FAULTS: Final = (
     Fault("killed", "killed", _any, Killed),
     *(
-        Fault("power", f"power cut, survives: {one}", _any, PowerCut, survival=one, sampled=one in SAMPLED)
-        for one in SURVIVALS
+        Fault(
+            "power", f"power cut, survives: {survival}", _any, PowerCut, survival=survival, sampled=survival in SAMPLED
+        )
+        for survival in SURVIVALS
     ),
-    Fault("again", "power cut, and another in the recovery", _any, PowerCut, again=True),
+    Fault("again", "power cut, and another in the recovery", _any, PowerCut, during_recovery=True),
     Fault("full", "ENOSPC", _takes_space, errno.ENOSPC),
     Fault("full", "ENOSPC from here on", _takes_space, errno.ENOSPC, lasting=True, sampled=False),
     Fault("EIO", "EIO", _any, errno.EIO),
@@ -124,4 +126,4 @@ FAULTS: Final = (
     Fault("EROFS", "read-only from here on", _any, errno.EROFS, lasting=True),
     Fault("flip", "bit flip", _writes),
 )
-COLUMNS: Final = tuple(dict.fromkeys(one.column for one in FAULTS))
+COLUMNS: Final = tuple(dict.fromkeys(fault.column for fault in FAULTS))

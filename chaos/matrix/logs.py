@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Final
 
-from chaos.matrix.cells import Judgement, LostError
+from chaos.matrix.cells import DataLossError, Verdict
 from chaos.matrix.faults import CellDisk
 from persistence.errors import CorruptLogError
 from persistence.reserve import Reserve
@@ -42,13 +42,13 @@ def state_of(log: Log) -> State:
 class PreparingLog(Log):
     """A log that preallocates segments on request instead of on a thread."""
 
-    def prepare_segment(self, *, give_up: bool = False) -> None:
+    def prepare_segment(self, *, cancel: bool = False) -> None:
         """Preallocate a segment as the preallocator thread would. Raises OSError."""
-        if self._spares.wanted or give_up:
-            self._spares.prepare(lambda: give_up)
+        if self._spares.needs_spare or cancel:
+            self._spares.prepare(lambda: cancel)
 
 
-class LogLife:
+class LogScenario:
     """Exercises group commit, votes, truncation, rollover, compaction, recycling, clearing and a restart."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ class LogLife:
                 return
         raise AssertionError("no power cut leaves a torn tail")
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         log = self._open(disk)
         self._workload(log)
         self._sync()
@@ -88,7 +88,7 @@ class LogLife:
         self.before_last_round = self.acknowledged  # the closing mark proves that all rounds were durable
         log = self._open(disk)
         log.set_hard_state(9, None)
-        self._note()
+        self._record_state()
         self._append(3, 9)
         self._sync()
         self._append(2, 9)
@@ -98,30 +98,30 @@ class LogLife:
     def _workload(self, log: PreparingLog) -> None:
         self._append(6, 1)
         self._sync()
-        log.prepare_segment(give_up=True)
+        log.prepare_segment(cancel=True)
         log.prepare_segment()
         log.set_hard_state(2, "n2")
-        self._note()
+        self._record_state()
         self._sync()
         self._append(7, 2)
         self._group_commit()
         self._append(8, 2)
         log.truncate_from(log.last_index - 9)
-        self._note()
+        self._record_state()
         self._append(3, 3)
         self._sync()
         for _ in range(3):
             self._append(12, 3)
             log.compact_to(log.last_index - 4)
-            self._note()
+            self._record_state()
             self._sync()
         log.prepare_segment()
         self._append(3, 4)
         log.clear()
-        self._note()
+        self._record_state()
         self._sync()
         log.append(100, 5, payload(100, 5))
-        self._note()
+        self._record_state()
         self._append(14, 5)
         self._sync()
 
@@ -146,7 +146,7 @@ class LogLife:
         self._log = log
         found = state_of(log)
         if found not in self.states[self.acknowledged :]:
-            raise LostError(f"the log came back in a state that was not among the last {len(self.states)}")
+            raise DataLossError(f"the log came back in a state that was not among the last {len(self.states)}")
         self.states.append(found)
         self._opened_at = self.acknowledged = len(self.states) - 1  # a recovered state must be durable
         return log
@@ -156,9 +156,9 @@ class LogLife:
         for _ in range(count):
             index = log.last_index + 1
             log.append(index, term, payload(index, term))
-            self._note()
+            self._record_state()
 
-    def _note(self) -> None:
+    def _record_state(self) -> None:
         self.states.append(state_of(self._current()))
 
     def _sync(self) -> None:
@@ -169,32 +169,34 @@ class LogLife:
     def open(self, disk: CellDisk) -> None:
         Log.open(DIRECTORY, OPTIONS, disk)
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
-        certain = self.before_last_round if damaged else max(self.acknowledged, self._told())
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
+        certain = self.before_last_round if damaged else max(self.acknowledged, self._reported_durable())
         try:
             found = state_of(Log.open(DIRECTORY, OPTIONS, copy.deepcopy(disk)))
         except CorruptLogError as error:
             if not damaged:
-                raise LostError(str(error)) from error
+                raise DataLossError(str(error)) from error
             return "refused"
         if found not in self.states[certain:]:
-            where = [number for number, one in enumerate(self.states) if one == found]
-            raise LostError(f"state {certain} or later was acknowledged, but the log is in {where or 'no known state'}")
-        self._go_on(disk, found)
+            where = [number for number, state in enumerate(self.states) if state == found]
+            raise DataLossError(
+                f"state {certain} or later was acknowledged, but the log is in {where or 'no known state'}"
+            )
+        self._check_usable(disk, found)
         return "survived"
 
-    def _told(self) -> int:
+    def _reported_durable(self) -> int:
         """Return the position in ``states`` that the log itself reported as durable."""
         return self._opened_at + (self._log.durable_sequence if self._log else 0)
 
     @staticmethod
-    def _go_on(disk: CellDisk, found: State) -> None:
+    def _check_usable(disk: CellDisk, found: State) -> None:
         """Check that the recovered state is durable and that the log accepts new writes."""
-        hasty = copy.deepcopy(disk)
-        Log.open(DIRECTORY, OPTIONS, hasty)
-        hasty.power_cut(0, "nothing")
-        if state_of(Log.open(DIRECTORY, OPTIONS, hasty)) != found:
-            raise LostError("the recovered log was not durable")
+        disk_copy = copy.deepcopy(disk)
+        Log.open(DIRECTORY, OPTIONS, disk_copy)
+        disk_copy.power_cut(0, "nothing")
+        if state_of(Log.open(DIRECTORY, OPTIONS, disk_copy)) != found:
+            raise DataLossError("the recovered log was not durable")
         log = Log.open(DIRECTORY, OPTIONS, disk)
         for _ in range(16):
             log.append(log.last_index + 1, 1 << 20, payload(log.last_index + 1, 1 << 20))
@@ -202,16 +204,16 @@ class LogLife:
         expected = state_of(log)
         disk.power_cut(0, "nothing")
         if state_of(Log.open(DIRECTORY, OPTIONS, disk)) != expected:
-            raise LostError("what was written and synced after the recovery is not there")
+            raise DataLossError("what was written and synced after the recovery is not there")
 
 
-class FullDiskLife(LogLife):
+class FullDiskScenario(LogScenario):
     """Fills the disk during a write, a rollover and a preallocation, releasing and reallocating the reserve."""
 
     def prepare(self, disk: CellDisk) -> None:
         self._open(disk)
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         reserve = self._reserve(disk, RESERVE_BYTES)
         log = self._open(disk, reserve)
         self._append(2, 1)
@@ -222,20 +224,20 @@ class FullDiskLife(LogLife):
         self._append(2, 1)
         self._sync()
         with suppress(OSError):
-            reserve.make()
+            reserve.allocate()
             disk.capacity_bytes = None
-            reserve.make()  # after a shortage this also probes for extra space
-        log = self._again(disk, RESERVE_BYTES // 2)
+            reserve.allocate()  # after a shortage this also probes for extra space
+        log = self._restart(disk, RESERVE_BYTES // 2)
         disk.capacity_bytes = disk.used_bytes
         log.append(log.last_index + 1, 2, payload(log.last_index + 1, 2, 9000))
-        self._note()
+        self._record_state()
         self._sync()
-        self._again(disk, RESERVE_BYTES // 4)
+        self._restart(disk, RESERVE_BYTES // 4)
         self._append(2, 3)
         self._sync()
         self._reserve(disk, 0)
 
-    def _again(self, disk: CellDisk, reserve_bytes: int) -> PreparingLog:
+    def _restart(self, disk: CellDisk, reserve_bytes: int) -> PreparingLog:
         """Lift the capacity limit and reopen the log with a smaller reserve."""
         disk.capacity_bytes = None
         self._reserve(disk, RESERVE_BYTES)
@@ -245,5 +247,5 @@ class FullDiskLife(LogLife):
     @staticmethod
     def _reserve(disk: CellDisk, size: int) -> Reserve:
         reserve = Reserve("data", size, disk)
-        reserve.make()
+        reserve.allocate()
         return reserve

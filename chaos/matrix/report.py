@@ -8,11 +8,11 @@ from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from typing import Final
 
-from chaos.matrix.cells import Cell, cells, play, rehearse
+from chaos.matrix.cells import Cell, cells, find_failpoints, run_cell
 from chaos.matrix.faults import COLUMNS, FAULTS
 from chaos.matrix.scenarios import SCENARIOS
 
-SIGNS: Final = {"survived": "ok", "refused": "refused", "LOST": "LOST"}
+LABELS: Final = {"survived": "ok", "refused": "refused", "LOST": "LOST"}
 NOT_APPLICABLE: Final = "-"
 LOSSES_SHOWN: Final = 20
 
@@ -21,34 +21,34 @@ LOSSES_SHOWN: Final = 20
 class Matrix:
     """The results of a run: its cells and the call sites that it reached."""
 
-    played: list[Cell] = field(default_factory=list)
-    places: set[tuple[str, int, str]] = field(default_factory=set)
+    results: list[Cell] = field(default_factory=list)
+    call_sites: set[tuple[str, int, str]] = field(default_factory=set)
     """The (file, line, operation) of every call in the fault-free runs."""
 
     @property
     def lost(self) -> list[Cell]:
         """The cells that lost data."""
-        return [one for one in self.played if one.outcome == "LOST"]
+        return [cell for cell in self.results if cell.outcome == "LOST"]
 
     @property
-    def lives(self) -> int:
+    def recoveries(self) -> int:
         """The number of recoveries that were verified."""
-        return sum(one.lives for one in self.played)
+        return sum(cell.recoveries for cell in self.results)
 
     def rows(self) -> list[tuple[str, str, dict[str, str]]]:
         """Return (scenario, failpoint, result per column) rows in execution order."""
         outcomes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
-        for cell in self.played:
+        for cell in self.results:
             row = outcomes.setdefault((cell.scenario, cell.point.name), {})
             row.setdefault(cell.fault.column, Counter())[cell.outcome] += 1
         return [
-            (*key, {column: _sign(row.get(column, Counter())) for column in COLUMNS}) for key, row in outcomes.items()
+            (*key, {column: _label(row.get(column, Counter())) for column in COLUMNS}) for key, row in outcomes.items()
         ]
 
 
-def _sign(outcomes: Counter[str]) -> str:
-    worst = next((one for one in ("LOST", "refused", "survived") if outcomes[one]), None)
-    return SIGNS[worst] if worst else NOT_APPLICABLE
+def _label(outcomes: Counter[str]) -> str:
+    worst = next((item for item in ("LOST", "refused", "survived") if outcomes[item]), None)
+    return LABELS[worst] if worst else NOT_APPLICABLE
 
 
 def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = None) -> Matrix:
@@ -56,41 +56,41 @@ def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = N
     matrix = Matrix()
     work: list[tuple[Cell, bool]] = []
     for name in names:
-        points = rehearse(name, SCENARIOS[name])
-        matrix.places |= {one.site for one in points}
-        chosen = [one for one in points if call in (None, one.number)]
+        points = find_failpoints(name, SCENARIOS[name])
+        matrix.call_sites |= {failpoint.site for failpoint in points}
+        chosen = [failpoint for failpoint in points if call in (None, failpoint.number)]
         work += [(cell, full) for cell in cells(name, chosen, FAULTS, full=full)]
     if jobs == 1:
-        matrix.played = [play_one(one) for one in work]
+        matrix.results = [run_one(item) for item in work]
     else:
         with ProcessPoolExecutor(jobs) as pool:
-            matrix.played = list(pool.map(play_one, work, chunksize=16))
+            matrix.results = list(pool.map(run_one, work, chunksize=16))
     return matrix
 
 
-def play_one(work: tuple[Cell, bool]) -> Cell:
+def run_one(work: tuple[Cell, bool]) -> Cell:
     """Run one cell. This is the entry point for pool workers."""
     cell, full = work
-    return play(cell, SCENARIOS[cell.scenario], full=full)
+    return run_cell(cell, SCENARIOS[cell.scenario], full=full)
 
 
 def table(matrix: Matrix) -> str:
     """Format the results as a Markdown table."""
     lines = [f"| scenario | failpoint | {' | '.join(COLUMNS)} |", "|---|---|" + "---|" * len(COLUMNS)]
     before = ""
-    for scenario, point, signs in matrix.rows():
+    for scenario, point, labels in matrix.rows():
         shown = "" if scenario == before else scenario
         before = scenario
-        lines.append(f"| {shown} | {point} | {' | '.join(signs.values())} |")
+        lines.append(f"| {shown} | {point} | {' | '.join(labels.values())} |")
     return "\n".join(lines)
 
 
 def summary(matrix: Matrix) -> str:
     """Format a one-line summary, followed by any cells that lost data."""
-    outcomes = Counter(one.outcome for one in matrix.played)
-    points = {(one.scenario, one.point.number) for one in matrix.played}
+    outcomes = Counter(cell.outcome for cell in matrix.results)
+    points = {(cell.scenario, cell.point.number) for cell in matrix.results}
     text = (
-        f"{len(points)} file operations with {len(matrix.rows())} names, {len(matrix.played)} cells, {matrix.lives} recoveries "
+        f"{len(points)} file operations with {len(matrix.rows())} names, {len(matrix.results)} cells, {matrix.recoveries} recoveries "
         f"verified: {outcomes['survived']} survived, {outcomes['refused']} refused, {outcomes['LOST']} lost"
     )
     return "\n".join([text, *losses(matrix.lost)])
@@ -99,6 +99,7 @@ def summary(matrix: Matrix) -> str:
 def losses(lost: Iterable[Cell]) -> list[str]:
     """Describe each cell that lost data, with the command that reproduces it."""
     shown = [
-        f"LOST {one}: {one.reason}\n  raftkv matrix --scenario {one.scenario} --call {one.point.number}" for one in lost
+        f"LOST {cell}: {cell.reason}\n  raftkv matrix --scenario {cell.scenario} --call {cell.point.number}"
+        for cell in lost
     ]
     return shown[:LOSSES_SHOWN] + [f"... and {len(shown) - LOSSES_SHOWN} more"] * (len(shown) > LOSSES_SHOWN)

@@ -6,26 +6,26 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from chaos.matrix.archives import ArchiveLife
+from chaos.matrix.archives import ArchiveScenario
 from chaos.matrix.cells import Scenario
-from chaos.matrix.directories import AsideLife, DirectoryLife, MoveLife
-from chaos.matrix.eventual import EventualLife
-from chaos.matrix.groups import AloneLife, FollowerLife
-from chaos.matrix.logs import FullDiskLife, LogLife
-from chaos.matrix.stores import ReplacingLife, StoreLife
+from chaos.matrix.directories import DirectoryScenario, MoveScenario, SetAsideScenario
+from chaos.matrix.eventual import EventualScenario
+from chaos.matrix.logs import FullDiskScenario, LogScenario
+from chaos.matrix.nodes import FollowerScenario, SingleNodeScenario
+from chaos.matrix.stores import SnapshotStoreScenario, StateRepairScenario
 
 SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
     {
-        "log": LogLife,
-        "full disk": FullDiskLife,
-        "snapshots": StoreLife,
-        "state repair": ReplacingLife,
-        "eventual": EventualLife,
-        "archive": ArchiveLife,
-        "directory": DirectoryLife,
-        "move": MoveLife,
-        "set aside": AsideLife,
-        "node": AloneLife,
-        "follower": FollowerLife,
+        "log": LogScenario,
+        "full disk": FullDiskScenario,
+        "snapshots": SnapshotStoreScenario,
+        "state repair": StateRepairScenario,
+        "eventual": EventualScenario,
+        "archive": ArchiveScenario,
+        "directory": DirectoryScenario,
+        "move": MoveScenario,
+        "set aside": SetAsideScenario,
+        "node": SingleNodeScenario,
+        "follower": FollowerScenario,
     }
 )

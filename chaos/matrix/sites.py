@@ -18,9 +18,11 @@ from chaos.disk import Call
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PRODUCT: Final = ("persistence", "raftkv")
-BELOW: Final = frozenset({"persistence/files.py", "persistence/overlay.py", "raftkv/server/telemetry/timing.py"})
+FILES_IMPLEMENTATIONS: Final = frozenset(
+    {"persistence/files.py", "persistence/overlay.py", "raftkv/server/telemetry/timing.py"}
+)
 """The implementations of the Files interface."""
-NOT_STRUCK: Final = frozenset({"raftkv/server/access/trail.py"})
+EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py"})
 """Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/users.md)."""
 METHODS: Final = {
     "pwrite": "write",
@@ -36,19 +38,19 @@ METHODS: Final = {
 """The operation of each mutating method. ``open`` with ``create`` is handled separately."""
 
 PHASES: Final = {
-    "Spares.prepare": "prepare",
-    "Spares.retire": "retire",
-    "Spares.adopt": "open log",
-    "Spares._adopt_ready": "open log",
-    "Reserve.make": "make reserve",
-    "Reserve.helps": "give reserve back",
+    "SparePool.prepare": "prepare",
+    "SparePool.retire": "retire",
+    "SparePool.adopt": "open log",
+    "SparePool._adopt_ready": "open log",
+    "Reserve.allocate": "make reserve",
+    "Reserve.release_if_full": "give reserve back",
     "LogWriter.seal": "close",
     "LogWriter._roll": "roll",
     "LogWriter.write": "append",
     "LogWriter.sync": "append",
     "Log.open": "open log",
     "recover": "open log",
-    "Tail.settle": "settle tail",
+    "Tail.repair": "settle tail",
     "Tail._wipe": "wipe torn tail",
     "SnapshotStore.__init__": "open store",
     "SnapshotStore._prune": "prune",
@@ -60,8 +62,8 @@ PHASES: Final = {
     "SnapshotWriter.abort": "abort snapshot",
     "IncomingSnapshot.__init__": "receive",
     "IncomingSnapshot.write": "receive",
-    "IncomingSnapshot._write_again": "write received part again",
-    "IncomingSnapshot._cut": "cut received part",
+    "IncomingSnapshot._rewrite_resumed": "write received part again",
+    "IncomingSnapshot._truncate": "cut received part",
     "IncomingSnapshot.sync": "finish receiving",
     "SnapshotStore.discard": "discard snapshot",
     "save_backup": "backup",
@@ -103,7 +105,7 @@ class Site(NamedTuple):
         return f"{self.path}:{self.lines[0]} ({self.operation})"
 
 
-class Place(NamedTuple):
+class CallLocation(NamedTuple):
     """The file and line from which a call was made, and the phase that the code was in."""
 
     path: str
@@ -117,8 +119,8 @@ def sites() -> list[Site]:
     for folder in PRODUCT:
         for path in sorted((ROOT / folder).rglob("*.py")):
             name = path.relative_to(ROOT).as_posix()
-            if name not in BELOW | NOT_STRUCK:
-                found += [Site(name, *one) for one in _calls(path)]
+            if name not in FILES_IMPLEMENTATIONS | EXEMPT:
+                found += [Site(name, *call) for call in _calls(path)]
     return found
 
 
@@ -129,33 +131,33 @@ def _calls(path: Path) -> list[tuple[tuple[int, int], str]]:
             continue
         name = node.func.attr
         operation = METHODS.get(name, "")
-        if name == "open" and any(one.arg == "create" for one in node.keywords):
+        if name == "open" and any(keyword.arg == "create" for keyword in node.keywords):
             operation = "create"
-        elif _is_of_something_else(node.func, operation):
+        elif _bypasses_files(node.func, operation):
             operation = ""
         if operation:
             found.append(((node.lineno, node.end_lineno or node.lineno), operation))
     return found
 
 
-def _is_of_something_else(function: ast.Attribute, operation: str) -> bool:
+def _bypasses_files(function: ast.Attribute, operation: str) -> bool:
     """Return whether a call bypasses Files, like ``os.rename``. CLI tools do so outside a node's data directory."""
     value = ast.unparse(function.value).rpartition(".")[2]
     return operation in ("rename", "unlink", "truncate", "lock") and value not in ("files", "_files", "file", "_file")
 
 
-def reached(site: Site, places: set[tuple[str, int, str]]) -> bool:
+def reached(site: Site, call_sites: set[tuple[str, int, str]]) -> bool:
     """Return whether ``site`` is among the executed ``call_sites`` (file, line, operation)."""
-    return any((site.path, line, site.operation) in places for line in range(site.lines[0], site.lines[1] + 1))
+    return any((site.path, line, site.operation) in call_sites for line in range(site.lines[0], site.lines[1] + 1))
 
 
-def place_of(frame: FrameType | None) -> Place:
+def location_of(frame: FrameType | None) -> CallLocation:
     """Return the innermost production line on the stack, with the phase of the innermost function that has one."""
     where: tuple[str, int] | None = None
     phase = own = ""
     while frame is not None:
         name = _in_product(frame.f_code.co_filename)
-        if name and name not in BELOW:
+        if name and name not in FILES_IMPLEMENTATIONS:
             function = frame.f_code.co_qualname
             where = where or (name, frame.f_lineno)
             own = own or function
@@ -163,7 +165,7 @@ def place_of(frame: FrameType | None) -> Place:
             if phase:
                 break
         frame = frame.f_back
-    return Place(*(where or ("", 0)), phase or own)
+    return CallLocation(*(where or ("", 0)), phase or own)
 
 
 @cache
@@ -172,12 +174,12 @@ def _in_product(filename: str) -> str:
     if not filename.startswith(f"{ROOT}{os.sep}"):
         return ""
     name = os.path.relpath(filename, ROOT).replace(os.sep, "/")
-    return name if name.startswith(tuple(f"{one}/" for one in PRODUCT)) else ""
+    return name if name.startswith(tuple(f"{item}/" for item in PRODUCT)) else ""
 
 
-def called_from() -> Place:
+def called_from() -> CallLocation:
     """Return the location in the production code that made the current disk call. For use in disk hooks."""
-    return place_of(sys._getframe(1))
+    return location_of(sys._getframe(1))
 
 
 def kind_of(path: str) -> str:
@@ -186,7 +188,7 @@ def kind_of(path: str) -> str:
     return next((kind for suffix, kind in KINDS if name.endswith(suffix)), name)
 
 
-def name_of(place: Place, call: Call) -> str:
+def name_of(location: CallLocation, call: Call) -> str:
     """Return the failpoint's name, such as ``roll: rename spare -> segment``."""
     target = f" -> {kind_of(call.target)}" if call.target else ""
-    return f"{place.phase}: {call.operation} {kind_of(call.path)}{target}"
+    return f"{location.phase}: {call.operation} {kind_of(call.path)}{target}"

@@ -7,7 +7,7 @@ from random import Random
 from typing import Final
 
 from chaos.disk import Disk
-from chaos.matrix.cells import Judgement, LostError
+from chaos.matrix.cells import DataLossError, Verdict
 from chaos.matrix.faults import CellDisk
 from persistence.errors import CorruptSnapshotError
 from persistence.snapshot_file import (
@@ -40,17 +40,17 @@ def write(store: SnapshotStore, index: int) -> SnapshotInfo:
 
 def at_leader(index: int) -> tuple[SnapshotStore, SnapshotInfo]:
     """Write the snapshot at ``index`` on a separate disk, as a leader would have it."""
-    elsewhere = Disk()
-    elsewhere.make_dir("leader")
-    theirs = SnapshotStore("leader/snapshots", elsewhere)
-    return theirs, write(theirs, index)
+    other_disk = Disk()
+    other_disk.make_dir("leader")
+    source = SnapshotStore("leader/snapshots", other_disk)
+    return source, write(source, index)
 
 
-class StoreLife:
+class SnapshotStoreScenario:
     """Writes three snapshots (pruning the first), abandons others, and receives snapshots from a leader."""
 
     def __init__(self) -> None:
-        self.certain = 0
+        self.published = 0
         """The index of the newest published snapshot."""
 
     def prepare(self, disk: CellDisk) -> None:
@@ -60,60 +60,60 @@ class StoreLife:
         disk.open(f"{DIRECTORY}/left-over.snap.part", create=True).append(b"x" * 1000)
         disk.open(f"{DIRECTORY}/{part}", create=True).append(bytes(info.size_bytes + 1))  # longer than it can be
 
-    def live(self, disk: CellDisk) -> None:
+    def run(self, disk: CellDisk) -> None:
         store = SnapshotStore(DIRECTORY, disk)
         for index in (10, 20, 30):
             write(store, index)
-            self.certain = index
-        given_up = store.begin(SnapshotMeta(35, 1), LEVEL)
-        given_up.write(content(35))
-        given_up.abort()
+            self.published = index
+        abandoned = store.begin(SnapshotMeta(35, 1), LEVEL)
+        abandoned.write(content(35))
+        abandoned.abort()
         store.begin(SnapshotMeta(36, 1), LEVEL).write(content(36))
         store.discard(SnapshotMeta(36, 1))  # its writer was a process that died
         self._receive(disk)
 
     def _receive(self, disk: CellDisk) -> None:
         """Receive three snapshots: one aborted, one corrupt, and one resumed after a restart."""
-        theirs, info = at_leader(38)
+        source, info = at_leader(38)
         store = SnapshotStore(DIRECTORY, disk)
         incoming = store.receive(info.name, info.size_bytes, info.seal)
-        incoming.write(0, theirs.raw(info, 0, PIECE_BYTES))
+        incoming.write(0, source.read_raw(info, 0, PIECE_BYTES))
         incoming.abort()
-        theirs, info = at_leader(39)
+        source, info = at_leader(39)
         incoming = store.receive(info.name, info.size_bytes, info.seal)
-        incoming.write(0, theirs.raw(info, 0, info.size_bytes - 1) + b"?")
+        incoming.write(0, source.read_raw(info, 0, info.size_bytes - 1) + b"?")
         with suppress(CorruptSnapshotError):
             incoming.finish()
         incoming.close()
-        theirs, info = at_leader(40)
+        source, info = at_leader(40)
         incoming = store.receive(info.name, info.size_bytes, info.seal)
-        incoming.write(0, theirs.raw(info, 0, PIECE_BYTES))
+        incoming.write(0, source.read_raw(info, 0, PIECE_BYTES))
         incoming.close()
         incoming = SnapshotStore(DIRECTORY, disk).receive(info.name, info.size_bytes, info.seal)
         for offset in range(incoming.offset, info.size_bytes, PIECE_BYTES):
-            incoming.write(offset, theirs.raw(info, offset, PIECE_BYTES))
+            incoming.write(offset, source.read_raw(info, offset, PIECE_BYTES))
         incoming.finish()
-        self.certain = 40
+        self.published = 40
 
     def open(self, disk: CellDisk) -> None:
         SnapshotStore(DIRECTORY, disk).newest()
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         store = SnapshotStore(DIRECTORY, disk)
         index = self._newest(store)
-        if index < self.certain and not (damaged and store.damaged):
-            raise LostError(f"the snapshot at {self.certain} was published, the newest one is at {index}")
+        if index < self.published and not (damaged and store.damaged):
+            raise DataLossError(f"the snapshot at {self.published} was published, the newest one is at {index}")
         disk.power_cut(0, "nothing")
         if self._newest(SnapshotStore(DIRECTORY, disk)) != index:
-            raise LostError(f"the snapshot at {index} was recovered, but was not durable")
+            raise DataLossError(f"the snapshot at {index} was recovered, but was not durable")
         write(SnapshotStore(DIRECTORY, disk), 50)
         disk.power_cut(0, "scattered")
         again = SnapshotStore(DIRECTORY, disk)
         if self._newest(again) != 50:
-            raise LostError("a snapshot that was published after the recovery is not there")
+            raise DataLossError("a snapshot that was published after the recovery is not there")
         left = [name for name in disk.listdir(DIRECTORY) if name.endswith(PART_SUFFIX)]
         if left:
-            raise LostError(f"{', '.join(left)} is left behind")
+            raise DataLossError(f"{', '.join(left)} is left behind")
         return "refused" if store.damaged else "survived"
 
     @staticmethod
@@ -122,11 +122,11 @@ class StoreLife:
         if info is None:
             return 0
         if b"".join(store.read(info)) != content(info.index):
-            raise LostError(f"the snapshot at {info.index} differs from what was written")
+            raise DataLossError(f"the snapshot at {info.index} differs from what was written")
         return info.index
 
 
-class ReplacingLife:
+class StateRepairScenario:
     """Runs a state repair that replaces more snapshots than are kept, one of them under the same name."""
 
     OLD: Final = range(10, 11 + REPLACED_MAX)
@@ -145,11 +145,11 @@ class ReplacingLife:
         writer.write(state)
         return writer.commit()
 
-    def live(self, disk: CellDisk) -> None:
-        theirs = SnapshotStore("source", Disk())
-        info = self._write(theirs, self.OLD[-1], b"right")
+    def run(self, disk: CellDisk) -> None:
+        source = SnapshotStore("source", Disk())
+        info = self._write(source, self.OLD[-1], b"right")
         incoming = SnapshotStore(DIRECTORY, disk).receive(info.name, info.size_bytes, info.seal)
-        incoming.write(0, theirs.raw(info, 0, info.size_bytes))
+        incoming.write(0, source.read_raw(info, 0, info.size_bytes))
         while incoming.advance(len, CHUNK_BYTES):
             pass
         incoming.sync()
@@ -159,20 +159,20 @@ class ReplacingLife:
     def open(self, disk: CellDisk) -> None:
         SnapshotStore(DIRECTORY, disk).newest()
 
-    def judge(self, disk: CellDisk, *, damaged: bool) -> Judgement:
+    def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         store = SnapshotStore(DIRECTORY, disk)
         info = store.newest()
         if damaged and store.damaged:
             return "refused"
         if info is None or info.index != self.OLD[-1]:
-            raise LostError(f"no snapshot at {self.OLD[-1]} is left")
+            raise DataLossError(f"no snapshot at {self.OLD[-1]} is left")
         if b"".join(store.read(info)) != b"right":
             if self.replaced:
-                raise LostError("the snapshot that was replaced is back")
+                raise DataLossError("the snapshot that was replaced is back")
             return "survived"
         names = [snapshot_name(index, 1) for index in self.OLD]
         if set(names[:-1]) & set(disk.listdir(DIRECTORY)):
-            raise LostError("a snapshot of the wrong state can still serve as a fallback")
+            raise DataLossError("a snapshot of the wrong state can still serve as a fallback")
         if not set(names[1:]) <= set(disk.listdir(store.replaced_path)):
-            raise LostError("a snapshot that was replaced was not kept")
+            raise DataLossError("a snapshot that was replaced was not kept")
         return "survived"

@@ -102,5 +102,5 @@ class Power:
         for part in ("content", "dirs", "pins", "dirty"):
             (self.shadow / part).mkdir(parents=True)
         if self.data.exists():
-            words = [sys.executable, "-I", "-S", "-c", _SYNC_ALL, str(self.data)]
-            subprocess.run(words, check=True, env={**os.environ, **self.environment()})
+            command = [sys.executable, "-I", "-S", "-c", _SYNC_ALL, str(self.data)]
+            subprocess.run(command, check=True, env={**os.environ, **self.environment()})

@@ -31,8 +31,8 @@ def write(directory: Path) -> Path:
         operations = load(path)
     except (ValueError, KeyError, TypeError) as error:
         raise ValueError(f"{path} is not a valid history: {error!r}") from error
-    moments = [end for one in results.faults for end in (one.begin, one.end) if end is not None]
-    series = summarize(operations, max([*(results.load or ()), results.healed or 0.0, *moments]))
+    times = [end for fault in results.faults for end in (fault.begin, fault.end) if end is not None]
+    series = summarize(operations, max([*(results.load or ()), results.healed or 0.0, *times]))
     results = structs.replace(results, violations=add_writers(results.violations, operations))
     target = directory / NAME
     target.write_text(html(page(results, series)), encoding="utf-8")

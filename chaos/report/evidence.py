@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from chaos.history import NEVER, Operation
-from chaos.report.results import Deed, Violation
+from chaos.report.results import OperationRecord, Violation
 
 CHOSEN_MAX: Final = 7
 """The number of operations drawn for a violation, unless it has more witnesses than that."""
@@ -21,9 +21,9 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
     history.
     """
     missing: dict[tuple[str, str], Operation | None] = {}
-    for one in violations:
-        here = {value for deed in (*one.witnesses, *one.context) for value in _written(deed.argument)}
-        missing |= dict.fromkeys((one.key, value) for value in told(one.witnesses) - here)
+    for violation in violations:
+        here = {value for record in (*violation.witnesses, *violation.context) for value in _written(record.argument)}
+        missing |= dict.fromkeys((violation.key, value) for value in observed_values(violation.witnesses) - here)
     keys = {key for key, _ in missing}
     for operation in operations:
         if operation.key in keys and operation.outcome != "fail":
@@ -31,56 +31,58 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
                 if (operation.key, value) in missing:
                     missing[operation.key, value] = operation
     completed = []
-    for one in violations:
-        writers = (missing.get((one.key, value)) for value in sorted(told(one.witnesses)))
-        deeds = [_deed(writer) for writer in writers if writer is not None]
-        completed.append(msgspec.structs.replace(one, context=(*deeds, *one.context)))
+    for violation in violations:
+        writers = (missing.get((violation.key, value)) for value in sorted(observed_values(violation.witnesses)))
+        records = [_to_record(writer) for writer in writers if writer is not None]
+        completed.append(msgspec.structs.replace(violation, context=(*records, *violation.context)))
     return tuple(completed)
 
 
-def choose(violation: Violation) -> list[Deed]:
+def choose(violation: Violation) -> list[OperationRecord]:
     """Return the witnesses, the writes of the values that they returned, and the nearest operations, in invocation
     order.
     """
     witnesses = violation.witnesses
-    values = told(witnesses)
-    over = max(map(end, witnesses), default=math.inf)  # operations invoked later explain nothing
+    values = observed_values(witnesses)
+    last_end = max(map(end, witnesses), default=math.inf)  # operations invoked later explain nothing
     others = sorted(
-        (one for one in violation.context if one not in witnesses and one.invoked <= over),
-        key=lambda one: min((_apart(one, other) for other in witnesses), default=0.0),
+        (record for record in violation.context if record not in witnesses and record.invoked <= last_end),
+        key=lambda record: min((_distance(record, other) for other in witnesses), default=0.0),
     )
-    writers = [one for one in others if not values.isdisjoint(_written(one.argument))]
-    near = [one for one in others if one not in writers] if turning(witnesses) is None else []  # two conflicting lists need no further context
+    writers = [record for record in others if not values.isdisjoint(_written(record.argument))]
+    near = (
+        [record for record in others if record not in writers] if first_difference(witnesses) is None else []
+    )  # two conflicting lists need no further context
     chosen = [*witnesses, *(writers + near)[: max(CHOSEN_MAX - len(witnesses), 0)]]
-    return sorted(chosen, key=lambda one: one.invoked)
+    return sorted(chosen, key=lambda record: record.invoked)
 
 
-def told(witnesses: Sequence[Deed]) -> set[str]:
+def observed_values(witnesses: Sequence[OperationRecord]) -> set[str]:
     """Return the relevant values in the witnesses' replies.
 
     For a list, that is the element where it first differs from another list, or else its last element.
     """
-    at = turning(witnesses)
+    at = first_difference(witnesses)
     values = set()
-    for one in witnesses:
-        if one.outcome == "ok" and isinstance(one.result, list):
-            values |= {repr(value) for value in (one.result[-1:] if at is None else one.result[at : at + 1])}
-        elif one.outcome == "ok" and one.result is not None:
-            values.add(repr(one.result))
+    for record in witnesses:
+        if record.outcome == "ok" and isinstance(record.result, list):
+            values |= {repr(value) for value in (record.result[-1:] if at is None else record.result[at : at + 1])}
+        elif record.outcome == "ok" and record.result is not None:
+            values.add(repr(record.result))
     return values
 
 
-def turning(deeds: Iterable[Deed]) -> int | None:
+def first_difference(records: Iterable[OperationRecord]) -> int | None:
     """Return the first index at which two list reads differ, or None if each is a prefix of the next."""
-    lists = [one.result for one in deeds if isinstance(one.result, list)]
-    places = [
+    lists = [record.result for record in records if isinstance(record.result, list)]
+    indexes = [
         next((at for at, (a, b) in enumerate(zip(one, other, strict=False)) if a != b), None)
         for one, other in combinations(lists, 2)
     ]
-    return min((place for place in places if place is not None), default=None)
+    return min((index for index in indexes if index is not None), default=None)
 
 
-def end(one: Deed) -> float:
+def end(one: OperationRecord) -> float:
     """Return the completion time, which is infinite for an indeterminate operation."""
     return math.inf if one.completed is None else one.completed
 
@@ -92,13 +94,13 @@ def _written(argument: Any) -> set[str]:
     return {repr(argument), repr(argument[0])} if isinstance(argument, list) and argument else {repr(argument)}
 
 
-def _apart(one: Deed, other: Deed) -> float:
+def _distance(one: OperationRecord, other: OperationRecord) -> float:
     """Return the seconds between two operations, or 0 if they overlap."""
     return max(one.invoked - end(other), other.invoked - end(one), 0.0)
 
 
-def _deed(one: Operation) -> Deed:
-    return Deed(
+def _to_record(one: Operation) -> OperationRecord:
+    return OperationRecord(
         process=one.process,
         action=one.action,
         key=one.key,

@@ -8,13 +8,13 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def lines(things: Iterable[T], span: Callable[[T], tuple[float, float]]) -> list[list[T]]:
+def pack_rows(items: Iterable[T], span: Callable[[T], tuple[float, float]]) -> list[list[T]]:
     """Distribute the items over as few rows as possible, each sorted by time."""
     found: list[list[T]] = []
-    for one in sorted(things, key=lambda thing: span(thing)[0]):
-        free = next((line for line in found if span(line[-1])[1] <= span(one)[0]), None)
+    for item in sorted(items, key=lambda thing: span(thing)[0]):
+        free = next((line for line in found if span(line[-1])[1] <= span(item)[0]), None)
         if free is None:
-            found.append([one])
+            found.append([item])
         else:
-            free.append(one)
+            free.append(item)
     return found

@@ -10,7 +10,7 @@ from xml.etree.ElementTree import Element, tostring
 Node: TypeAlias = "Element | str | None"
 """A child of an element. None is skipped, as in ``element("p", warning if late else None)``."""
 
-_UNSEEN: Final = re.compile(
+_INVISIBLE: Final = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\u00ad\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb\ufffe\uffff\ud800-\udfff]"
 )
 """Characters that are invalid in HTML, invisible, or change the text direction. Joiners are kept: some languages need
@@ -23,11 +23,13 @@ def element(tag: str, *children: Node | Iterable[Node], **attributes: str | floa
 
     In attribute names, a trailing underscore is dropped and other underscores become hyphens.
     """
-    made = Element(tag, {name.rstrip("_").replace("_", "-"): visible(str(is_)) for name, is_ in attributes.items()})
+    result = Element(
+        tag, {name.rstrip("_").replace("_", "-"): visible(str(value)) for name, value in attributes.items()}
+    )
     for child in children:
         for node in (child,) if child is None or isinstance(child, str | Element) else child:
-            _append(made, node)
-    return made
+            _append(result, node)
+    return result
 
 
 def html(root: Element) -> str:
@@ -37,7 +39,7 @@ def html(root: Element) -> str:
 
 def visible(text: str) -> str:
     """Replace each invisible character in ``text`` with a visible escape sequence."""
-    return _UNSEEN.sub(lambda found: _escape(ord(found[0])), text)
+    return _INVISIBLE.sub(lambda found: _escape(ord(found[0])), text)
 
 
 def _escape(code: int) -> str:

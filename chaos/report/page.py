@@ -8,7 +8,8 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
-from chaos.report import piece, plots
+from chaos.report import plots, timeline
+from chaos.report.formatting import format_count, format_duration, format_number, format_setting, truncate
 from chaos.report.markup import Node, element
 from chaos.report.plots import Axis
 from chaos.report.results import Results, Violation
@@ -16,7 +17,6 @@ from chaos.report.script import SCRIPT, SOURCE
 from chaos.report.series import Reason, Series
 from chaos.report.style import STYLE
 from chaos.report.verdict import sentence
-from chaos.report.words import clipped, number, plain, several, span
 
 POLICY: Final = (
     f"default-src 'none'; script-src {SOURCE}; style-src 'unsafe-inline'; base-uri 'none'; form-action 'none'"
@@ -41,8 +41,8 @@ def page(results: Results, series: Series) -> Element:
     )
     body = element(
         "body",
-        _head(results, series),
-        element("main", _over_time(axis, results, series), _evidence(results, series), _again(results)),
+        _header(results, series),
+        element("main", _timelines(axis, results, series), _evidence(results, series), _reproduction(results)),
         element("script", SCRIPT),
     )
     return element("html", head, body, lang="en")
@@ -56,34 +56,34 @@ def _note(text: str) -> Element:
     return element("p", text, class_="note")
 
 
-def _table(heads: Sequence[str], rows: Sequence[Sequence[Node]], figures: str = "") -> Element:
+def _table(headings: Sequence[str], rows: Sequence[Sequence[Node]], figures: str = "") -> Element:
     """Build a table. ``figures`` has one letter per column: ``f`` for numbers, ``t`` for long text, anything else for
     short text.
     """
-    kinds = [{"f": "figure", "t": "text"}.get(one, "") for one in figures.ljust(len(heads))]
+    kinds = [{"f": "figure", "t": "text"}.get(item, "") for item in figures.ljust(len(headings))]
     head = element(
-        "tr", (element("th", text, class_=kind, scope="col") for text, kind in zip(heads, kinds, strict=True))
+        "tr", (element("th", text, class_=kind, scope="col") for text, kind in zip(headings, kinds, strict=True))
     )
     body = [
         element("tr", (element("td", cell, class_=kind) for cell, kind in zip(row, kinds, strict=True)))
         for row in rows[:ROWS_MAX]
     ]
-    more = _note(f"and {number(len(rows) - ROWS_MAX)} more") if len(rows) > ROWS_MAX else None
+    more = _note(f"and {format_number(len(rows) - ROWS_MAX)} more") if len(rows) > ROWS_MAX else None
     return element(
         "div", element("table", element("thead", head), element("tbody", body)), more, class_="wide", tabindex="0"
     )
 
 
-def _folded(title: str, *content: Node) -> Element:
+def _collapsible(title: str, *content: Node) -> Element:
     return element("details", element("summary", title), *content)
 
 
 # ---------------------------------------------------------------- verdict
-def _head(results: Results, series: Series) -> Element:
+def _header(results: Results, series: Series) -> Element:
     figures = {
-        "operations": number(series.outcomes.total()),
-        "indeterminate operations": number(series.outcomes["info"]),
-        "longest downtime": span(results.longest_gap_s),
+        "operations": format_number(series.outcomes.total()),
+        "indeterminate operations": format_number(series.outcomes["info"]),
+        "longest downtime": format_duration(results.longest_gap_s),
         "seed": "none" if results.seed is None else str(results.seed),
     }
     about = [results.id, results.started.replace("T", " ").replace("Z", " UTC")]
@@ -91,34 +91,34 @@ def _head(results: Results, series: Series) -> Element:
         "header",
         element("p", " · ".join(filter(None, ["Chaos run", *about]))),
         element("h1", sentence(results, series), class_=results.verdict),
-        _first(results.violations),
+        _first_violation(results.violations),
         element(
             "dl",
             (element("div", element("dt", name), element("dd", value)) for name, value in figures.items()),
             class_="figures",
         ),
-        _findings(results.findings),
+        _errors(results.findings),
     )
 
 
-def _first(violations: Sequence[Violation]) -> Element | None:
+def _first_violation(violations: Sequence[Violation]) -> Element | None:
     if not violations:
         return None
     first = violations[0]
     where = element("a", "See the anomalies", href="#contradictions")
-    key = element("span", element("bdi", clipped(first.key)), ": ") if first.key else None
-    return element("p", key, element("bdi", clipped(first.reason), class_="words"), ". ", where, class_="why")
+    key = element("span", element("bdi", truncate(first.key)), ": ") if first.key else None
+    return element("p", key, element("bdi", truncate(first.reason), class_="words"), ". ", where, class_="why")
 
 
-def _findings(findings: Sequence[str]) -> Element | None:
+def _errors(findings: Sequence[str]) -> Element | None:
     if not findings:
         return None
-    rows = [[element("bdi", clipped(one))] for one in findings]
+    rows = [[element("bdi", truncate(finding))] for finding in findings]
     return _section("Failed recoveries and unexpected errors", _table(["error"], rows, "t"))
 
 
 # -------------------------------------------------------------- over time
-def _over_time(axis: Axis, results: Results, series: Series) -> Element:
+def _timelines(axis: Axis, results: Results, series: Series) -> Element:
     if results.faults:
         note = _note(
             "A fault lasts until every member serves requests and has caught up. Hatched: healed, but still recovering."
@@ -128,12 +128,12 @@ def _over_time(axis: Axis, results: Results, series: Series) -> Element:
         faults = _section("Faults", _note("No faults were injected."))
     slices = [
         [
-            f"{one.begin:g} s", number(one.acknowledged), number(one.refused), number(one.unknown),
-            "" if one.median_s is None else span(one.median_s), "" if one.slow_s is None else span(one.slow_s),
+            f"{item.begin:g} s", format_number(item.acknowledged), format_number(item.failed), format_number(item.unknown),
+            "" if item.median_s is None else format_duration(item.median_s), "" if item.p99_s is None else format_duration(item.p99_s),
         ]
-        for one in series.slices
+        for item in series.slices
     ]  # fmt: skip
-    heads = ["from", "acknowledged", "failed", "indeterminate", "median", "99th percentile"]
+    headings = ["from", "acknowledged", "failed", "indeterminate", "median", "99th percentile"]
     return element(
         "div",
         faults,
@@ -141,7 +141,10 @@ def _over_time(axis: Axis, results: Results, series: Series) -> Element:
         _section("Throughput", plots.rates(axis, series)),
         element(
             "div",
-            _folded(f"Latency and operations as a table, every {span(series.width)}", _table(heads, slices, "ffffff")),
+            _collapsible(
+                f"Latency and operations as a table, every {format_duration(series.width)}",
+                _table(headings, slices, "ffffff"),
+            ),
             class_="slices",
         ),
         _section("Roles and terms", plots.role_legend(), plots.roles(axis, results), _leaders(results))
@@ -161,16 +164,16 @@ def _fault_table(results: Results) -> Element:
 
     rows: list[list[Node]] = [
         [
-            one.name,
-            element("bdi", one.what),
-            moment(one.begin),
-            "" if one.undone is None else moment(one.undone),
-            "interrupted" if one.recovered is None else moment(one.end if one.recovered else None),
+            fault.name,
+            element("bdi", fault.what),
+            moment(fault.begin),
+            "" if fault.undone is None else moment(fault.undone),
+            "interrupted" if fault.recovered is None else moment(fault.end if fault.recovered else None),
         ]
-        for one in results.faults
+        for fault in results.faults
     ]
-    heads = ["fault", "target", "from", "healed", "recovered"]
-    return _folded(f"{several(len(rows), 'fault')} as a table", _table(heads, rows, "  fff"))
+    headings = ["fault", "target", "from", "healed", "recovered"]
+    return _collapsible(f"{format_count(len(rows), 'fault')} as a table", _table(headings, rows, "  fff"))
 
 
 def _leaders(results: Results) -> Element:
@@ -180,9 +183,9 @@ def _leaders(results: Results) -> Element:
         for begin, role, term in changes
         if role == "leader"
     ]
-    led.sort(key=lambda one: one[0])
+    led.sort(key=lambda item: item[0])
     rows = [[f"{begin:.1f} s", node, "" if term is None else str(term)] for begin, node, term in led]
-    return _folded("Leaders as a table", _table(["from", "leader", "term"], rows, "f f"))
+    return _collapsible("Leaders as a table", _table(["from", "leader", "term"], rows, "f f"))
 
 
 # --------------------------------------------------------------- evidence
@@ -191,11 +194,11 @@ def _evidence(results: Results, series: Series) -> list[Element]:
     sections = [
         _section(
             "Indeterminate operations",
-            _note(
-                "These operations (info in the history) may or may not have taken effect. The checkers allow both."
-            ),
+            _note("These operations (info in the history) may or may not have taken effect. The checkers allow both."),
             _reasons(unknown) if unknown else element("p", "None."),
-            _folded(f"{several(series.outcomes['fail'], 'operation')} that definitely failed", _reasons(refused))
+            _collapsible(
+                f"{format_count(series.outcomes['fail'], 'operation')} that definitely failed", _reasons(refused)
+            )
             if refused
             else None,
         )
@@ -203,26 +206,26 @@ def _evidence(results: Results, series: Series) -> list[Element]:
     if results.availability:
         rows = [
             [
-                one.name,
-                "" if one.times is None else number(one.times),
-                span(one.longest_s),
-                span(one.median_s),
-                "never" if one.after_heal_s == math.inf else span(one.after_heal_s),
+                availability.name,
+                "" if availability.times is None else format_number(availability.times),
+                format_duration(availability.longest_s),
+                format_duration(availability.median_s),
+                "never" if availability.after_heal_s == math.inf else format_duration(availability.after_heal_s),
             ]
-            for one in results.availability
+            for availability in results.availability
         ]
-        heads = ["fault", "count", "longest downtime", "median", "first success after healing"]
-        sections.append(_section("Availability", _table(heads, rows, " ffff")))
+        headings = ["fault", "count", "longest downtime", "median", "first success after healing"]
+        sections.append(_section("Availability", _table(headings, rows, " ffff")))
     if results.checks:
         rows = [
             [
-                f"{one.name}: {one.about}" if one.about else one.name, one.workload,
-                one.verdict, "" if one.judged is None else number(one.judged), span(one.seconds) if one.seconds else "", one.note,
+                f"{check.name}: {check.about}" if check.about else check.name, check.workload,
+                check.verdict, "" if check.judged is None else format_number(check.judged), format_duration(check.seconds) if check.seconds else "", check.note,
             ]
-            for one in results.checks
+            for check in results.checks
         ]  # fmt: skip
-        heads = ["property", "workload", "verdict", "operations checked", "duration", "note"]
-        sections.append(_section("Checker results", _table(heads, rows, "t  ff")))
+        headings = ["property", "workload", "verdict", "operations checked", "duration", "note"]
+        sections.append(_section("Checker results", _table(headings, rows, "t  ff")))
     if results.violations:
         sections.append(_violations(results.violations))
     return sections
@@ -231,11 +234,11 @@ def _evidence(results: Results, series: Series) -> list[Element]:
 def _reasons(reasons: Sequence[Reason]) -> Element:
     rows: list[list[Node]] = [
         [
-            number(one.operations),
-            element("span", element("bdi", clipped(one.example)), f" and {several(one.texts - 1, 'variant')} with other numbers" if one.texts > 1 else ""),
-            f"{one.first:.1f} s", f"{one.last:.1f} s",
+            format_number(reason.operations),
+            element("span", element("bdi", truncate(reason.example)), f" and {format_count(reason.texts - 1, 'variant')} with other numbers" if reason.texts > 1 else ""),
+            f"{reason.first:.1f} s", f"{reason.last:.1f} s",
         ]
-        for one in reasons
+        for reason in reasons
     ]  # fmt: skip
     return _table(["operations", "reason", "first", "last"], rows, "ftff")
 
@@ -249,45 +252,48 @@ def _violations(violations: Sequence[Violation]) -> Element:
             "Time runs to the right. Bars show the order of invocations and completions, not durations. An open "
             "bar is an indeterminate operation. The operations that show the anomaly are marked."
         ),
-        (_violation(one) for one in violations[:VIOLATIONS_MAX]),
-        _note(f"and {number(more)} more in results.json") if more > 0 else None,
+        (_violation(violation) for violation in violations[:VIOLATIONS_MAX]),
+        _note(f"and {format_number(more)} more in results.json") if more > 0 else None,
     )
 
 
 def _violation(one: Violation) -> Element:
-    deeds = sorted(
-        [*one.witnesses, *(other for other in one.context if other not in one.witnesses)], key=lambda deed: deed.invoked
+    records = sorted(
+        [*one.witnesses, *(other for other in one.context if other not in one.witnesses)],
+        key=lambda record: record.invoked,
     )
     rows: list[list[Node]] = [
         [
-            str(deed.process), f"{deed.invoked:.6f} s", "never" if deed.completed is None else f"{deed.completed:.6f} s",
-            element("bdi", piece.asked(deed)),
-            element("bdi", clipped(str(deed.result)) if deed.outcome != "ok" else piece.answered(deed)),
-            "anomaly" if deed in one.witnesses else deed.outcome,
+            str(record.process), f"{record.invoked:.6f} s", "never" if record.completed is None else f"{record.completed:.6f} s",
+            element("bdi", timeline.format_request(record)),
+            element("bdi", truncate(str(record.result)) if record.outcome != "ok" else timeline.format_result(record)),
+            "anomaly" if record in one.witnesses else record.outcome,
         ]
-        for deed in deeds
+        for record in records
     ]  # fmt: skip
-    heads = ["process", "invoked", "completed", "operation", "result", ""]
+    headings = ["process", "invoked", "completed", "operation", "result", ""]
     return element(
         "article",
-        element("h3", "Key ", element("bdi", clipped(one.key))) if one.key else None,
-        element("p", element("bdi", clipped(one.reason), class_="words")),
-        piece.draw(one) if deeds else None,
-        _folded(f"{several(len(deeds), 'operation')} near the anomaly as a table", _table(heads, rows, "fffttt"))
-        if deeds
+        element("h3", "Key ", element("bdi", truncate(one.key))) if one.key else None,
+        element("p", element("bdi", truncate(one.reason), class_="words")),
+        timeline.draw(one) if records else None,
+        _collapsible(
+            f"{format_count(len(records), 'operation')} near the anomaly as a table", _table(headings, rows, "fffttt")
+        )
+        if records
         else None,
         class_="violation",
     )
 
 
 # ------------------------------------------------------------------ reproduction
-def _again(results: Results) -> Element:
+def _reproduction(results: Results) -> Element:
     cluster = results.cluster
     facts: dict[str, str] = {
-        **{name: plain(value) for name, value in results.versions.items()},
+        **{name: format_setting(value) for name, value in results.versions.items()},
         "cluster": " ".join(filter(None, [cluster.kind, f"of {', '.join(cluster.nodes)}" if cluster.nodes else ""])),
-        **{name: plain(value) for name, value in cluster.settings.items()},
-        "clients": "" if results.clients is None else number(results.clients),
+        **{name: format_setting(value) for name, value in cluster.settings.items()},
+        "clients": "" if results.clients is None else format_number(results.clients),
         "workloads": ", ".join(results.workloads),
         "faults": ", ".join(results.nemeses),
     }

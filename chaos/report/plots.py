@@ -12,26 +12,26 @@ from functools import partial
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from chaos.report.lanes import lines
+from chaos.report.formatting import format_count, format_duration, format_number, truncate
+from chaos.report.lanes import pack_rows
 from chaos.report.markup import element
 from chaos.report.results import Fault, Results
-from chaos.report.series import COLUMNS, ROWS_A_DECADE, Series, ticks
-from chaos.report.words import clipped, number, several, span
+from chaos.report.series import COLUMNS, ROWS_PER_DECADE, Series, ticks
 
 HEIGHT: Final = 100
 """The height of each plot in SVG units."""
-DEPTHS: Final = 3
+SHADES: Final = 3
 """The number of shades of points. The more operations fall into a cell, the darker its point."""
 ROLES: Final = ("leader", "follower", "candidate", "down")
 """The roles that have their own style. Any other role is shown as text."""
-FEW: Final = 500
+FEW_POINTS: Final = 500
 """Up to this many points are drawn larger."""
-LEAST_SHARE: Final = 0.002
+MIN_FRACTION: Final = 0.002
 """The smallest fraction of the time axis that is drawn, about one line width.
 
 Shorter roles are merged into the role that follows, and shorter gaps between faults are closed.
 """
-FAULTS_APART_MAX: Final = 300
+SEPARATE_FAULTS_MAX: Final = 300
 """The maximum number of faults of one kind that are drawn separately. More are merged into intervals."""
 LABELLED_MAX: Final = 60
 """The maximum number of faults of one kind that get labels. More are named only in tooltips and in the table."""
@@ -46,9 +46,9 @@ class Axis:
     def __init__(self, until: float, faults: Sequence[Fault]) -> None:
         self.until = until
         self.ticks = ticks(until)
-        self._bands = merged(map(self.lasted, faults), LEAST_SHARE * until)
+        self._bands = merged(map(self.interval, faults), MIN_FRACTION * until)
 
-    def lasted(self, fault: Fault) -> tuple[float, float]:
+    def interval(self, fault: Fault) -> tuple[float, float]:
         """Return the start and end of a fault. A fault from which the cluster never recovered lasts until the end of
         the axis.
         """
@@ -64,7 +64,7 @@ class Axis:
 
     def backdrop(self) -> list[Element]:
         """Return the fault bands and tick lines that are drawn behind a plot."""
-        lines = [element("i", class_="tick", style=f"left:{self.percent(one):g}%") for one in self.ticks[1:]]
+        lines = [element("i", class_="tick", style=f"left:{self.percent(tick):g}%") for tick in self.ticks[1:]]
         return [element("i", class_="band", style=self.style(*band)) for band in self._bands] + lines
 
     def panel(self, label: Element | str, *content: Element, labels: Iterable[Element] = (), kind: str = "") -> Element:
@@ -74,10 +74,10 @@ class Axis:
 
     def scale(self) -> Element:
         """Build the time labels that go under a group of panels."""
-        unit, name = next((one for one in _TIME_UNITS if self.ticks[-1] >= 3 * one[0]), _TIME_UNITS[-1])
+        unit, name = next((unit for unit in _TIME_UNITS if self.ticks[-1] >= 3 * unit[0]), _TIME_UNITS[-1])
         marks = [
-            element("span", f"{one / unit:g}{'' if place else name}", style=f"left:{self.percent(one):g}%")
-            for place, one in enumerate(self.ticks)
+            element("span", f"{tick / unit:g}{'' if index else name}", style=f"left:{self.percent(tick):g}%")
+            for index, tick in enumerate(self.ticks)
         ]
         return element("div", element("div", class_="name"), element("div", marks, class_="scale"), class_="panel")
 
@@ -94,7 +94,7 @@ def merged(spans: Iterable[tuple[float, float]], least: float) -> list[tuple[flo
 
 
 def _svg(*shapes: Element | None) -> Element:
-    shown = [one for one in shapes if one is not None]
+    shown = [shape for shape in shapes if shape is not None]
     return element("svg", shown, viewBox=f"0 0 {COLUMNS} {HEIGHT}", preserveAspectRatio="none", aria_hidden="true")
 
 
@@ -102,33 +102,33 @@ def _svg(*shapes: Element | None) -> Element:
 def faults(axis: Axis, results: Results) -> Element:
     """Plot the faults, with a lane per kind and extra lanes where they would overlap."""
     lanes = []
-    for name in dict.fromkeys(one.name for one in results.faults):
-        alike = [one for one in results.faults if one.name == name]
-        if len(alike) > FAULTS_APART_MAX:
-            alike = [Fault(name, *span) for span in merged(map(axis.lasted, alike), LEAST_SHARE * axis.until)]
+    for name in dict.fromkeys(fault.name for fault in results.faults):
+        alike = [fault for fault in results.faults if fault.name == name]
+        if len(alike) > SEPARATE_FAULTS_MAX:
+            alike = [Fault(name, *span) for span in merged(map(axis.interval, alike), MIN_FRACTION * axis.until)]
         labelled = len(alike) <= LABELLED_MAX
-        for place, line in enumerate(lines(alike, partial(_room, axis) if labelled else axis.lasted)):
-            bars = [part for one in line for part in _fault(axis, one)]
-            captions = [_caption(axis, one) for one in line if labelled]
-            lanes.append(axis.panel("" if place else element("span", name), *bars, *captions, kind="lane faults"))
-    told = "Faults over time; the table below lists them"
-    return element("figure", lanes, axis.scale(), role="group", aria_label=told)
+        for index, line in enumerate(pack_rows(alike, partial(_extent, axis) if labelled else axis.interval)):
+            bars = [part for fault in line for part in _fault(axis, fault)]
+            captions = [_caption(axis, fault) for fault in line if labelled]
+            lanes.append(axis.panel("" if index else element("span", name), *bars, *captions, kind="lane faults"))
+    description = "Faults over time; the table below lists them"
+    return element("figure", lanes, axis.scale(), role="group", aria_label=description)
 
 
 def _label(one: Fault) -> str:
-    return clipped(one.what) + (" (never recovered)" if one.recovered is False else "")
+    return truncate(one.what) + (" (never recovered)" if one.recovered is False else "")
 
 
-def _room(axis: Axis, one: Fault) -> tuple[float, float]:
+def _extent(axis: Axis, one: Fault) -> tuple[float, float]:
     """Return the interval that a fault's bar and label occupy. At the right edge, the label extends to the left."""
-    begin, end = axis.lasted(one)
+    begin, end = axis.interval(one)
     width = min((len(_label(one)) + 2) * CHARACTER_SHARE, 1.0) * axis.until
     left = min(begin, axis.until - width)
     return left, max(end, left + width)
 
 
 def _caption(axis: Axis, one: Fault) -> Element:
-    left, right = _room(axis, one)
+    left, right = _extent(axis, one)
     aligned = ";text-align:right" if left < one.begin else ""
     return element("bdi", _label(one), class_="caption", style=axis.style(left, right) + aligned)
 
@@ -136,12 +136,14 @@ def _caption(axis: Axis, one: Fault) -> Element:
 def _fault(axis: Axis, one: Fault) -> list[Element]:
     """Build the bar of a fault, with the recovery period hatched."""
     now = f"{one.name} {one.what}".strip()
-    begin, end = axis.lasted(one)
-    bar = element("b", class_="fault", style=axis.style(begin, end), title=f"{now}, {when(one)}", data_now=now)
+    begin, end = axis.interval(one)
+    bar = element(
+        "b", class_="fault", style=axis.style(begin, end), title=f"{now}, {format_interval(one)}", data_now=now
+    )
     return [bar] if one.undone is None else [bar, element("i", class_="recovery", style=axis.style(one.undone, end))]
 
 
-def when(fault: Fault) -> str:
+def format_interval(fault: Fault) -> str:
     """Format the start and end of a fault."""
     if fault.end is None or not fault.recovered:
         return f"from {fault.begin:.1f} s on"
@@ -149,35 +151,35 @@ def when(fault: Fault) -> str:
 
 
 # ---------------------------------------------------------------- latency
-class _Latencies:
+class _LatencyScale:
     """A logarithmic latency scale between two powers of ten, with the highest latency at the top."""
 
     def __init__(self, rows: Iterable[int]) -> None:
         """Fit the scale to ``rows``, the latency buckets of :class:`Series`."""
-        found = list(rows) or [-3 * ROWS_A_DECADE]
-        self._low = math.floor(min(found) / ROWS_A_DECADE)
-        self._high = math.floor(max(found) / ROWS_A_DECADE) + 1
+        found = list(rows) or [-3 * ROWS_PER_DECADE]
+        self._low = math.floor(min(found) / ROWS_PER_DECADE)
+        self._high = math.floor(max(found) / ROWS_PER_DECADE) + 1
         self.decades = range(self._low, self._high + 1)
 
     def height(self, row: float) -> float:
-        share = (row / ROWS_A_DECADE - self._low) / (self._high - self._low)
+        share = (row / ROWS_PER_DECADE - self._low) / (self._high - self._low)
         return round(HEIGHT * (1 - share), 1)
 
     def line(self, name: str, series: Series, values: Iterable[float | None]) -> Element:
         """Draw a line through the centres of the time slices, with a gap where there is no value."""
         steps, joined = "", False
-        for place, value in enumerate(values):
+        for index, value in enumerate(values):
             if value is not None:
-                x = min((place + 0.5) * series.width / series.until, 1.0) * COLUMNS
-                point = f"{x:.1f} {self.height(ROWS_A_DECADE * math.log10(value)):g}"
+                x = min((index + 0.5) * series.width / series.until, 1.0) * COLUMNS
+                point = f"{x:.1f} {self.height(ROWS_PER_DECADE * math.log10(value)):g}"
                 steps += f"L{point}" if joined else f"M{point}h0"  # h0 makes an isolated value visible as a dot
             joined = value is not None
         return element("path", class_=name, d=steps)
 
-    def points(self, name: str, places: Iterable[tuple[int, int]]) -> Element:
+    def points(self, name: str, cells: Iterable[tuple[int, int]]) -> Element:
         """Draw a point in each cell, as a zero-length line of which only the round or square cap is visible."""
         steps, x, y = "M0 0", 0, 0.0
-        for column, row in sorted(places):
+        for column, row in sorted(cells):
             height = self.height(row)
             steps += f"m{column - x} {height - y:.4g}h0"
             x, y = column, height
@@ -186,23 +188,23 @@ class _Latencies:
 
 def latency(axis: Axis, series: Series) -> Element:
     """Plot each operation's latency as a point, with the median and p99 of acknowledged operations as lines."""
-    scale = _Latencies(row for points in series.points.values() for _, row in points)
-    marks = [(scale.height(one * ROWS_A_DECADE), span(10.0**one)) for one in scale.decades]
-    few = " few" if sum(map(len, series.points.values())) <= FEW else ""
+    scale = _LatencyScale(row for points in series.points.values() for _, row in points)
+    marks = [(scale.height(decade * ROWS_PER_DECADE), format_duration(10.0**decade)) for decade in scale.decades]
+    few = " few" if sum(map(len, series.points.values())) <= FEW_POINTS else ""
     drawn = _svg(
         element("path", class_="grid", d="".join(f"M0 {height:g}h{COLUMNS}" for height, _ in marks)),
-        *(scale.points(f"ok depth{depth}{few}", some) for depth, some in enumerate(_by_depth(series.points["ok"]))),
+        *(scale.points(f"ok depth{depth}{few}", some) for depth, some in enumerate(_by_shade(series.points["ok"]))),
         scale.points(f"fail{few}", series.points["fail"]),
-        scale.line("slow", series, (one.slow_s for one in series.slices)),
-        scale.line("median", series, (one.median_s for one in series.slices)),
+        scale.line("slow", series, (item.p99_s for item in series.slices)),
+        scale.line("median", series, (item.median_s for item in series.slices)),
     )
     labels = [element("span", text, style=f"top:{height:g}%") for height, text in marks]
-    told = (
-        f"Latency over time. For {several(series.outcomes['ok'], 'acknowledged operation')}, the median was "
-        f"{span(series.median_s)}, the p99 {span(series.slow_s)} and the maximum {span(series.slowest_s)}."
+    description = (
+        f"Latency over time. For {format_count(series.outcomes['ok'], 'acknowledged operation')}, the median was "
+        f"{format_duration(series.median_s)}, the p99 {format_duration(series.p99_s)} and the maximum {format_duration(series.max_s)}."
     )
     return element(
-        "figure", axis.panel("", drawn, labels=labels, kind="tall"), axis.scale(), role="img", aria_label=told
+        "figure", axis.panel("", drawn, labels=labels, kind="tall"), axis.scale(), role="img", aria_label=description
     )
 
 
@@ -217,23 +219,23 @@ def legend() -> Element:
     samples = {
         name: element("svg", mark, viewBox="0 0 100 100", preserveAspectRatio="none") for name, mark in marks.items()
     }
-    return _key(
+    return _legend(
         {**samples, "fault active": element("span", element("i", class_="band", style="width:100%"), class_="plot")}
     )
 
 
-def _key(samples: dict[str, Element]) -> Element:
+def _legend(samples: dict[str, Element]) -> Element:
     return element(
         "ul", (element("li", sample, name) for name, sample in samples.items()), class_="key", aria_hidden="true"
     )
 
 
-def _by_depth(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
+def _by_shade(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
     """Group the cells into shades, from the fewest operations to the most."""
     most = math.log(max(points.values(), default=1) + 1)
-    shades: list[list[tuple[int, int]]] = [[] for _ in range(DEPTHS)]
-    for place, count in points.items():
-        shades[min(int(DEPTHS * math.log(count + 1) / most), DEPTHS - 1)].append(place)
+    shades: list[list[tuple[int, int]]] = [[] for _ in range(SHADES)]
+    for cell, count in points.items():
+        shades[min(int(SHADES * math.log(count + 1) / most), SHADES - 1)].append(cell)
     return shades
 
 
@@ -241,23 +243,23 @@ def _by_depth(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
 def rates(axis: Axis, series: Series) -> Element:
     """Plot the throughput by outcome. Each has its own scale, so that a few indeterminate operations stay visible."""
     panels = [
-        _rate(axis, series, "acknowledged", "ok", [one.acknowledged for one in series.slices]),
-        _rate(axis, series, "failed", "fail", [one.refused for one in series.slices]),
-        _rate(axis, series, "indeterminate", "info", [one.unknown for one in series.slices]),
+        _rate(axis, series, "acknowledged", "ok", [item.acknowledged for item in series.slices]),
+        _rate(axis, series, "failed", "fail", [item.failed for item in series.slices]),
+        _rate(axis, series, "indeterminate", "info", [item.unknown for item in series.slices]),
     ]
-    told = "Operations per second by outcome; the table below has the numbers"
-    return element("figure", panels, axis.scale(), role="group", aria_label=told)
+    description = "Operations per second by outcome; the table below has the numbers"
+    return element("figure", panels, axis.scale(), role="group", aria_label=description)
 
 
 def _rate(axis: Axis, series: Series, name: str, outcome: str, counts: Sequence[int]) -> Element:
     highest = max(counts, default=0) / series.width
     steps = ""
-    for place, count in enumerate(counts):
+    for index, count in enumerate(counts):
         if count:
-            left, right = (min(one * series.width / series.until, 1.0) * COLUMNS for one in (place, place + 1))
+            left, right = (min(item * series.width / series.until, 1.0) * COLUMNS for item in (index, index + 1))
             height = HEIGHT * count / series.width / highest
             steps += f"M{left:.4g} {HEIGHT}V{HEIGHT - height:.4g}H{right:.4g}V{HEIGHT}z"
-    top = f"up to {highest:.2g}/s" if highest < 10 else f"up to {number(highest)}/s"
+    top = f"up to {highest:.2g}/s" if highest < 10 else f"up to {format_number(highest)}/s"
     label = element("em", name, element("small", top if highest else "none"))
     drawn = _svg(element("path", class_=f"area {outcome}", d=steps))
     return axis.panel(label, drawn, kind="middle" if outcome == "ok" else "low")
@@ -268,7 +270,7 @@ def role_legend() -> Element:
     """Build the legend of the roles plot."""
     named = {"leader": "leader, with its term", "follower": "follower", "candidate": "candidate", "down": "down"}
     bar = {role: element("b", class_=f"role {role}", style="left:0;width:100%") for role in named}
-    return _key({named[role]: element("span", bar[role], class_="plot") for role in named})
+    return _legend({named[role]: element("span", bar[role], class_="plot") for role in named})
 
 
 def roles(axis: Axis, results: Results) -> Element:
@@ -279,14 +281,14 @@ def roles(axis: Axis, results: Results) -> Element:
     for node, changes in results.roles.items():
         bars = []
         drawn = changes[0][0] if changes else 0.0
-        ends = [*(one[0] for one in changes[1:]), axis.until][: len(changes)]
+        ends = [*(change[0] for change in changes[1:]), axis.until][: len(changes)]
         for (_, role, term), end in zip(changes, ends, strict=True):
-            if end - drawn >= LEAST_SHARE * axis.until:
+            if end - drawn >= MIN_FRACTION * axis.until:
                 bars.append(_role(axis, node, role, term, drawn, end))
                 drawn = end
         lanes.append(axis.panel(element("span", node, title=node), *bars, kind="lane"))
-    told = "Roles of the nodes over time; the table below has the leaders"
-    return element("figure", lanes, axis.scale(), role="group", aria_label=told)
+    description = "Roles of the nodes over time; the table below has the leaders"
+    return element("figure", lanes, axis.scale(), role="group", aria_label=description)
 
 
 def _role(axis: Axis, node: str, role: str, term: int | None, begin: float, end: float) -> Element:

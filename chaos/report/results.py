@@ -9,10 +9,10 @@ from typing import Any, Final, Literal, TypeAlias
 import msgspec
 
 FORMAT: Final = 1
-Judgement: TypeAlias = Literal["ok", "refuted", "unknown"]
+Validity: TypeAlias = Literal["ok", "refuted", "unknown"]
 
 
-class Deed(msgspec.Struct, frozen=True):
+class OperationRecord(msgspec.Struct, frozen=True):
     """An operation that is shown with a violation. The fields are those of ``chaos.history.Operation``."""
 
     process: int | str
@@ -33,8 +33,8 @@ class Violation(msgspec.Struct, frozen=True):
     reason: str
     check: str = ""
     key: str = ""
-    witnesses: tuple[Deed, ...] = ()
-    context: tuple[Deed, ...] = ()
+    witnesses: tuple[OperationRecord, ...] = ()
+    context: tuple[OperationRecord, ...] = ()
     """Other operations on the key that are close to the witnesses in time."""
 
 
@@ -42,7 +42,7 @@ class Check(msgspec.Struct, frozen=True):
     """The verdict of one checker on one workload."""
 
     name: str
-    verdict: Judgement
+    verdict: Validity
     about: str = ""
     workload: str = ""
     judged: int | None = None
@@ -85,7 +85,7 @@ class Cluster(msgspec.Struct, frozen=True):
 class Results(msgspec.Struct, frozen=True):
     """The contents of ``results.json``."""
 
-    verdict: Judgement
+    verdict: Validity
     format: int = FORMAT
     id: str = ""
     started: str = ""

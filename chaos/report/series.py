@@ -17,13 +17,13 @@ from chaos.history import NEVER, Operation, Outcome
 
 SLICES_MAX: Final = 120
 """The maximum number of time slices, each with its own rates and quantiles."""
-SLICE_LEAST_S: Final = 0.1
+SLICE_MIN_S: Final = 0.1
 """The minimum width of a slice. Rates over shorter periods are mostly noise."""
 COLUMNS: Final = 600
 """The number of cells for points along the time axis."""
-ROWS_A_DECADE: Final = 20
+ROWS_PER_DECADE: Final = 20
 """The number of cells for points per power of ten on the latency axis."""
-LATENCY_LEAST_S: Final = 1e-6
+LATENCY_MIN_S: Final = 1e-6
 _NUMBERS: Final = re.compile(r"\d+")
 
 
@@ -32,11 +32,11 @@ class Slice(NamedTuple):
 
     begin: float
     acknowledged: int
-    refused: int
+    failed: int
     unknown: int
     median_s: float | None
     """The median latency of acknowledged operations, or None if there were none."""
-    slow_s: float | None
+    p99_s: float | None
     """The 99th percentile latency of acknowledged operations."""
 
 
@@ -68,34 +68,34 @@ class Series:
     reasons: dict[Outcome, list[Reason]]
     """The error reasons by outcome, most frequent first."""
     median_s: float | None = None
-    slow_s: float | None = None
-    slowest_s: float | None = None
+    p99_s: float | None = None
+    max_s: float | None = None
 
 
 def summarize(operations: Sequence[Operation], until: float = 0.0) -> Series:
     """Summarize a history. ``until`` can extend the time axis beyond the last operation."""
-    ends = (one.invoked if one.completed == NEVER else one.completed for one in operations)
+    ends = (operation.invoked if operation.completed == NEVER else operation.completed for operation in operations)
     until = max(until, max(ends, default=0.0)) or 1.0
-    width = max(round_up(until / SLICES_MAX), SLICE_LEAST_S)
-    gathered = _Gathered(until, width)
-    for one in operations:
-        gathered.add(one)
+    width = max(round_up(until / SLICES_MAX), SLICE_MIN_S)
+    gathered = _Accumulator(until, width)
+    for operation in operations:
+        gathered.add(operation)
     everything = sorted(latency for some in gathered.latencies for latency in some)
     return Series(
         until=until,
         width=width,
-        slices=[gathered.slice(place) for place in range(len(gathered.latencies))],
+        slices=[gathered.slice(index) for index in range(len(gathered.latencies))],
         outcomes=Counter({outcome: points.total() for outcome, points in gathered.counts.items()}),
         points=gathered.points,
         reasons={outcome: _grouped(found) for outcome, found in gathered.reasons.items()},
         median_s=quantile(everything, 0.5),
-        slow_s=quantile(everything, 0.99),
-        slowest_s=everything[-1] if everything else None,
+        p99_s=quantile(everything, 0.99),
+        max_s=everything[-1] if everything else None,
     )
 
 
 @dataclass(slots=True)
-class _Gathered:
+class _Accumulator:
     """The counts and latencies that are collected in one pass over the operations."""
 
     until: float
@@ -114,22 +114,22 @@ class _Gathered:
 
     def add(self, one: Operation) -> None:
         at = one.invoked if one.completed == NEVER else one.completed
-        place = min(int(at / self.width), len(self.latencies) - 1)
-        self.counts[one.outcome][place] += 1
+        index = min(int(at / self.width), len(self.latencies) - 1)
+        self.counts[one.outcome][index] += 1
         if one.outcome != "ok":
             self.reasons[one.outcome][str(one.result)].append(at)
         if one.completed == NEVER:
             return
-        latency = max(one.completed - one.invoked, LATENCY_LEAST_S)
+        latency = max(one.completed - one.invoked, LATENCY_MIN_S)
         column = min(int(at / self.until * COLUMNS), COLUMNS - 1)
-        self.points[one.outcome][column, round(ROWS_A_DECADE * math.log10(latency))] += 1
+        self.points[one.outcome][column, round(ROWS_PER_DECADE * math.log10(latency))] += 1
         if one.outcome == "ok":
-            self.latencies[place].append(latency)
+            self.latencies[index].append(latency)
 
-    def slice(self, place: int) -> Slice:
-        ordered = sorted(self.latencies[place])
-        counts = (self.counts["ok"][place], self.counts["fail"][place], self.counts["info"][place])
-        return Slice(place * self.width, *counts, quantile(ordered, 0.5), quantile(ordered, 0.99))
+    def slice(self, index: int) -> Slice:
+        ordered = sorted(self.latencies[index])
+        counts = (self.counts["ok"][index], self.counts["fail"][index], self.counts["info"][index])
+        return Slice(index * self.width, *counts, quantile(ordered, 0.5), quantile(ordered, 0.99))
 
 
 def quantile(ordered: Sequence[float], share: float) -> float | None:
@@ -150,15 +150,15 @@ def _grouped(found: dict[str, list[float]]) -> list[Reason]:
         alike[_NUMBERS.sub("0", text)].append(text)
     reasons = []
     for texts in alike.values():
-        moments = [moment for text in texts for moment in found[text]]
+        times = [moment for text in texts for moment in found[text]]
         example = max(texts, key=lambda text: len(found[text]))
-        reasons.append(Reason(example, len(texts), len(moments), min(moments), max(moments)))
-    return sorted(reasons, key=lambda one: (-one.operations, one.example))
+        reasons.append(Reason(example, len(texts), len(times), min(times), max(times)))
+    return sorted(reasons, key=lambda reason: (-reason.operations, reason.example))
 
 
 def ticks(until: float, most: int = 8) -> list[float]:
     """Return round times for axis ticks, starting at 0 and spanning at most ``most`` intervals."""
     steps: Iterable[float] = (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1200, 1800, 3600, 7200, 14400, 43200, 86400)
-    step = next((one for one in steps if until / one <= most), 0.0) if until > most / 2 else 0.0
+    step = next((step for step in steps if until / step <= most), 0.0) if until > most / 2 else 0.0
     step = step or round_up(until / most)
     return [number * step for number in range(int(until / step + 1e-9) + 1)]

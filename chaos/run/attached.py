@@ -14,10 +14,10 @@ from typing import Any, Final
 from chaos.cluster import wait_until
 from chaos.run.targets import CONVERGED_WITHIN_S, Ability
 from chaos.toxiproxy.mesh import Mesh
-from raftkv.cli import probe
-from raftkv.cli.connection import Connection
-from raftkv.config_values import split_address
+from raftkv.admin import probe
+from raftkv.admin.connection import Connection
 from raftkv.errors import ConfigError
+from raftkv.util.setting_types import split_address
 
 NODE: Final = re.compile(r"n\d+")
 """The pattern of the service names of nodes in a compose file."""
@@ -25,7 +25,7 @@ CLIENT_PORT: Final = "7379/tcp"
 TOXIPROXY_PORT: Final = "8474/tcp"
 
 
-class Attached:
+class AttachedCluster:
     """An existing cluster at given addresses. It supports command faults, and link faults if its links go through a
     toxiproxy.
     """
@@ -44,70 +44,70 @@ class Attached:
         self._mesh = Mesh.found(toxiproxy) if toxiproxy else None
         self.addresses: Sequence[str] = list(addresses)
         self.user, self.password = user, password
-        self._places = [split_address(one) for one in self.addresses]
-        found = [self._fields(place, "node") for place in range(len(self.addresses))]
+        self._endpoints = [split_address(address) for address in self.addresses]
+        found = [self._fields(node, "node") for node in range(len(self.addresses))]
         if not any(found):
             raise ConfigError(
                 f"no raftkv node answers at {', '.join(self.addresses)}; check that it is running, and check the user, the password, --tls and the certificates"
             )
         self.names: Sequence[str] = [
-            (one or {}).get("node", address) for one, address in zip(found, self.addresses, strict=True)
+            (item or {}).get("node", address) for item, address in zip(found, self.addresses, strict=True)
         ]
 
-    def _fields(self, place: int, *fields: str) -> dict[str, str] | None:
-        return probe.status(self._places[place], *fields, password=self.password, user=self.user)
+    def _fields(self, node: int, *fields: str) -> dict[str, str] | None:
+        return probe.status(self._endpoints[node], *fields, password=self.password, user=self.user)
 
     @property
     def present(self) -> list[int]:
         return list(range(len(self.addresses)))
 
-    def others(self, place: int) -> list[int]:
-        return [one for one in self.present if one != place]
+    def others(self, node: int) -> list[int]:
+        return [item for item in self.present if item != node]
 
     @property
     def links(self) -> Mesh:
         assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
         return self._mesh
 
-    def kill(self, *places: int) -> None:
+    def kill(self, *indexes: int) -> None:
         raise NotImplementedError
 
-    def stop(self, place: int) -> None:
+    def stop(self, node: int) -> None:
         raise NotImplementedError
 
-    def start(self, place: int) -> None:
+    def start(self, node: int) -> None:
         raise NotImplementedError
 
-    def pause(self, place: int) -> None:
+    def pause(self, node: int) -> None:
         raise NotImplementedError
 
-    def resume(self, place: int) -> None:
+    def resume(self, node: int) -> None:
         raise NotImplementedError
 
     def leader(self) -> int:
-        return probe.wait_leader(self._places, password=self.password, user=self.user, within_s=CONVERGED_WITHIN_S)
+        return probe.wait_leader(self._endpoints, password=self.password, user=self.user, within_s=CONVERGED_WITHIN_S)
 
-    def status(self, place: int) -> dict[str, str] | None:
-        return self._fields(place, "role", "term")
+    def status(self, node: int) -> dict[str, str] | None:
+        return self._fields(node, "role", "term")
 
-    def ask(self, place: int, *words: str) -> Any:
-        with Connection(*self._places[place], timeout_s=10.0) as connection:
-            connection.greet(password=self.password, user=self.user)
-            return connection.ask(*words)
+    def execute(self, node: int, *args: str) -> Any:
+        with Connection(*self._endpoints[node], timeout_s=10.0) as connection:
+            connection.handshake(password=self.password, user=self.user)
+            return connection.request(*args)
 
     def heal(self) -> None:
         if self._mesh is not None:
             self._mesh.heal()
 
         def serve() -> bool:
-            return all(probe.serves(one, password=self.password, user=self.user) for one in self._places)
+            return all(probe.serves(endpoint, password=self.password, user=self.user) for endpoint in self._endpoints)
 
         wait_until(serve, "all nodes serve", CONVERGED_WITHIN_S)
 
     def settle(self) -> None:
         def same() -> bool:
-            found = [self._fields(place, "applied_index", "commit_index") for place in self.present]
-            return all(found) and len({value for one in found if one for value in one.values()}) == 1
+            found = [self._fields(node, "applied_index", "commit_index") for node in self.present]
+            return all(found) and len({value for item in found if item for value in item.values()}) == 1
 
         wait_until(same, "all nodes have applied the same entries", CONVERGED_WITHIN_S)
 
@@ -129,7 +129,7 @@ class Attached:
         """Do nothing: the run did not start this cluster, so it does not stop it."""
 
 
-class Containers(Attached):
+class ComposeCluster(AttachedCluster):
     """The local containers of a compose project whose services are named n1, n2, ..., and its toxiproxy if it
     has one.
     """
@@ -147,7 +147,7 @@ class Containers(Attached):
             clients = Mesh.found(toxiproxy).clients
             addresses = [_published(services["toxiproxy"], f"{split_address(clients[name])[1]}/tcp") for name in nodes]
         else:
-            addresses = [_published(one, CLIENT_PORT) for one in self._containers]
+            addresses = [_published(container, CLIENT_PORT) for container in self._containers]
         self._down: set[int] = set()
         self._paused: set[int] = set()
         super().__init__(addresses, password, toxiproxy, user)
@@ -156,33 +156,33 @@ class Containers(Attached):
 
     @property
     def present(self) -> list[int]:
-        return [place for place in super().present if place not in self._down | self._paused]
+        return [node for node in super().present if node not in self._down | self._paused]
 
-    def kill(self, *places: int) -> None:
-        self._down |= set(places)
-        _docker("kill", *(self._containers[one] for one in places))
+    def kill(self, *indexes: int) -> None:
+        self._down |= set(indexes)
+        _docker("kill", *(self._containers[index] for index in indexes))
 
-    def stop(self, place: int) -> None:
-        self._down.add(place)
-        _docker("stop", self._containers[place])
+    def stop(self, node: int) -> None:
+        self._down.add(node)
+        _docker("stop", self._containers[node])
 
-    def start(self, place: int) -> None:
-        _docker("start", self._containers[place])
-        self._down.discard(place)
+    def start(self, node: int) -> None:
+        _docker("start", self._containers[node])
+        self._down.discard(node)
 
-    def pause(self, place: int) -> None:
-        self._paused.add(place)
-        _docker("pause", self._containers[place])
+    def pause(self, node: int) -> None:
+        self._paused.add(node)
+        _docker("pause", self._containers[node])
 
-    def resume(self, place: int) -> None:
-        _docker("unpause", self._containers[place])
-        self._paused.discard(place)
+    def resume(self, node: int) -> None:
+        _docker("unpause", self._containers[node])
+        self._paused.discard(node)
 
     def heal(self) -> None:
-        for place in sorted(self._paused):
-            self.resume(place)
-        for place in sorted(self._down):
-            self.start(place)
+        for node in sorted(self._paused):
+            self.resume(node)
+        for node in sorted(self._down):
+            self.start(node)
         super().heal()
 
     def save_logs(self, folder: Path) -> list[str]:
@@ -190,25 +190,25 @@ class Containers(Attached):
             log = folder / f"{name}.log"
             log.write_bytes(b"")
             variables = json.loads(_docker("inspect", "--format", "{{json .Config.Env}}", container))
-            if logfile := dict(one.partition("=")[::2] for one in variables).get("RAFTKV_LOGFILE"):
+            if logfile := dict(variable.partition("=")[::2] for variable in variables).get("RAFTKV_LOGFILE"):
                 try:
                     _docker("cp", f"{container}:{logfile}", str(log.resolve()))
                 except ConfigError as error:  # a missing log must not cost the verdict
                     print(f"raftkv chaos: {error}", file=sys.stderr)
             with log.open("a", encoding="utf-8") as file:
-                file.write(_docker("logs", container, also_errors=True))
+                file.write(_docker("logs", container, include_stderr=True))
         return list(self.names)
 
 
-def _docker(*words: str, also_errors: bool = False) -> str:
+def _docker(*args: str, include_stderr: bool = False) -> str:
     """Run docker and return its output. Raise ConfigError if it fails."""
     try:
-        done = subprocess.run(["docker", *words], capture_output=True, text=True, check=False)
+        done = subprocess.run(["docker", *args], capture_output=True, text=True, check=False)
     except OSError as error:
         raise ConfigError(f"docker cannot be run: {error}") from error
     if done.returncode:
-        raise ConfigError(f"docker {' '.join(words)}: {done.stderr.strip()}")
-    return done.stdout + (done.stderr if also_errors else "")
+        raise ConfigError(f"docker {' '.join(args)}: {done.stderr.strip()}")
+    return done.stdout + (done.stderr if include_stderr else "")
 
 
 def _services(project: str) -> dict[str, str]:

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import typer
 
-from raftkv.cli.tls_options import connects
+from raftkv.admin.tls_options import connects
 
 app = typer.Typer(
     help="Run Jepsen-style tests: inject faults into a cluster under load and check the history.", no_args_is_help=True
@@ -66,19 +66,19 @@ def run(
     Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or the cluster
     did not recover; 2: the run could not start; 3: unknown, because part of the history could not be checked.
     """
-    from chaos.run.start import Wishes, start
+    from chaos.run.start import RunOptions, start
     from raftkv.errors import RaftKVError
 
-    wishes = Wishes(
+    options = RunOptions(
         workload, nemesis, seconds, concurrency, cluster, nodes, user, password, seed, toxiproxy, other, on_fault, runs,
-        _as_typed(password), plain, node_log,
+        _masked_command_line(password), plain, node_log,
     )  # fmt: skip
     try:
-        answer = start(wishes)
+        validity = start(options)
     except RaftKVError as error:
         print(f"raftkv chaos: {error}", file=sys.stderr)
         raise typer.Exit(2) from None
-    raise typer.Exit(EXIT_CODES[answer])
+    raise typer.Exit(EXIT_CODES[validity])
 
 
 @app.command("check")
@@ -90,15 +90,15 @@ def check(
 
     Exit code 0: it is valid; 1: it is invalid; 2: the file is unreadable; 3: unknown, because some of it could not be checked.
     """
-    from chaos.run.verdict import judge_file
+    from chaos.run.verdict import check_file
 
     try:
-        answer = judge_file(file, within)
+        validity = check_file(file, within)
     except (OSError, ValueError) as error:
         problem = error.strerror if isinstance(error, OSError) and error.strerror else error
         print(f"raftkv chaos check: {file}: {problem}", file=sys.stderr)
         raise typer.Exit(2) from None
-    raise typer.Exit(EXIT_CODES[answer])
+    raise typer.Exit(EXIT_CODES[validity])
 
 
 @app.command("table")
@@ -116,21 +116,21 @@ def table(
     """Run every workload under every kind of fault and print a table of downtimes. Exit codes are the same as for
     `run`.
     """
-    from chaos.document import Place
+    from chaos.document import MarkedRegion
     from chaos.run import table as made
     from raftkv.errors import RaftKVError
 
     try:
-        place = None if document is None else Place(document, "chaos")
-        answer, text = made.run(nemesis.split(",") if nemesis else made.GROUPS, seconds, times, runs)
+        section = None if document is None else MarkedRegion(document, "chaos")
+        validity, text = made.run(nemesis.split(",") if nemesis else made.GROUPS, seconds, times, runs)
     except (ValueError, RaftKVError) as error:
         print(f"raftkv chaos table: {error}", file=sys.stderr)
         raise typer.Exit(2) from None
-    if place is None:
+    if section is None:
         print(text)
     else:
-        place.write(text)
-    raise typer.Exit(EXIT_CODES[answer])
+        section.write(text)
+    raise typer.Exit(EXIT_CODES[validity])
 
 
 @app.command("plants")
@@ -144,11 +144,11 @@ def plants(
 
     Exit code 1 if a bug was not detected.
     """
-    from chaos.run.planted import catch_all
+    from chaos.run.bug_detection import detect_all
     from raftkv.errors import RaftKVError
 
     try:
-        caught = catch_all(name, runs)
+        caught = detect_all(name, runs)
     except RaftKVError as error:
         print(f"raftkv chaos plants: {error}", file=sys.stderr)
         raise typer.Exit(2) from None
@@ -164,12 +164,12 @@ def list_() -> None:
 
     for title, found in (("Workloads", WORKLOADS), ("Nemeses", NEMESES)):
         print(f"{title}:")
-        for name, one in found.items():
-            print(f"  {name:20}{one.about}")
+        for name, item in found.items():
+            print(f"  {name:20}{item.about}")
         print()
 
 
-def _as_typed(password: str) -> str:
+def _masked_command_line(password: str) -> str:
     """Return the command line for the report, with the password masked because reports are shared."""
     hidden = {form + password: f"{form}PASSWORD" for form in ("", "-a", "--password=") if password}
     return shlex.join(["raftkv", *(hidden.get(word, word) for word in sys.argv[1:])])

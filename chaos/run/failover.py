@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from chaos.clients import Doubt
+from chaos.clients import IndeterminateResult
 from chaos.run.nemeses import Nemesis
 from chaos.run.results import Fault
 
-PROMISE: Final = "plain clients of surviving nodes get no unknown outcome"
+PROPERTY: Final = "plain clients of surviving nodes get no unknown outcome"
 KILLS: Final = frozenset({"kill-leader", "kill-follower"})
 """The faults that kill a single, named node. Under other faults a request may legitimately time out."""
 NODES_MIN: Final = 3
@@ -17,16 +17,20 @@ NODES_MIN: Final = 3
 
 def applies(nemeses: Sequence[Nemesis], nodes: int) -> bool:
     """Return whether the check applies, which requires that a majority keeps running under these nemeses."""
-    return nodes >= NODES_MIN and KILLS.issuperset(one.name for one in nemeses)
+    return nodes >= NODES_MIN and KILLS.issuperset(nemesis.name for nemesis in nemeses)
 
 
-def noticed(doubts: Iterable[tuple[float, Doubt]], faults: Sequence[Fault], names: Mapping[str, str]) -> list[str]:
+def violations(
+    indeterminate: Iterable[tuple[float, IndeterminateResult]], faults: Sequence[Fault], names: Mapping[str, str]
+) -> list[str]:
     """Describe each indeterminate result, except broken connections to a node that had been killed.
 
     ``names`` maps the nodes' addresses to their names.
     """
     return [
-        f"at {time:.2f} s a client of {names[doubt.address]} got {doubt.error}"
-        for time, doubt in doubts
-        if not (doubt.disconnected and any(one.what == names[doubt.address] and one.begin <= time for one in faults))
+        f"at {time:.2f} s a client of {names[result.address]} got {result.error}"
+        for time, result in indeterminate
+        if not (
+            result.disconnected and any(fault.what == names[result.address] and fault.begin <= time for fault in faults)
+        )
     ]

@@ -14,10 +14,10 @@ from random import Random
 from typing import Final, TypeAlias
 
 from chaos.cluster import wait_until
-from chaos.run.targets import Ability, Processes, Target
+from chaos.run.targets import Ability, LocalCluster, Target
 from raftkv.errors import ConfigError, RaftKVError
 
-Strike: TypeAlias = Callable[..., Iterator[str]]
+FaultGenerator: TypeAlias = Callable[..., Iterator[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,17 +33,17 @@ class Nemesis:
 NEMESES: Final[dict[str, Nemesis]] = {}
 
 
-def nemesis(name: str, about: str, needs: Ability) -> Callable[[Strike], Strike]:
+def nemesis(name: str, about: str, needs: Ability) -> Callable[[FaultGenerator], FaultGenerator]:
     """Return a decorator that registers a nemesis."""
 
-    def declare(strike: Strike) -> Strike:
-        NEMESES[name] = Nemesis(name, about, needs, contextmanager(strike))
-        return strike
+    def declare(inject: FaultGenerator) -> FaultGenerator:
+        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject))
+        return inject
 
     return declare
 
 
-def chosen(names: str) -> list[Nemesis]:
+def select_nemeses(names: str) -> list[Nemesis]:
     """Resolve a list such as ``partition,kill-leader``, ``all`` or ``none``. Raise ConfigError for an unknown name.
 
     ``all`` excludes the nemeses that need another version of raftkv.
@@ -53,9 +53,11 @@ def chosen(names: str) -> list[Nemesis]:
         if name == "none":
             continue
         some = {
-            one.name: one
-            for one in NEMESES.values()
-            if one.name == name or one.name.startswith(name + "-") or (name == "all" and one.needs != "versions")
+            nemesis.name: nemesis
+            for nemesis in NEMESES.values()
+            if nemesis.name == name
+            or nemesis.name.startswith(name + "-")
+            or (name == "all" and nemesis.needs != "versions")
         }
         if not some:
             raise ConfigError(f"there is no nemesis {name!r}; there are: {', '.join(NEMESES)}")
@@ -64,7 +66,7 @@ def chosen(names: str) -> list[Nemesis]:
 
 
 # ---------------------------------------------------------------- links
-def _apart(target: Target, *sides: list[int]) -> str:
+def _partition(target: Target, *sides: list[int]) -> str:
     """Drop all traffic between the sides, leaving the connections open, and return a description of the partition."""
     for side in sides:
         for other in sides:
@@ -72,34 +74,34 @@ def _apart(target: Target, *sides: list[int]) -> str:
                 for source in side:
                     for to in other:
                         target.links.cut(target.names[source], target.names[to])
-    return " | ".join(" ".join(target.names[one] for one in side) for side in sides)
+    return " | ".join(" ".join(target.names[item] for item in side) for side in sides)
 
 
 @nemesis("partition-leader", "isolates the leader from all other nodes", "links")
 def _partition_leader(target: Target, _rng: Random) -> Iterator[str]:
     leader = target.leader()
-    yield _apart(target, [leader], target.others(leader))
+    yield _partition(target, [leader], target.others(leader))
     target.links.heal()
 
 
 @nemesis("partition-follower", "isolates a follower from all other nodes", "links")
 def _partition_follower(target: Target, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
-    yield _apart(target, [one], target.others(one))
+    yield _partition(target, [one], target.others(one))
     target.links.heal()
 
 
 @nemesis("partition-halves", "splits the cluster into two random halves", "links")
 def _partition_halves(target: Target, rng: Random) -> Iterator[str]:
     nodes = rng.sample(target.present, len(target.present))
-    yield _apart(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])
+    yield _partition(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])
     target.links.heal()
 
 
 @nemesis("partition-bridge", "splits the cluster into two halves that both reach one bridge node", "links")
 def _partition_bridge(target: Target, rng: Random) -> Iterator[str]:
     bridge, *nodes = rng.sample(target.present, len(target.present))
-    yield f"{_apart(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])}, both hear {target.names[bridge]}"
+    yield f"{_partition(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])}, both hear {target.names[bridge]}"
     target.links.heal()
 
 
@@ -109,7 +111,7 @@ def _partition_oneway(target: Target, rng: Random) -> Iterator[str]:
     name, mute = target.names[leader], rng.random() < 0.5
     for other in target.others(leader):
         target.links.cut(*((name, target.names[other]) if mute else (target.names[other], name)))
-    others = " ".join(target.names[one] for one in target.others(leader))
+    others = " ".join(target.names[other] for other in target.others(leader))
     yield f"{name} cannot send to {others}" if mute else f"{others} cannot send to {name}"
     target.links.heal()
 
@@ -172,11 +174,13 @@ def _kill_all(target: Target, _rng: Random) -> Iterator[str]:
     nodes = target.present
     target.kill(*nodes)
     yield "all"
-    for one in nodes:
-        target.start(one)
+    for node in nodes:
+        target.start(node)
 
 
-@nemesis("pause-leader", "pauses the leader (SIGSTOP) for longer than the election timeout and a lock's TTL", "processes")
+@nemesis(
+    "pause-leader", "pauses the leader (SIGSTOP) for longer than the election timeout and a lock's TTL", "processes"
+)
 def _pause_leader(target: Target, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     target.pause(leader)
@@ -187,24 +191,24 @@ def _pause_leader(target: Target, _rng: Random) -> Iterator[str]:
 @nemesis("pause-all", "pauses all nodes at once", "processes")
 def _pause_all(target: Target, _rng: Random) -> Iterator[str]:
     paused = target.present
-    for one in paused:
-        target.pause(one)
+    for item in paused:
+        target.pause(item)
     yield "all"
-    for one in paused:
-        target.resume(one)
+    for item in paused:
+        target.resume(item)
 
 
 @nemesis("restart", "performs a graceful rolling restart", "processes")
 def _restart(target: Target, _rng: Random) -> Iterator[str]:
-    for one in target.present:
-        target.stop(one)
-        target.start(one)
+    for item in target.present:
+        target.stop(item)
+        target.start(item)
         target.heal()
     yield "all, in turn"
 
 
 @nemesis("power", "cuts the power of all nodes at once, which discards unsynced writes", "power")
-def _power(target: Processes, _rng: Random) -> Iterator[str]:
+def _power(target: LocalCluster, _rng: Random) -> Iterator[str]:
     target.cut_power()
     yield "all"
     target.cluster.start_all()
@@ -212,19 +216,19 @@ def _power(target: Processes, _rng: Random) -> Iterator[str]:
 
 # ---------------------------------------------------------------- clocks and disks
 @nemesis("clock", "shifts one node's wall clock by up to a minute in either direction", "clock")
-def _clock(target: Processes, rng: Random) -> Iterator[str]:
-    place, seconds = rng.choice(target.present), rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
-    target.clocks[place].jumps(seconds)
-    yield f"{target.names[place]} {seconds:+g} s"
-    target.clocks[place].jumps(0)
+def _clock(target: LocalCluster, rng: Random) -> Iterator[str]:
+    node, seconds = rng.choice(target.present), rng.choice((-60.0, -5.0, -0.3, 0.3, 5.0, 60.0))
+    target.clocks[node].set_offset(seconds)
+    yield f"{target.names[node]} {seconds:+g} s"
+    target.clocks[node].set_offset(0)
 
 
 @nemesis("disk-slow", "adds 300 ms to each fsync on the leader", "disk")
-def _disk_slow(target: Processes, _rng: Random) -> Iterator[str]:
+def _disk_slow(target: LocalCluster, _rng: Random) -> Iterator[str]:
     leader = target.leader()
-    target.disks[leader].does("slow-sync 0.3")
+    target.disks[leader].inject("slow-sync 0.3")
     yield target.names[leader]
-    target.disks[leader].works()
+    target.disks[leader].heal()
 
 
 @nemesis(
@@ -232,19 +236,19 @@ def _disk_slow(target: Processes, _rng: Random) -> Iterator[str]:
     "fails the leader's next fsync; the node exits and is restarted on a working disk",
     "disk",
 )
-def _disk_failed(target: Processes, _rng: Random) -> Iterator[str]:
+def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
     leader = target.leader()
     process = target.cluster.processes[leader]
     assert process is not None
-    target.disks[leader].does("EIO-sync")
+    target.disks[leader].inject("EIO-sync")
     wait_until(lambda: process.poll() is not None, "a node whose disk has failed ends")
     yield target.names[leader]
-    target.disks[leader].works()
+    target.disks[leader].heal()
     target.cluster.start(leader)
 
 
 @nemesis("flip", "flips a bit in the log of a stopped follower, which is then repaired from its peers", "disk")
-def _flip(target: Processes, rng: Random) -> Iterator[str]:
+def _flip(target: LocalCluster, rng: Random) -> Iterator[str]:
     one = rng.choice(target.others(target.leader()))
     target.cluster.kill(one)
     where = flip_bit(target.cluster.members[one].data, rng)
@@ -254,26 +258,28 @@ def _flip(target: Processes, rng: Random) -> Iterator[str]:
 
 def flip_bit(data: Path, rng: Random) -> str:
     """Flip a bit in the newest non-empty log segment and return a description of its location."""
-    newest = max((one for one in data.glob("log/*.wal") if one.read_bytes().rstrip(b"\0")), key=lambda one: one.name)
+    newest = max(
+        (path for path in data.glob("log/*.wal") if path.read_bytes().rstrip(b"\0")), key=lambda item: item.name
+    )
     content = bytearray(newest.read_bytes())
-    place = rng.randrange(len(content.rstrip(b"\0")) // 2, len(content.rstrip(b"\0")))
-    content[place] ^= 1 << rng.randrange(8)
+    offset = rng.randrange(len(content.rstrip(b"\0")) // 2, len(content.rstrip(b"\0")))
+    content[offset] ^= 1 << rng.randrange(8)
     newest.write_bytes(content)
-    return f"byte {place} of {newest.name}"
+    return f"byte {offset} of {newest.name}"
 
 
 # ---------------------------------------------------------------- operator actions
 @nemesis("upgrade", "performs a rolling restart to another version and back; needs --other", "versions")
-def _upgrade(target: Processes, _rng: Random) -> Iterator[str]:
-    for one in target.present:
-        target.restart(one, other=True)
+def _upgrade(target: LocalCluster, _rng: Random) -> Iterator[str]:
+    for item in target.present:
+        target.restart(item, other=True)
     yield "all, in turn"
-    for one in target.present:
-        target.restart(one, other=False)
+    for item in target.present:
+        target.restart(item, other=False)
 
 
 @nemesis("members", "adds a node, then removes an old one, which restarts and stays reachable", "members")
-def _members(target: Processes, rng: Random) -> Iterator[str]:
+def _members(target: LocalCluster, rng: Random) -> Iterator[str]:
     old = rng.choice(target.present)
     new = target.add()
     target.remove(old)
@@ -283,20 +289,20 @@ def _members(target: Processes, rng: Random) -> Iterator[str]:
 
 
 @nemesis("members-replace", "replaces a member with a new node in one step; the old node stays reachable", "members")
-def _members_replace(target: Processes, rng: Random) -> Iterator[str]:
+def _members_replace(target: LocalCluster, rng: Random) -> Iterator[str]:
     old = rng.choice(target.present)
     yield f"{target.names[target.add(replaces=old)]} for {target.names[old]}"
 
 
 @nemesis("members-rejoin", "removes a member and later adds it again with an empty data directory", "members")
-def _members_rejoin(target: Processes, rng: Random) -> Iterator[str]:
+def _members_rejoin(target: LocalCluster, rng: Random) -> Iterator[str]:
     if len(target.present) == 1:
         yield "skipped: the only member cannot be removed"
         return
-    place = rng.choice(target.present)
-    target.remove(place)
-    yield target.names[place]
-    target.add(place)
+    node = rng.choice(target.present)
+    target.remove(node)
+    yield target.names[node]
+    target.add(node)
 
 
 @nemesis("transfer", "transfers leadership ten times in a row", "commands")
@@ -304,7 +310,7 @@ def _transfer(target: Target, _rng: Random) -> Iterator[str]:
     done = 0
     for _ in range(10):
         try:
-            target.ask(target.leader(), "RAFT.TRANSFER")
+            target.execute(target.leader(), "RAFT.TRANSFER")
         except (RaftKVError, OSError):  # leadership has already moved
             continue
         done += 1
@@ -315,9 +321,9 @@ def _transfer(target: Target, _rng: Random) -> Iterator[str]:
 def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
     written = 0
     for _ in range(5):
-        for place in target.present:
+        for node in target.present:
             try:
-                target.ask(place, "SAVE")
+                target.execute(node, "SAVE")
             except (RaftKVError, OSError):  # a snapshot is already in progress
                 continue
             written += 1

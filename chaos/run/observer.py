@@ -8,7 +8,7 @@ from typing import Final, Self
 
 from chaos.run.targets import Target
 
-LOOK_S: Final = 0.25
+POLL_S: Final = 0.25
 
 Roles = dict[str, list[tuple[float, str, int]]]
 """The role changes of each node, as (time on the history's clock, role, term)."""
@@ -21,7 +21,7 @@ class Observer:
         self._target = target
         self._now = now
         self._stopped = threading.Event()
-        self._threads = [threading.Thread(target=self._watch, args=(place,)) for place in range(len(target.names))]
+        self._threads = [threading.Thread(target=self._watch, args=(node,)) for node in range(len(target.names))]
         self.roles: Roles = {name: [] for name in target.names}
 
     def __enter__(self) -> Self:
@@ -40,10 +40,10 @@ class Observer:
         found = [(seen[-1][2], name) for name, seen in self.roles.items() if seen and seen[-1][1] == "leader"]
         return max(found)[1] if found else "none"
 
-    def _watch(self, place: int) -> None:
-        seen = self.roles[self._target.names[place]]
-        while not self._stopped.wait(LOOK_S):
-            status = self._target.status(place)
+    def _watch(self, node: int) -> None:
+        seen = self.roles[self._target.names[node]]
+        while not self._stopped.wait(POLL_S):
+            status = self._target.status(node)
             last = seen[-1][2] if seen else 0
             role, term = ("down", last) if status is None else (status["role"], int(status["term"]))
             if not seen or (role, term) != seen[-1][1:]:

@@ -15,11 +15,11 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from chaos.availability import acknowledgements, longest_between
-from chaos.checker import Violation
+from chaos.checkers.availability import acknowledgements, longest_gap_between
+from chaos.checkers.linearizability import Violation
+from chaos.checkers.models import CheckResult
 from chaos.history import NEVER, Operation
-from chaos.judges import Finding
-from chaos.workloads import READS
+from chaos.workloads import FINAL_READS
 
 FORMAT: Final = 1
 CONTEXT_MAX: Final = 40
@@ -41,45 +41,47 @@ class Fault(NamedTuple):
     """Whether the cluster recovered in time, or None if the run was interrupted first."""
 
 
-def checks_of(findings: Iterable[Finding]) -> list[dict[str, Any]]:
+def checks_of(check_results: Iterable[CheckResult]) -> list[dict[str, Any]]:
     """Return the ``checks`` rows, one per model."""
     return [
         {
-            "name": one.model, "about": one.promise, "verdict": one.answer, "judged": one.judged, "seconds": round(one.seconds, 2),
-            "note": one.note,
+            "name": result.model, "about": result.promise, "verdict": result.answer, "judged": result.judged, "seconds": round(result.seconds, 2),
+            "note": result.note,
         }
-        for one in findings
+        for result in check_results
     ]  # fmt: skip
 
 
-def violations_of(findings: Iterable[Finding], operations: Sequence[Operation]) -> list[dict[str, Any]]:
+def violations_of(check_results: Iterable[CheckResult], operations: Sequence[Operation]) -> list[dict[str, Any]]:
     """Return the first violations of each model, with their surrounding operations."""
     return [
         {
-            "check": one.model, "key": violation.key, "reason": violation.reason,
-            "witnesses": [_shown(other) for other in violation.operations],
-            "context": [_shown(other) for other in around(violation, operations)],
+            "check": result.model, "key": violation.key, "reason": violation.reason,
+            "witnesses": [_to_json(other) for other in violation.operations],
+            "context": [_to_json(other) for other in context_of(violation, operations)],
         }
-        for one in findings
-        for violation in one.violations[:VIOLATIONS_MAX]
+        for result in check_results
+        for violation in result.violations[:VIOLATIONS_MAX]
     ]  # fmt: skip
 
 
-def around(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
+def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
     """Return the witnesses of a violation and the operations on the same key that overlap them."""
-    same = [one for one in operations if one.key == violation.key]
+    same = [operation for operation in operations if operation.key == violation.key]
     if not violation.operations:
         return same[:CONTEXT_MAX]
-    begin = min(one.invoked for one in violation.operations)
-    end = max(one.invoked if one.completed == NEVER else one.completed for one in violation.operations)
-    near = [one for one in same if one.invoked <= end and one.completed >= begin]
+    begin = min(operation.invoked for operation in violation.operations)
+    end = max(
+        operation.invoked if operation.completed == NEVER else operation.completed for operation in violation.operations
+    )
+    near = [operation for operation in same if operation.invoked <= end and operation.completed >= begin]
     if len(near) > CONTEXT_MAX:  # keep the last operations before the anomaly
-        near = sorted(near, key=lambda one: one.invoked)[-CONTEXT_MAX:]
-    missing = [one for one in violation.operations if one not in near]
-    return sorted([*missing, *near], key=lambda one: one.invoked)
+        near = sorted(near, key=lambda operation: operation.invoked)[-CONTEXT_MAX:]
+    missing = [operation for operation in violation.operations if operation not in near]
+    return sorted([*missing, *near], key=lambda operation: operation.invoked)
 
 
-def _shown(one: Operation) -> dict[str, Any]:
+def _to_json(one: Operation) -> dict[str, Any]:
     return {
         "process": one.process, "model": one.model, "action": one.action, "key": one.key, "argument": one.argument,
         "outcome": one.outcome, "result": one.result, "invoked": one.invoked,
@@ -94,14 +96,14 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
     acked = served_writes(operations)
 
     def after(moment: float) -> float | None:
-        place = bisect_left(acked, moment)
-        return acked[place] - moment if place < len(acked) else None
+        index = bisect_left(acked, moment)
+        return acked[index] - moment if index < len(acked) else None
 
     rows = []
-    for name, group in itertools.groupby(sorted(faults), key=lambda one: one.name):
+    for name, group in itertools.groupby(sorted(faults), key=lambda fault: fault.name):
         some = list(group)
-        gaps = [longest_between(acked, one.begin, one.end + (after(one.end) or 0.0)) for one in some]
-        healed = [found for one in some if (found := after(one.undone or one.end)) is not None]
+        gaps = [longest_gap_between(acked, fault.begin, fault.end + (after(fault.end) or 0.0)) for fault in some]
+        healed = [found for fault in some if (found := after(fault.undone or fault.end)) is not None]
         rows.append({
             "name": name, "times": len(some), "longest_s": round(max(gaps), 3), "median_s": round(statistics.median(gaps), 3),
             "after_heal_s": round(max(healed), 3) if healed else None,
@@ -113,12 +115,14 @@ def served_writes(operations: Sequence[Operation]) -> list[float]:
     """Return the times of acknowledged writes. Eventual writes need no quorum, so they count only if there are no
     others.
     """
-    return acknowledgements([one for one in operations if not READS[one.model].eventual] or operations)
+    return acknowledgements(
+        [operation for operation in operations if not FINAL_READS[operation.model].eventual] or operations
+    )
 
 
 def counts_of(operations: Iterable[Operation]) -> dict[str, int]:
     """Count the operations by outcome."""
-    found = Counter(one.outcome for one in operations)
+    found = Counter(operation.outcome for operation in operations)
     return {"ok": found["ok"], "fail": found["fail"], "info": found["info"]}
 
 
@@ -127,8 +131,8 @@ def versions() -> dict[str, str]:
     found = {"raftkv": version("raftkv"), "python": platform.python_version(), "redis-py": version("redis")}
     source = Path(__file__).resolve().parents[2]
     if (source / ".git").exists():
-        words = ["git", "-C", str(source), "describe", "--always", "--dirty"]
-        done = subprocess.run(words, capture_output=True, text=True, check=False)
+        args = ["git", "-C", str(source), "describe", "--always", "--dirty"]
+        done = subprocess.run(args, capture_output=True, text=True, check=False)
         if not done.returncode:
             found["commit"] = done.stdout.strip()
     return found

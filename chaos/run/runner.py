@@ -13,17 +13,17 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from chaos.availability import longest_between
-from chaos.clients import DoubtError, RefusedError
+from chaos.checkers.availability import longest_gap_between
+from chaos.checkers.models import CheckResult, Validity, check_history, overall_validity
+from chaos.clients import IndeterminateError, RefusedError
 from chaos.cluster import wait_until
-from chaos.judges import Answer, Finding, answer_of, judge
 from chaos.load import PAUSE_S, Load
 from chaos.run import failover, results
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.results import Fault
 from chaos.run.targets import CONVERGED_WITHIN_S, Target
-from chaos.workloads import READS, Workload
+from chaos.workloads import FINAL_READS, Workload
 from raftkv.errors import RaftKVError
 
 QUIET_S: Final = (1.0, 3.0)
@@ -31,11 +31,11 @@ QUIET_S: Final = (1.0, 3.0)
 FAULT_S: Final = (2.0, 5.0)
 """The range of the duration of a fault, in seconds."""
 WRITES_WITHIN_S: Final = 60.0
-TELL_S: Final = 1.0
-JUDGE_WITHIN_S: Final = 600.0
+PROGRESS_S: Final = 1.0
+CHECK_WITHIN_S: Final = 600.0
 
-Say = Callable[[str], None]
-TROUBLE: Final = (AssertionError, RaftKVError, OSError, TimeoutError, RefusedError, DoubtError)
+ProgressCallback = Callable[[str], None]
+CLUSTER_ERRORS: Final = (AssertionError, RaftKVError, OSError, TimeoutError, RefusedError, IndeterminateError)
 """The exceptions that indicate a misbehaving cluster. They are recorded in the results and do not abort the run."""
 
 
@@ -73,10 +73,10 @@ class Run:
 
     plan: Plan
     target: Target
-    say: Say
+    progress: ProgressCallback
     load: Load = field(init=False)
     faults: list[Fault] = field(init=False, default_factory=list)
-    troubles: list[str] = field(init=False, default_factory=list)
+    failures: list[str] = field(init=False, default_factory=list)
     """The liveness failures: the cluster did not elect a leader, recover or converge in time."""
     _rng: Random = field(init=False)
 
@@ -89,39 +89,39 @@ class Run:
             prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:", plain=plan.plain,
         )  # fmt: skip
 
-    def go(self) -> Answer:
+    def execute(self) -> Validity:
         """Execute the run, write ``results.json`` and return the verdict."""
         started, load = datetime.now(UTC), self.load
         with Observer(self.target, load.now) as observer:
             try:
                 load.start()
-            except TROUBLE as error:
-                self.troubles.append(f"the cluster did not take the first writes: {error}")
+            except CLUSTER_ERRORS as error:
+                self.failures.append(f"the cluster did not take the first writes: {error}")
             begun = load.now()
             try:
                 self._await_writes()
-                self._strike(load.now() + self.plan.seconds, observer)
+                self._inject_faults(load.now() + self.plan.seconds, observer)
             except KeyboardInterrupt:
-                self.say("interrupted: checking the history so far")
+                self.progress("interrupted: checking the history so far")
             ended = load.now()
             load.stop()
-            self.say("healing")
-            self._guarded("serve again after the last fault", self.target.heal)
+            self.progress("healing")
+            self._attempt("serve again after the last fault", self.target.heal)
             healed = load.now()
-            self._guarded("come to the same state", self.target.settle)
-            self._read_everything()
+            self._attempt("come to the same state", self.target.settle)
+            self._final_reads()
         load.close()
-        self.say("checking the history")
+        self.progress("checking the history")
         operations = load.recorder.operations()
-        findings = judge(operations, JUDGE_WITHIN_S)
-        found = self._results(findings, started, (begun, ended), healed)
+        check_results = check_history(operations, CHECK_WITHIN_S)
+        found = self._results(check_results, started, (begun, ended), healed)
         found["roles"] = observer.roles
         (self.plan.directory / "results.json").write_text(json.dumps(found, indent=1) + "\n", encoding="utf-8")
-        answer: Answer = found["verdict"]
-        return answer
+        validity: Validity = found["verdict"]
+        return validity
 
     # ------------------------------------------------------------ faults
-    def _strike(self, until: float, observer: Observer) -> None:
+    def _inject_faults(self, until: float, observer: Observer) -> None:
         """Inject faults one at a time until ``until``, using each nemesis equally often. Inject at least one, however
         short the run.
         """
@@ -134,7 +134,7 @@ class Run:
                 continue
             if not left:
                 left = self._rng.sample(self.plan.nemeses, len(self.plan.nemeses))
-            if not self._one(left.pop(), until, observer):
+            if not self._inject_fault(left.pop(), until, observer):
                 return  # a further fault could remove the majority, and would be blamed for this outage
             self._await_writes()
 
@@ -144,9 +144,9 @@ class Run:
 
     def _await_writes(self) -> None:
         wanted = self.plan.writes_between
-        self._guarded("take writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
+        self._attempt("take writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
 
-    def _one(self, nemesis: Nemesis, until: float, observer: Observer) -> bool:
+    def _inject_fault(self, nemesis: Nemesis, until: float, observer: Observer) -> bool:
         """Inject a fault, heal it, and wait until every member has caught up. Return whether the cluster recovered in
         time.
         """
@@ -156,19 +156,19 @@ class Run:
         try:
             try:
                 with nemesis.begin(self.target, self._rng) as what:
-                    self._tell_hook("begin", nemesis.name, what)
+                    self._call_hook("begin", nemesis.name, what)
                     self._wait(min(until, self.load.now() + lasts_s), f"{nemesis.name}: {what}", observer)
-                self._tell_hook("end", nemesis.name, what)
-            except TROUBLE as error:
-                self.troubles.append(f"during {nemesis.name} ({what or 'at its begin'}): {error}")
+                self._call_hook("end", nemesis.name, what)
+            except CLUSTER_ERRORS as error:
+                self.failures.append(f"during {nemesis.name} ({what or 'at its begin'}): {error}")
             undone = self.load.now()
-            self.say(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
-            recovered = self._guarded(f"recover from {nemesis.name} ({what})", self.target.heal)
+            self.progress(f"{undone:5.0f} s  recovering from {nemesis.name}: {what}")
+            recovered = self._attempt(f"recover from {nemesis.name} ({what})", self.target.heal)
         finally:  # Ctrl-C must not drop the fault from the report
             self.faults.append(Fault(nemesis.name, what, begin, self.load.now(), undone, recovered))
         return recovered
 
-    def _tell_hook(self, phase: str, name: str, what: str) -> None:
+    def _call_hook(self, phase: str, name: str, what: str) -> None:
         if self.plan.on_fault is not None:
             self.plan.on_fault(phase, name, what)
 
@@ -177,78 +177,93 @@ class Run:
         load = self.load
         before = load.acknowledged
         while (left := until - load.now()) > 0:
-            time.sleep(min(TELL_S, left))
+            time.sleep(min(PROGRESS_S, left))
             now = load.acknowledged
-            self.say(f"{load.now():5.0f} s  {now - before:6,} writes  leader {observer.leader}  {fault}")
+            self.progress(f"{load.now():5.0f} s  {now - before:6,} writes  leader {observer.leader}  {fault}")
             before = now
         return load.now()
 
-    def _guarded(self, what: str, step: Callable[[], object]) -> bool:
+    def _attempt(self, what: str, step: Callable[[], object]) -> bool:
         try:
             step()
-        except TROUBLE as error:
-            self.troubles.append(f"the cluster did not {what}: {error}")
+        except CLUSTER_ERRORS as error:
+            self.failures.append(f"the cluster did not {what}: {error}")
             return False
         return True
 
     # ------------------------------------------------------------ final reads and results
-    def _read_everything(self) -> None:
+    def _final_reads(self) -> None:
         """Perform the final reads on every node, after waiting for eventual databases to converge."""
-        self.say("final reads on every node")
-        eventual = any(one.eventual for one in self.plan.workloads)
+        self.progress("final reads on every node")
+        eventual = any(workload.eventual for workload in self.plan.workloads)
         if eventual:
-            self._guarded("come to the same in eventual databases", self._await_convergence)
-        for place in self.target.present:
-            process = self.plan.clients + 1 + place
-            for kind in {one.eventual for one in self.plan.workloads}:
-                self._guarded(
+            self._attempt("come to the same in eventual databases", self._await_convergence)
+        for node in self.target.present:
+            process = self.plan.clients + 1 + node
+            for kind in {workload.eventual for workload in self.plan.workloads}:
+                self._attempt(
                     "answer a last read",
-                    lambda place=place, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # default arguments bind the loop variables
-                        self.target.addresses[place], eventual=kind, process=process
+                    lambda node=node, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # default arguments bind the loop variables
+                        self.target.addresses[node], eventual=kind, process=process
                     ),
                 )
 
     def _await_convergence(self) -> None:
-        keys = sorted({(one.model, one.key) for one in self.load.recorder.operations() if READS[one.model].eventual})
+        keys = sorted(
+            {
+                (operation.model, operation.key)
+                for operation in self.load.recorder.operations()
+                if FINAL_READS[operation.model].eventual
+            }
+        )
 
         def same() -> bool:
             try:
-                first, *others = (self.load.peek(self.target.addresses[place], keys) for place in self.target.present)
-            except (RefusedError, DoubtError):  # an unresponsive node also fails its final reads, which report it
+                first, *others = (self.load.peek(self.target.addresses[node], keys) for node in self.target.present)
+            except (
+                RefusedError,
+                IndeterminateError,
+            ):  # an unresponsive node also fails its final reads, which report it
                 return False
-            settled = not any(one in READS[model].transient for (model, _), one in zip(keys, first, strict=True))
-            return settled and all(one == first for one in others)
+            settled = not any(
+                item in FINAL_READS[model].transient for (model, _), item in zip(keys, first, strict=True)
+            )
+            return settled and all(other == first for other in others)
 
         wait_until(same, "all nodes hold the same", self.plan.converged_within_s)
 
     def _results(
-        self, findings: list[Finding], started: datetime, load: tuple[float, float], healed: float
+        self, check_results: list[CheckResult], started: datetime, load: tuple[float, float], healed: float
     ) -> dict[str, Any]:
         plan, target = self.plan, self.target
         operations = self.load.recorder.operations()
-        checks = results.checks_of(findings)
+        checks = results.checks_of(check_results)
         checks.append(
-            _check("recovery", "the cluster serves again after each fault, and all nodes hold the same", self.troubles)
+            _check("recovery", "the cluster serves again after each fault, and all nodes hold the same", self.failures)
         )
-        checks.append(_check("errors", "clients get no error that they cannot place", self.load.findings))
-        noticed: list[str] = []
+        checks.append(_check("errors", "clients get no error that they cannot place", self.load.unexpected_errors))
+        failover_errors: list[str] = []
         if self._checks_failover:
-            noticed = failover.noticed(
-                self.load.doubts, self.faults, dict(zip(target.addresses, target.names, strict=True))
+            failover_errors = failover.violations(
+                self.load.indeterminate, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
-            checks.append(_check("failover", failover.PROMISE, noticed))
+            checks.append(_check("failover", failover.PROPERTY, failover_errors))
         acked = results.served_writes(operations)
-        verdict = "refuted" if self.troubles or self.load.findings or noticed else answer_of(findings)
+        verdict = (
+            "refuted"
+            if self.failures or self.load.unexpected_errors or failover_errors
+            else overall_validity(check_results)
+        )
         return {
             "format": results.FORMAT, "id": plan.directory.name, "started": f"{started:%Y-%m-%dT%H:%M:%SZ}", "seed": plan.seed,
             "command": plan.command, "versions": results.versions(),
             "cluster": {"kind": target.kind, "nodes": list(target.names)}, "clients": plan.clients,
-            "workloads": [one.name for one in plan.workloads], "nemeses": [one.name for one in plan.nemeses],
+            "workloads": [workload.name for workload in plan.workloads], "nemeses": [nemesis.name for nemesis in plan.nemeses],
             "load": load, "healed": healed, "verdict": verdict, "counts": results.counts_of(operations), "checks": checks,
-            "violations": results.violations_of(findings, operations), "faults": [one._asdict() for one in self.faults],
+            "violations": results.violations_of(check_results, operations), "faults": [fault._asdict() for fault in self.faults],
             "availability": results.availability_of(self.faults, operations),
-            "longest_gap_s": round(longest_between(acked, *load), 3),
-            "logs": self._keep_logs(), "findings": [*self.troubles, *self.load.findings, *noticed],
+            "longest_gap_s": round(longest_gap_between(acked, *load), 3),
+            "logs": self._keep_logs(), "findings": [*self.failures, *self.load.unexpected_errors, *failover_errors],
         }  # fmt: skip
 
     def _keep_logs(self) -> dict[str, str]:

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.judges import Answer
-from chaos.run.nemeses import NEMESES, chosen
-from chaos.run.start import Wishes, start
+from chaos.checkers.models import Validity
+from chaos.run.nemeses import NEMESES, select_nemeses
+from chaos.run.start import RunOptions, start
 
 GROUPS: Final = (
     "partition", "clients-cut", "slow,throttled,lossy", "kill", "pause", "restart", "power", "clock", "disk,flip", "members",
@@ -25,20 +25,20 @@ HEAD: Final = (
 )
 
 
-def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[Answer, str]:
+def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[Validity, str]:
     """Run the groups and return the worst verdict and the table. Raise ConfigError for an unknown group."""
     for group in groups:
-        chosen(group)
+        select_nemeses(group)
     found: list[dict[str, Any]] = []
     for group in groups:
         for seed in range(1, times + 1):
             before = set(runs.glob("*")) if runs.exists() else set()
             command = f"raftkv chaos run --workload all --nemesis {group} --time {seconds:g} --concurrency {CLIENTS} --seed {seed}"
-            start(Wishes("all", group, seconds, CLIENTS, "dev", 3, "", "", seed, "", "", "", runs, command))
+            start(RunOptions("all", group, seconds, CLIENTS, "dev", 3, "", "", seed, "", "", "", runs, command))
             (directory,) = set(runs.glob("*")) - before
             found.append(json.loads((directory / "results.json").read_text("utf-8")))
-    answers: set[Answer] = {one["verdict"] for one in found}
-    worst: Answer = "refuted" if "refuted" in answers else "unknown" if "unknown" in answers else "ok"
+    verdicts: set[Validity] = {item["verdict"] for item in found}
+    worst: Validity = "refuted" if "refuted" in verdicts else "unknown" if "unknown" in verdicts else "ok"
     return worst, "\n".join([*HEAD, *rows(found)])
 
 
@@ -46,19 +46,19 @@ def rows(results: Sequence[dict[str, Any]]) -> list[str]:
     """Return one row per kind of fault. Its operation counts and verdicts cover all runs that included the fault."""
     runs: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     outages: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
-    for one in results:
-        for fault in one["availability"]:
-            runs[fault["name"]].append(one)
+    for result in results:
+        for fault in result["availability"]:
+            runs[fault["name"]].append(result)
             outages[fault["name"]].append(fault)
     lines = []
     for name in filter(runs.__contains__, NEMESES):
-        counts = [one["counts"] for one in runs[name]]
-        verdicts = sorted({one["verdict"] for one in runs[name]})
-        healed = [one["after_heal_s"] for one in outages[name] if one["after_heal_s"] is not None]
+        counts = [item["counts"] for item in runs[name]]
+        verdicts = sorted({item["verdict"] for item in runs[name]})
+        healed = [item["after_heal_s"] for item in outages[name] if item["after_heal_s"] is not None]
         lines.append(
-            f"| {name} | {sum(one['times'] for one in outages[name])} | {len(runs[name])} "
-            f"| {sum(sum(one.values()) for one in counts):,} | {sum(one['info'] for one in counts):,} | {', '.join(verdicts)} "
-            f"| {statistics.median(one['median_s'] for one in outages[name]):.2f} s "
-            f"| {max(one['longest_s'] for one in outages[name]):.2f} s | {max(healed, default=0.0):.2f} s |"
+            f"| {name} | {sum(item['times'] for item in outages[name])} | {len(runs[name])} "
+            f"| {sum(sum(count.values()) for count in counts):,} | {sum(count['info'] for count in counts):,} | {', '.join(verdicts)} "
+            f"| {statistics.median(item['median_s'] for item in outages[name]):.2f} s "
+            f"| {max(item['longest_s'] for item in outages[name]):.2f} s | {max(healed, default=0.0):.2f} s |"
         )
     return lines

@@ -20,8 +20,8 @@ from chaos.toxiproxy.launch import start_server
 from chaos.toxiproxy.mesh import Mesh
 from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
-from raftkv.cli.children import search_path
-from raftkv.cli.topology import LOOPBACK, free_layout
+from raftkv.admin.children import search_path
+from raftkv.admin.topology import LOOPBACK, free_layout
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 
@@ -30,7 +30,7 @@ Ability: TypeAlias = Literal["processes", "links", "disk", "clock", "power", "me
 power failures, membership changes, version changes, or administrative commands.
 """
 CONVERGED_WITHIN_S: Final = 90.0
-SMALL: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
+SMALL_SIZES: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
 """Small sizes, so that segments roll, snapshots are written and the log is compacted during a run.
 
 They also help the power failure library, which copies whole files.
@@ -58,7 +58,7 @@ class Target(Protocol):
         """Wait for a leader and return its index."""
         ...
 
-    def others(self, place: int) -> list[int]:
+    def others(self, node: int) -> list[int]:
         """Return the present members other than ``node``."""
         ...
 
@@ -67,31 +67,31 @@ class Target(Protocol):
         """The proxies between the nodes and from clients to nodes. Requires the ability ``links``."""
         ...
 
-    def kill(self, *places: int) -> None:
+    def kill(self, *indexes: int) -> None:
         """Kill nodes with SIGKILL. This and the next four methods require the ability ``processes``."""
         ...
 
-    def stop(self, place: int) -> None:
+    def stop(self, node: int) -> None:
         """Send SIGTERM to a node and wait for it to exit."""
         ...
 
-    def start(self, place: int) -> None:
+    def start(self, node: int) -> None:
         """Start a node that is down."""
         ...
 
-    def pause(self, place: int) -> None:
+    def pause(self, node: int) -> None:
         """Freeze a node's process."""
         ...
 
-    def resume(self, place: int) -> None:
+    def resume(self, node: int) -> None:
         """Resume a paused node."""
         ...
 
-    def status(self, place: int) -> dict[str, str] | None:
+    def status(self, node: int) -> dict[str, str] | None:
         """Return a node's role and term from RAFT.STATUS, or None if it does not reply."""
         ...
 
-    def ask(self, place: int, *words: str) -> Any:
+    def execute(self, node: int, *args: str) -> Any:
         """Send a command to a node and return the reply."""
         ...
 
@@ -112,7 +112,7 @@ class Target(Protocol):
     def close(self) -> None: ...
 
 
-class Processes:
+class LocalCluster:
     """A cluster that the run starts, with one process per node. For network faults, every link goes through a
     toxiproxy.
     """
@@ -121,7 +121,7 @@ class Processes:
 
     def __init__(
         self, directory: Path, nodes: int, wanted: frozenset[Ability], rng: Random, toxiproxy: str = "",
-        patch: str = "", other: str = "", patience_s: float = CONVERGED_WITHIN_S, **settings: object,
+        patch: str = "", other: str = "", timeout_s: float = CONVERGED_WITHIN_S, **settings: object,
     ) -> None:  # fmt: skip
         """Start the cluster and wait until it is ready.
 
@@ -133,14 +133,16 @@ class Processes:
         """
         self.abilities: frozenset[Ability] = wanted | {"processes", "commands"}
         self.rng = rng
-        self.patience_s = patience_s
+        self.timeout_s = timeout_s
         spares = SPARES if "members" in wanted else 0
-        usual = {name: getattr(Settings(), name) for name in ("election_timeout_ms", "heartbeat_ms")}
+        default_timeouts = {name: getattr(Settings(), name) for name in ("election_timeout_ms", "heartbeat_ms")}
         eventual = {"eventual": str(EVENTUAL_DATABASE)}
         if wanted & {"power", "disk"}:
             eventual["eventual_fsync"] = "always"  # by default, the last second of writes may be lost
         self.cluster = Cluster(
-            free_layout(nodes + spares, directory), spares, **{**SMALL, **usual, **eventual, **settings}
+            free_layout(nodes + spares, directory),
+            spares,
+            **{**SMALL_SIZES, **default_timeouts, **eventual, **settings},
         )
         self.names: Sequence[str] = [member.node_id for member in self.cluster.members]
         self.user, self.password = "", self.cluster.password
@@ -149,11 +151,11 @@ class Processes:
         self._mesh: Mesh | None = None
         self._proxy: subprocess.Popen[bytes] | None = None
         self._powers: list[Power] = []
-        self.disks = [FailingDisk(directory / f"disk{place}") for place in range(nodes + spares)]
-        self.clocks = [JumpingClock(directory / f"clock{place}") for place in range(nodes + spares)]
-        for place, (disk, clock) in enumerate(zip(self.disks, self.clocks, strict=True)):
+        self.disks = [FailingDisk(directory / f"disk{node}") for node in range(nodes + spares)]
+        self.clocks = [JumpingClock(directory / f"clock{node}") for node in range(nodes + spares)]
+        for node, (disk, clock) in enumerate(zip(self.disks, self.clocks, strict=True)):
             patches = [patch, disk.patch if "disk" in wanted else "", clock.patch if "clock" in wanted else ""]
-            self.cluster.patches[place] = "\n".join(filter(None, patches))
+            self.cluster.patches[node] = "\n".join(filter(None, patches))
         directory.mkdir(parents=True, exist_ok=True)
         try:
             self._prepare(directory, toxiproxy)
@@ -169,17 +171,17 @@ class Processes:
             url = toxiproxy
             if not url:
                 self._proxy, url = start_server(directory)
-            peers = {one.node_id: f"{LOOPBACK}:{one.peer_port}" for one in cluster.members}
+            peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in cluster.members}
             self._mesh = mesh = Mesh(url, peers, dict(zip(self.names, cluster.addresses, strict=True)))
             self.addresses = [mesh.clients[name] for name in self.names]
-            for place, name in enumerate(self.names):
-                cluster.variables.setdefault(place, {})["RAFTKV_PEER_ROUTES"] = mesh.routes(name)
+            for node, name in enumerate(self.names):
+                cluster.extra_env.setdefault(node, {})["RAFTKV_PEER_ROUTES"] = mesh.routes(name)
         if "power" in self.abilities:
             library = build(directory)
-            for place, member in enumerate(cluster.members):
+            for node, member in enumerate(cluster.members):
                 member.directory.mkdir(parents=True, exist_ok=True)
                 self._powers.append(Power(library, member.data))
-                cluster.variables.setdefault(place, {}).update(self._powers[place].environment())
+                cluster.extra_env.setdefault(node, {}).update(self._powers[node].environment())
 
     # ------------------------------------------------------------ nodes
     @property
@@ -191,62 +193,62 @@ class Processes:
         assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
         return self._mesh
 
-    def kill(self, *places: int) -> None:
-        self.cluster.kill(*places)
+    def kill(self, *indexes: int) -> None:
+        self.cluster.kill(*indexes)
 
-    def stop(self, place: int) -> None:
-        self.cluster.stop(place)
+    def stop(self, node: int) -> None:
+        self.cluster.stop(node)
 
-    def start(self, place: int) -> None:
-        self.cluster.start(place)
+    def start(self, node: int) -> None:
+        self.cluster.start(node)
 
-    def pause(self, place: int) -> None:
-        self.cluster.pause(place)
+    def pause(self, node: int) -> None:
+        self.cluster.pause(node)
 
-    def resume(self, place: int) -> None:
-        self.cluster.resume(place)
+    def resume(self, node: int) -> None:
+        self.cluster.resume(node)
 
     def leader(self) -> int:
-        return self.cluster.leader(self.patience_s)
+        return self.cluster.leader(self.timeout_s)
 
-    def others(self, place: int) -> list[int]:
-        return [one for one in self.present if one != place]
+    def others(self, node: int) -> list[int]:
+        return [item for item in self.present if item != node]
 
-    def status(self, place: int) -> dict[str, str] | None:
-        return self.cluster.status(place, "role", "term")
+    def status(self, node: int) -> dict[str, str] | None:
+        return self.cluster.status(node, "role", "term")
 
-    def ask(self, place: int, *words: str) -> Any:
-        with self.cluster.connect(place) as connection:
-            return connection.ask(*words)
+    def execute(self, node: int, *args: str) -> Any:
+        with self.cluster.connect(node) as connection:
+            return connection.request(*args)
 
     # ------------------------------------------------------------ membership
-    def add(self, place: int | None = None, replaces: int | None = None) -> int:
+    def add(self, node: int | None = None, replaces: int | None = None) -> int:
         """Add a node with an empty data directory, wait until it is a voter, and return its index. By default a spare
         is used.
         """
         cluster = self.cluster
-        if place is None:
-            place = self.rng.choice(sorted(cluster.absent))
-        process, member = cluster.processes[place], cluster.members[place]
+        if node is None:
+            node = self.rng.choice(sorted(cluster.absent))
+        process, member = cluster.processes[node], cluster.members[node]
         if process is not None:  # a former member
-            cluster.kill(place)
+            cluster.kill(node)
             shutil.rmtree(member.data)
-        cluster.join(place)
-        words = ["RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}"]
+        cluster.join(node)
+        args = ["RAFT.ADD", member.node_id, f"{LOOPBACK}:{member.peer_port}"]
         if replaces is not None:
-            words += ["REPLACES", self.names[replaces]]
-        self._change(words, len(self.present))
+            args += ["REPLACES", self.names[replaces]]
+        self._change(args, len(self.present))
         if replaces is not None:
             cluster.absent.add(replaces)
-        wait_until(self._all_vote, f"{member.node_id} is a voter", self.patience_s)
-        return place
+        wait_until(self._all_vote, f"{member.node_id} is a voter", self.timeout_s)
+        return node
 
-    def remove(self, place: int) -> None:
+    def remove(self, node: int) -> None:
         """Remove a member. Its process keeps running, so that clients keep trying to write to it."""
-        self._change(["RAFT.REMOVE", self.names[place]], len(self.present) - 1)
-        self.cluster.absent.add(place)
+        self._change(["RAFT.REMOVE", self.names[node]], len(self.present) - 1)
+        self.cluster.absent.add(node)
 
-    def _change(self, words: list[str], members: int) -> None:
+    def _change(self, args: list[str], members: int) -> None:
         """Retry a membership change until it is acknowledged or the leader reports ``members`` members."""
 
         def done() -> bool:
@@ -255,56 +257,56 @@ class Processes:
             if status.get("members") == str(members) and status.get("changing") == "0":
                 return True
             try:
-                self.ask(leader, *words)
+                self.execute(leader, *args)
             except RaftKVError as error:
                 if error.code not in {"TRYAGAIN", "CLUSTERDOWN", "UNKNOWN"}:
                     raise
                 return False
             return True
 
-        wait_until(done, " ".join(words), self.patience_s)
+        wait_until(done, " ".join(args), self.timeout_s)
 
     # ------------------------------------------------------------ versions and power
-    def restart(self, place: int, *, other: bool) -> None:
+    def restart(self, node: int, *, other: bool) -> None:
         """Stop a node gracefully and restart it with the other version, or with this version if ``other`` is false."""
-        self.cluster.stop(place)
-        self.cluster.variables.setdefault(place, {}).update(search_path(Path(self._other) if other else None))
-        self.cluster.start(place)
-        self.cluster.wait_ready(self.patience_s)
+        self.cluster.stop(node)
+        self.cluster.extra_env.setdefault(node, {}).update(search_path(Path(self._other) if other else None))
+        self.cluster.start(node)
+        self.cluster.wait_ready(self.timeout_s)
 
     def cut_power(self) -> None:
         """Simulate a power failure of all nodes at once, discarding unsynced writes."""
         running = self.cluster.running
         self.cluster.kill(*running)
-        for place in running:
-            self._powers[place].cut()
+        for node in running:
+            self._powers[node].cut()
 
     # ------------------------------------------------------------ afterwards
     def heal(self) -> None:
         if self._mesh is not None:
             self._mesh.heal()
         for disk, clock in zip(self.disks, self.clocks, strict=True):
-            disk.works()
-            clock.jumps(0)
-        for place in sorted(self.cluster.paused):
-            self.cluster.resume(place)
+            disk.heal()
+            clock.set_offset(0)
+        for node in sorted(self.cluster.paused):
+            self.cluster.resume(node)
         self.cluster.start_all()
-        self.cluster.wait_ready(self.patience_s)
-        wait_until(self._all_vote, "every member is a voter", self.patience_s)
+        self.cluster.wait_ready(self.timeout_s)
+        wait_until(self._all_vote, "every member is a voter", self.timeout_s)
 
     def _all_vote(self) -> bool:
         """Return whether every member is a voter. A new or repaired node already serves reads while it is a learner."""
-        found = [self.cluster.status(place) or {} for place in self.present]
-        return all(one.get("voters") == str(len(found)) and one.get("changing") == "0" for one in found)
+        found = [self.cluster.status(node) or {} for node in self.present]
+        return all(item.get("voters") == str(len(found)) and item.get("changing") == "0" for item in found)
 
     def settle(self) -> None:
-        self.cluster.wait_converged(self.patience_s)
+        self.cluster.wait_converged(self.timeout_s)
 
     def save_logs(self, folder: Path) -> list[str]:
-        there = [member for member in self.cluster.members if member.log.exists()]
-        for member in there:
+        with_logs = [member for member in self.cluster.members if member.log.exists()]
+        for member in with_logs:
             shutil.copy(member.log, folder / f"{member.node_id}.log")
-        return [member.node_id for member in there]
+        return [member.node_id for member in with_logs]
 
     def close(self) -> None:
         self.cluster.close()

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from chaos import jepsen
+from chaos.checkers.models import CheckResult, Validity, check_history, overall_validity
 from chaos.history import parse, read_text
-from chaos.judges import Answer, Finding, answer_of, judge
 
 SHOWN_MAX = 5
 _LINE_MAX = 1000
@@ -29,35 +29,35 @@ def print_verdict(directory: Path) -> None:
     counts = found["counts"]
     print(f"{sum(counts.values()):,} operations, {counts['fail']:,} failed, {counts['info']:,} indeterminate")
     print(f"{len(found['faults'])} faults; longest time without an acknowledged write {found['longest_gap_s']:.1f} s")
-    for one in found["checks"]:
-        print(f"  {one['verdict']:8} {one['name']}: {one['about']}" + (f" ({one['note']})" if one["note"] else ""))
-    for one in found["violations"][:SHOWN_MAX]:
-        print(f"  {one['key']}: {one['reason']}")
+    for item in found["checks"]:
+        print(f"  {item['verdict']:8} {item['name']}: {item['about']}" + (f" ({item['note']})" if item["note"] else ""))
+    for item in found["violations"][:SHOWN_MAX]:
+        print(f"  {item['key']}: {item['reason']}")
     print(f"{found['verdict'].upper()}  {directory / 'report.html'}")
     if found["verdict"] != "ok":
         print(f"reproduce with: {found['command']}")
 
 
-def judge_file(path: Path, within_s: float) -> Answer:
+def check_file(path: Path, within_s: float) -> Validity:
     """Check a saved history in raftkv's or Jepsen's format. Raise OSError or ValueError if the file is unreadable."""
     text = read_text(path)
     is_edn = path.suffix.lower() == ".edn" or _EDN_START.match(text)
     operations = jepsen.operations(text) if is_edn else parse(text, strict=True)
     if not operations:
         raise ValueError("the file has no events")
-    findings = judge(operations, within_s)
-    for one in findings:
-        print_finding(one)
-    answer = answer_of(findings)
-    outcomes = Counter(one.outcome for one in operations)
+    check_results = check_history(operations, within_s)
+    for result in check_results:
+        print_result(result)
+    validity = overall_validity(check_results)
+    outcomes = Counter(operation.outcome for operation in operations)
     print(
-        f"{answer.upper()}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
-        f"{outcomes['info']:,} indeterminate); {_MEANINGS[answer]}"
+        f"{validity.upper()}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
+        f"{outcomes['info']:,} indeterminate); {_MEANINGS[validity]}"
     )
-    return answer
+    return validity
 
 
-def print_finding(one: Finding) -> None:
+def print_result(one: CheckResult) -> None:
     """Print the result for one model, its first violations, and the keys that could not be checked."""
     print(f"{one.answer:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
     for violation in one.violations[:SHOWN_MAX]:
@@ -72,4 +72,4 @@ def _printable(text: str) -> str:
     """Escape what a terminal would interpret or cannot encode, and shorten a very long line."""
     if len(text) > _LINE_MAX:
         text = f"{text[: _LINE_MAX // 2]} ... {text[-_LINE_MAX // 2 :]}"
-    return "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+    return "".join(item if item.isprintable() else ascii(item)[1:-1] for item in text)

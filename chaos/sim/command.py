@@ -35,7 +35,9 @@ def sim(
         ),
     ] = None,
     clients: Annotated[int | None, typer.Option("--clients", help="Maximum number of clients in a run.")] = None,
-    storm: Annotated[float | None, typer.Option("--storm", metavar="SECONDS", help="Duration of the fault phase.")] = None,
+    storm: Annotated[
+        float | None, typer.Option("--storm", metavar="SECONDS", help="Duration of the fault phase.")
+    ] = None,
     faults: Annotated[
         str | None, typer.Option("--faults", metavar="1-3,7", help="Only these faults, by their number in the trace.")
     ] = None,
@@ -64,15 +66,15 @@ def sim(
 
     Exits with code 1 if a violation is found. The failing run is shrunk and printed with the command that replays it.
     """
-    from chaos.sim import plan, search
+    from chaos.sim.explore import plan, search
 
-    plan.within("--jobs", jobs, 1, plan.JOBS_MAX)
-    chosen = plan.Choice(
+    plan.check_range("--jobs", jobs, 1, plan.JOBS_MAX)
+    chosen = plan.PlanSet(
         plan.parse_seeds(seeds), tuple(plan.parse_profiles(profile)), nodes, tuple(off or ()), clients, storm,
         None if faults is None else plan.parse_faults(faults), engine,
     )  # fmt: skip
-    plan.within("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
-    plan.within("--trace-lines", trace_lines, 1, plan.TRACE_LINES_MAX)
-    show = search.Show(trace=trace_lines if trace else 0, hashes=hashes, guards=guards, coverage=coverage)
+    plan.check_range("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
+    plan.check_range("--trace-lines", trace_lines, 1, plan.TRACE_LINES_MAX)
+    show = search.OutputOptions(trace=trace_lines if trace else 0, hashes=hashes, guards=guards, coverage=coverage)
     found = search.search(chosen, show, first=first, shrink_runs=shrink, jobs=jobs)
     raise typer.Exit(1 if found else 0)

@@ -20,7 +20,7 @@ class Profile:
     name: str
     summary: str
     faults: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
-    """The weight of each kind of fault (see :mod:`chaos.sim.faults`)."""
+    """The weight of each kind of fault (see :mod:`chaos.sim.faults.basic`)."""
     fault_gap_s: float = 0.8
     """Mean time between two faults."""
     storm_s: float = 10.0
@@ -66,7 +66,7 @@ class Profile:
     pipelines: int = 0
     """Plain clients that pipeline their writes through one node."""
     maxmemory: int = 0
-    """The memory limit in bytes. It enables the clients of :mod:`chaos.sim.memory`; other clients expect no
+    """The memory limit in bytes. It enables the clients of :mod:`chaos.sim.workloads.memory`; other clients expect no
     eviction.
     """
     think_s: float = 0.1
@@ -78,7 +78,7 @@ class Profile:
     scripts: bool = False
     """Whether clients write through Lua scripts."""
     mixed: bool = False
-    """Whether members allow different cluster versions (:mod:`chaos.sim.upgrades`)."""
+    """Whether members allow different cluster versions (:mod:`chaos.sim.workloads.upgrades`)."""
     toil: float = 0.0
     """The share of entries that are long commands, which keep every node busy for up to a few seconds."""
     large_share: float = 0.0
@@ -98,8 +98,8 @@ class Profile:
     """Whether a leader change during the run is a violation."""
 
     @property
-    def has_homes(self) -> bool:
-        """Whether nodes run the server layer (:mod:`chaos.sim.home`), which relies on TCP's ordered, lossless
+    def needs_server_layer(self) -> bool:
+        """Whether nodes run the server layer (:mod:`chaos.sim.cluster.server_layer`), which relies on TCP's ordered, lossless
         delivery.
         """
         return bool(self.waiting or self.publishers or self.pipelines)
@@ -157,4 +157,4 @@ _ALL: Final = (
     Profile("storm", "everything at once", {**_NETWORK, **_CRASHES, "transfer": 3, "clock_jump": 1, "slow_disk": 2, "disk_full": 1}, 0.5, snapshot_entries=40, retain_bytes=1024, hold_bytes=2048, clock_rate=0.05, duplicates=0.02, reorder=0.05, loss=0.01),
 )  # fmt: skip
 
-PROFILES: Final[dict[str, Profile]] = {one.name: one for one in _ALL}
+PROFILES: Final[dict[str, Profile]] = {profile.name: profile for profile in _ALL}

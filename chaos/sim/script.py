@@ -16,7 +16,7 @@ the expected output, up to an empty line::
 
 ``n1 -> n2`` is a message that n1 sends, and ``n1 => n2`` a message that arrives, with its effects indented below it.
 Other lines show a node's new state, a reply to a client, or ``VIOLATION`` with the broken safety property
-(:mod:`chaos.sim.checks`). ``5/1`` means log entry 5, of term 1.
+(:mod:`chaos.sim.checkers.invariants`). ``5/1`` means log entry 5, of term 1.
 
 Nothing happens on its own. A message stays in flight until the script delivers or drops it, and clocks stand still
 until ``advance`` or another verb moves them. Syncs complete immediately unless the disk is stalled. The first entry of
@@ -39,8 +39,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from chaos.sim.verbs import VERBS, Arguments, Script, ScriptError
-from chaos.sim.world import pinned
+from chaos.sim.scripted.verbs import VERBS, Arguments, Script, ScriptError
+from chaos.sim.simulation import pinned
 
 RULE: Final = "----"
 NOTE_LINES: Final = 60

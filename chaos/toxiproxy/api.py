@@ -21,7 +21,7 @@ T = TypeVar("T")
 Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class RefusedError(Exception):
+class ApiError(Exception):
     """An error that is sent to the client as a JSON response with this HTTP status."""
 
     def __init__(self, status: HTTPStatus, message: str) -> None:
@@ -55,11 +55,11 @@ class Api:
     def __init__(self, seed: int) -> None:
         self.proxies: dict[str, Proxy] = {}
         self._seed = seed
-        self._changing = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def application(self) -> web.Application:
         """Build the aiohttp application with all routes."""
-        app = web.Application(middlewares=[self._answer])
+        app = web.Application(middlewares=[self._middleware])
         app.add_routes(
             [
                 web.get("/version", self._version),
@@ -82,16 +82,16 @@ class Api:
         return app
 
     @web.middleware
-    async def _answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Handle one request at a time, and convert errors to JSON responses."""
         if request.headers.get("User-Agent", "").startswith("Mozilla/"):
             # Reject browsers: any web page could make one send requests to this port.
             return web.Response(status=HTTPStatus.FORBIDDEN, text="User agent not allowed\n")
         await request.read()  # read before taking the lock, so that a slow client blocks no other
         try:
-            async with self._changing:
+            async with self._lock:
                 return await handler(request)
-        except RefusedError as error:
+        except ApiError as error:
             return _json({"error": error.message, "status": error.status}, error.status)
 
     # ------------------------------------------------------------------ all proxies
@@ -99,7 +99,7 @@ class Api:
         return _json({"version": VERSION})
 
     async def _list(self, _request: web.Request) -> web.Response:
-        return _json({name: proxy.shown() for name, proxy in self.proxies.items()})
+        return _json({name: proxy.to_json() for name, proxy in self.proxies.items()})
 
     async def _reset(self, _request: web.Request) -> web.Response:
         for proxy in self.proxies.values():
@@ -112,56 +112,60 @@ class Api:
     async def _populate(self, request: web.Request) -> web.Response:
         bodies = await _body(request, list[ProxyBody])
         proxies = await self.populate(bodies)
-        return _json({"proxies": [proxy.shown() for proxy in proxies]}, HTTPStatus.CREATED)
+        return _json({"proxies": [proxy.to_json() for proxy in proxies]}, HTTPStatus.CREATED)
 
     async def populate(self, bodies: list[ProxyBody]) -> list[Proxy]:
         """Create these proxies, replacing existing proxies of the same name unless their addresses are unchanged."""
-        new = [self._made(body, f" at proxy {number}") for number, body in enumerate(bodies, 1)]
-        if twice := {one.name for one in new if sum(one.name == other.name for other in new) > 1}:
-            raise RefusedError(HTTPStatus.BAD_REQUEST, f"bad request body: {', '.join(sorted(twice))} is there twice")
+        new = [self._build_proxy(body, f" at proxy {number}") for number, body in enumerate(bodies, 1)]
+        if twice := {proxy.name for proxy in new if sum(proxy.name == other.name for other in new) > 1}:
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"bad request body: {', '.join(sorted(twice))} is there twice")
         for body, proxy in zip(bodies, new, strict=True):
             old = self.proxies.get(proxy.name)
-            if old is not None and old.upstream == proxy.upstream and proxy.listen in (old.asked, old.listen):
+            if (
+                old is not None
+                and old.upstream == proxy.upstream
+                and proxy.listen in (old.configured_listen, old.listen)
+            ):
                 continue
             if old is not None:
                 old.stop()
             self.proxies[proxy.name] = proxy
             if body.enabled is not False:
                 await _start(proxy)
-        return [self.proxies[one.name] for one in new]
+        return [self.proxies[proxy.name] for proxy in new]
 
     async def _create(self, request: web.Request) -> web.Response:
         body = await _body(request, ProxyBody)
-        proxy = self._made(body)
+        proxy = self._build_proxy(body)
         if proxy.name in self.proxies:
-            raise RefusedError(HTTPStatus.CONFLICT, "proxy already exists")
+            raise ApiError(HTTPStatus.CONFLICT, "proxy already exists")
         if body.enabled is not False:
             await _start(proxy)
         self.proxies[proxy.name] = proxy
-        return _json(proxy.shown(), HTTPStatus.CREATED)
+        return _json(proxy.to_json(), HTTPStatus.CREATED)
 
-    def _made(self, body: ProxyBody, where: str = "") -> Proxy:
+    def _build_proxy(self, body: ProxyBody, where: str = "") -> Proxy:
         for field in ("name", "upstream"):
             if not getattr(body, field):
-                raise RefusedError(HTTPStatus.BAD_REQUEST, f"missing required field: {field}{where}")
+                raise ApiError(HTTPStatus.BAD_REQUEST, f"missing required field: {field}{where}")
         return _proxy(body.name, body.listen or "127.0.0.1:0", body.upstream or "", self._seed)
 
     # ------------------------------------------------------------------ one proxy
     def _proxy(self, request: web.Request) -> Proxy:
         proxy = self.proxies.get(request.match_info["proxy"])
         if proxy is None:
-            raise RefusedError(HTTPStatus.NOT_FOUND, "proxy not found")
+            raise ApiError(HTTPStatus.NOT_FOUND, "proxy not found")
         return proxy
 
     async def _show(self, request: web.Request) -> web.Response:
-        return _json(self._proxy(request).shown())
+        return _json(self._proxy(request).to_json())
 
     async def _update(self, request: web.Request) -> web.Response:
         proxy = self._proxy(request)
         body = await _body(request, ProxyBody)
         listen, upstream = body.listen or proxy.listen, body.upstream or proxy.upstream
         enabled = proxy.enabled if body.enabled is None else body.enabled
-        if listen not in (proxy.listen, proxy.asked) or upstream != proxy.upstream:
+        if listen not in (proxy.listen, proxy.configured_listen) or upstream != proxy.upstream:
             changed = _proxy(proxy.name, listen, upstream, self._seed)
             changed.toxics = proxy.toxics
             proxy.stop()
@@ -170,7 +174,7 @@ class Api:
             await _start(proxy)
         else:
             proxy.stop()
-        return _json(proxy.shown())
+        return _json(proxy.to_json())
 
     async def _delete(self, request: web.Request) -> web.Response:
         proxy = self._proxy(request)
@@ -183,7 +187,7 @@ class Api:
         proxy = self._proxy(request)
         toxic = proxy.toxics.get(request.match_info["toxic"])
         if toxic is None:
-            raise RefusedError(HTTPStatus.NOT_FOUND, "toxic not found")
+            raise ApiError(HTTPStatus.NOT_FOUND, "toxic not found")
         return proxy, toxic
 
     async def _list_toxics(self, request: web.Request) -> web.Response:
@@ -192,22 +196,20 @@ class Api:
     async def _create_toxic(self, request: web.Request) -> web.Response:
         proxy = self._proxy(request)
         body = await _body(request, ToxicBody)
-        stream = next((one for one in DIRECTIONS if one == body.stream.lower()), None)
+        stream = next((direction for direction in DIRECTIONS if direction == body.stream.lower()), None)
         if stream is None:
-            raise RefusedError(
-                HTTPStatus.BAD_REQUEST, f"stream was invalid: {body.stream!r}; it is upstream or downstream"
-            )
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"stream was invalid: {body.stream!r}; it is upstream or downstream")
         if body.type not in TYPES:
-            raise RefusedError(
-                HTTPStatus.BAD_REQUEST, f"invalid toxic type: {body.type!r}; there are {', '.join(TYPES)}"
-            )
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"invalid toxic type: {body.type!r}; there are {', '.join(TYPES)}")
         name = body.name or f"{body.type}_{body.stream}"
         if name in proxy.toxics:
-            raise RefusedError(HTTPStatus.CONFLICT, "toxic already exists")
+            raise ApiError(HTTPStatus.CONFLICT, "toxic already exists")
         toxicity = 1.0 if body.toxicity is None else body.toxicity
-        made = _valid(lambda: Toxic(behaviour(body.type, body.attributes or {}), name, body.type, stream, toxicity))
-        proxy.put_toxic(made)
-        return _json(made)
+        toxic = _validated(
+            lambda: Toxic(behaviour(body.type, body.attributes or {}), name, body.type, stream, toxicity)
+        )
+        proxy.put_toxic(toxic)
+        return _json(toxic)
 
     async def _show_toxic(self, request: web.Request) -> web.Response:
         return _json(self._toxic(request)[1])
@@ -216,7 +218,7 @@ class Api:
         proxy, toxic = self._toxic(request)
         body = await _body(request, ToxicBody)
         toxicity = toxic.toxicity if body.toxicity is None else body.toxicity
-        changed = _valid(lambda: toxic.changed(body.attributes or {}, toxicity))
+        changed = _validated(lambda: toxic.changed(body.attributes or {}, toxicity))
         proxy.put_toxic(changed)
         return _json(changed)
 
@@ -230,18 +232,18 @@ def _json(value: object, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
     return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
-def _valid(made: Callable[[], T]) -> T:
+def _validated(build: Callable[[], T]) -> T:
     """Return ``build()``, converting a ValueError into a 400 response."""
     try:
-        return made()
+        return build()
     except ValueError as error:  # includes msgspec's errors
-        raise RefusedError(HTTPStatus.BAD_REQUEST, f"bad request body: {error}") from None
+        raise ApiError(HTTPStatus.BAD_REQUEST, f"bad request body: {error}") from None
 
 
 async def _body(request: web.Request, kind: type[T]) -> T:
     """Decode the request body as JSON, regardless of its Content-Type."""
     data = await request.read()
-    return _valid(lambda: decode_body(data, kind))
+    return _validated(lambda: decode_body(data, kind))
 
 
 def decode_body(text: bytes | str, kind: type[T]) -> T:
@@ -265,7 +267,7 @@ def _refuse_constant(name: str) -> None:
 
 
 def _proxy(name: str, listen: str, upstream: str, seed: int) -> Proxy:
-    return _valid(lambda: Proxy(name, listen, upstream, seed))
+    return _validated(lambda: Proxy(name, listen, upstream, seed))
 
 
 async def _start(proxy: Proxy) -> None:
@@ -273,4 +275,4 @@ async def _start(proxy: Proxy) -> None:
         await proxy.start()
     except OSError as error:
         message = f"{proxy.name} cannot listen on {proxy.listen}: {error.strerror or error}"
-        raise RefusedError(HTTPStatus.INTERNAL_SERVER_ERROR, message) from None
+        raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, message) from None

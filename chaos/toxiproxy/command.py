@@ -20,9 +20,7 @@ def toxiproxy(
     ] = None,
     seed: Annotated[
         int | None,
-        typer.Option(
-            "--seed", help="Random seed for toxicity and jitter. By default a seed is chosen and printed."
-        ),
+        typer.Option("--seed", help="Random seed for toxicity and jitter. By default a seed is chosen and printed."),
     ] = None,
 ) -> None:
     """Run TCP proxies that inject network faults: latency, bandwidth limits, partitions and broken connections.

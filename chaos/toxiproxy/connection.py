@@ -15,14 +15,14 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Final, cast
 
-from chaos.toxiproxy.stages import Data, Outlet, Pipe, Stage
+from chaos.toxiproxy.stages import Data, Pipe, Sink, Stage
 from chaos.toxiproxy.toxics import Direction, Toxic
 
 RESET: Final = struct.pack("ii", 1, 0)
 """The SO_LINGER value that makes closing a socket send a TCP reset."""
 
 
-class End(asyncio.Protocol):
+class Endpoint(asyncio.Protocol):
     """One of the two sockets of a connection. It is the sink for the data that the other socket receives."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
@@ -31,11 +31,11 @@ class End(asyncio.Protocol):
         self.finished = False
         """Whether the write side is closed, so that nothing more is written."""
         self.closed = False
-        self.onward: Outlet
+        self.next_sink: Sink
         """The sink for the data that this socket receives."""
         self.transport: asyncio.Transport | None = None
         self._changed = changed
-        self._room = asyncio.Event()
+        self._writable = asyncio.Event()
         self._early: list[Data] = []
         self.put: Callable[[Data], object] = self._early.append
 
@@ -52,31 +52,31 @@ class End(asyncio.Protocol):
         self.resume_writing()
 
     def data_received(self, data: bytes) -> None:
-        self.onward.put(data)
+        self.next_sink.put(data)
 
     def eof_received(self) -> bool:
-        self.onward.end()
+        self.next_sink.end()
         return True  # keep the write side open
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self.closed = self.finished = True
         self.put = _drop
-        self.onward.end()
+        self.next_sink.end()
         self.resume_writing()
 
     def pause_writing(self) -> None:
         self.full = True
-        self._room.clear()
+        self._writable.clear()
         self._changed()
 
     def resume_writing(self) -> None:
         self.full = False
-        self._room.set()
+        self._writable.set()
         self._changed()
 
     # ------------------------------------------------------------ called by the streams
-    async def room(self) -> None:
-        await self._room.wait()
+    async def wait_writable(self) -> None:
+        await self._writable.wait()
 
     def end(self) -> None:
         """Close the write side after the data that was already written."""
@@ -87,16 +87,16 @@ class End(asyncio.Protocol):
                 self.transport.write_eof()
             self._changed()
 
-    def read(self, wanted: bool) -> None:
+    def set_reading(self, wanted: bool) -> None:
         """Resume or pause reading from the socket."""
         if self.transport is not None and not self.transport.is_closing() and self.transport.is_reading() != wanted:
             (self.transport.resume_reading if wanted else self.transport.pause_reading)()
 
 
-class Way:
+class Stream:
     """One direction of a connection: data flows from ``source`` through the toxics to ``sink``."""
 
-    def __init__(self, source: End, sink: End, seed: str, broken: Callable[[], None]) -> None:
+    def __init__(self, source: Endpoint, sink: Endpoint, seed: str, broken: Callable[[], None]) -> None:
         """Connect ``source`` to ``sink``. ``broken`` is called when a toxic resets the connection."""
         self.closes = False
         """Whether the whole connection, and not only this direction, closes once the buffered data is delivered."""
@@ -106,7 +106,7 @@ class Way:
         self._broken = broken
         self._stages: dict[str, Stage] = {}
         self._tasks: list[asyncio.Task[None]] = []
-        source.onward = sink
+        source.next_sink = sink
 
     def set_toxics(self, toxics: Sequence[Toxic], changed: str = "") -> None:
         """Replace the chain of toxics. Toxics that remain keep their state, and no buffered data is lost."""
@@ -115,29 +115,31 @@ class Way:
         for toxic in toxics:
             rng = Random(f"{self._seed} {toxic.name}")  # noqa: S311 -- must be reproducible; not used for security
             if rng.random() < toxic.toxicity:
-                does = toxic.attributes
-                stage = before.get(toxic.name) or Stage(Pipe(does.holds_bytes, self.regulate), swallows=does.swallows)
+                behaviour = toxic.attributes
+                stage = before.get(toxic.name) or Stage(
+                    Pipe(behaviour.holds_bytes, self.update_flow_control), swallows=behaviour.swallows
+                )
                 if toxic.name == changed or toxic.name not in before:
                     stage.rng, stage.since = rng, asyncio.get_running_loop().time()
                 self._stages[toxic.name] = stage
-        outlet: Outlet = self._sink
+        head: Sink = self._sink
         for stage in reversed(self._stages.values()):
-            stage.onward, outlet = outlet, stage.pipe
-        self._source.onward = outlet
-        self._empty(before)
+            stage.next_sink, head = head, stage.pipe
+        self._source.next_sink = head
+        self._flush_removed(before)
         self._tasks = [
             asyncio.create_task(self._run(toxic, self._stages[toxic.name]))
             for toxic in toxics
             if toxic.name in self._stages
         ]
-        self.regulate()
+        self.update_flow_control()
 
-    def _empty(self, before: dict[str, Stage]) -> None:
+    def _flush_removed(self, before: dict[str, Stage]) -> None:
         """Move the data buffered in removed toxics to the next remaining toxic, or else to the first new toxic or the
         sink.
         """
         new = (stage.pipe for name, stage in self._stages.items() if name not in before)
-        following: Outlet = next(new, self._sink)
+        following: Sink = next(new, self._sink)
         for name, stage in reversed(before.items()):
             if name in self._stages:
                 following = stage.pipe
@@ -145,7 +147,7 @@ class Way:
                 self.closes = True
                 following.end()
             else:
-                stage.pipe.empty_into(following)
+                stage.pipe.flush_to(following)
 
     async def _run(self, toxic: Toxic, stage: Stage) -> None:
         outcome = await toxic.attributes.run(stage)
@@ -153,7 +155,7 @@ class Way:
             self._broken()
             return
         self.closes |= outcome == "close"
-        stage.onward.end()
+        stage.next_sink.end()
 
     def stop(self) -> None:
         """Cancel the toxics' tasks. Buffered data stays in their pipes."""
@@ -161,41 +163,41 @@ class Way:
             task.cancel()
         self._tasks = []
 
-    def regulate(self) -> None:
+    def update_flow_control(self) -> None:
         """Pause reading from the source while the next sink is full, and resume it otherwise."""
-        self._source.read(not self._source.onward.full)
+        self._source.set_reading(not self._source.next_sink.full)
 
 
 class Connection:
     """A client's connection to the proxy, paired with the proxy's connection to the upstream server."""
 
-    def __init__(self, seed: str, toxics: Sequence[Toxic], gone: Callable[[Connection], None]) -> None:
+    def __init__(self, seed: str, toxics: Sequence[Toxic], on_closed: Callable[[Connection], None]) -> None:
         """Create the connection. ``seed`` determines which toxics apply and their random behaviour.
 
         ``on_closed`` is called when both sockets are closed.
         """
-        self._gone = gone
-        self.client, self.server = End(self._settle), End(self._settle)
-        self._ways: dict[Direction, Way] = {
-            "upstream": Way(self.client, self.server, f"{seed} upstream", self.reset),
-            "downstream": Way(self.server, self.client, f"{seed} downstream", self.reset),
+        self._on_closed = on_closed
+        self.client, self.server = Endpoint(self._on_endpoint_changed), Endpoint(self._on_endpoint_changed)
+        self._streams: dict[Direction, Stream] = {
+            "upstream": Stream(self.client, self.server, f"{seed} upstream", self.reset),
+            "downstream": Stream(self.server, self.client, f"{seed} downstream", self.reset),
         }
-        for direction in self._ways:
+        for direction in self._streams:
             self.set_toxics(direction, toxics)
 
     def set_toxics(self, direction: Direction, toxics: Sequence[Toxic], changed: str = "") -> None:
         """Update the toxics of one direction. ``changed`` names the toxic whose timer and random generator
         are reset.
         """
-        self._ways[direction].set_toxics([one for one in toxics if one.stream == direction], changed)
+        self._streams[direction].set_toxics([toxic for toxic in toxics if toxic.stream == direction], changed)
 
-    def _settle(self) -> None:
+    def _on_endpoint_changed(self) -> None:
         """Close the connection or adjust flow control after the state of an endpoint has changed."""
-        upstream, downstream = self._ways["upstream"], self._ways["downstream"]
+        upstream, downstream = self._streams["upstream"], self._streams["downstream"]
         if self.client.closed and self.server.closed:
             upstream.stop()
             downstream.stop()
-            self._gone(self)
+            self._on_closed(self)
         elif (
             (self.client.finished and self.server.finished)
             or (self.server.finished and upstream.closes)
@@ -203,8 +205,8 @@ class Connection:
         ):
             self.close()
         else:
-            upstream.regulate()
-            downstream.regulate()
+            upstream.update_flow_control()
+            downstream.update_flow_control()
 
     def close(self) -> None:
         """Close both sockets after flushing their write buffers."""

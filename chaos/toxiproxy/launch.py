@@ -10,12 +10,12 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Final
 
-from raftkv.cli.children import RAFTKV, search_path
-from raftkv.cli.topology import LOOPBACK, free_ports
+from raftkv.admin.children import RAFTKV, search_path
+from raftkv.admin.topology import LOOPBACK, free_ports
 from raftkv.errors import ConfigError
 
-BEGINS_WITHIN_S: Final = 30.0
-ANSWERS_WITHIN_S: Final = 5.0
+START_TIMEOUT_S: Final = 30.0
+REQUEST_TIMEOUT_S: Final = 5.0
 POLL_S: Final = 0.02
 
 
@@ -27,27 +27,27 @@ def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
     """
     (port,) = free_ports(1)
     shopify = shutil.which("toxiproxy-server")
-    words = [shopify] if shopify else [*RAFTKV, "toxiproxy"]
+    args = [shopify] if shopify else [*RAFTKV, "toxiproxy"]
     path = directory / "toxiproxy.log"
     with path.open("wb") as log:
         process = subprocess.Popen(
-            [*words, "--host", LOOPBACK, "--port", str(port)], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+            [*args, "--host", LOOPBACK, "--port", str(port)], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
             process_group=0, env=os.environ | search_path(),
         )  # fmt: skip
-    deadline = time.monotonic() + BEGINS_WITHIN_S
-    while not _answers(port):
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while not _responds(port):
         if process.poll() is not None or time.monotonic() > deadline:
             process.kill()
             process.wait()
-            said = path.read_text(encoding="utf-8", errors="replace").strip() or "no output"
-            msg = f"{words[0]} did not start listening on {LOOPBACK}:{port}: {said}"
+            output = path.read_text(encoding="utf-8", errors="replace").strip() or "no output"
+            msg = f"{args[0]} did not start listening on {LOOPBACK}:{port}: {output}"
             raise ConfigError(msg)
         time.sleep(POLL_S)
     return process, f"http://{LOOPBACK}:{port}"
 
 
-def _answers(port: int) -> bool:
-    connection = HTTPConnection(LOOPBACK, port, timeout=ANSWERS_WITHIN_S)
+def _responds(port: int) -> bool:
+    connection = HTTPConnection(LOOPBACK, port, timeout=REQUEST_TIMEOUT_S)
     try:
         connection.request("GET", "/version")
         return connection.getresponse().status == 200

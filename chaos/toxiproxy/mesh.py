@@ -18,9 +18,9 @@ from toxiproxy import Proxy, Toxiproxy
 from toxiproxy.api import APIConsumer
 from toxiproxy.exceptions import NotFound, ProxyExists
 
-from raftkv.cli.topology import free_ports
-from raftkv.config_values import is_wildcard, join_address, split_address
+from raftkv.admin.topology import free_ports
 from raftkv.errors import ConfigError
+from raftkv.util.setting_types import is_wildcard, join_address, split_address
 
 CLIENTS: Final = "clients"
 """The name that stands for all clients as the source of a link."""
@@ -53,7 +53,7 @@ class Mesh:
         self._proxies: dict[str, Proxy] = {}
         self._addresses: dict[str, str] = {}
         self._peers = list(peers)
-        self._own = True
+        self._owns_proxies = True
         try:
             for (name, upstream), port in zip(links.items(), ports or free_ports(len(links)), strict=True):
                 self._proxies[name] = self._create(name, upstream, join_address(listen, port))
@@ -86,7 +86,7 @@ class Mesh:
             for name, proxy in mesh._proxies.items()
             if name.startswith(f"{CLIENTS}-to-")
         }
-        mesh._own = False
+        mesh._owns_proxies = False
         return mesh
 
     def _create(self, name: str, upstream: str, listen: str) -> Proxy:
@@ -117,7 +117,7 @@ class Mesh:
     # ------------------------------------------------------------------ faults
     def cut(self, source: str, target: str) -> None:
         """Silently drop the traffic from ``source`` to ``target``. The connections stay open."""
-        self._poison(source, target, "timeout", timeout=0)
+        self._set_toxic(source, target, "timeout", timeout=0)
 
     def reset(self, source: str, target: str) -> None:
         """Close the link's connections and refuse new ones."""
@@ -125,34 +125,34 @@ class Mesh:
 
     def slow(self, source: str, target: str, latency_ms: int, jitter_ms: int = 0) -> None:
         """Delay the traffic from ``source`` to ``target``."""
-        self._poison(source, target, "latency", latency=latency_ms, jitter=jitter_ms)
+        self._set_toxic(source, target, "latency", latency=latency_ms, jitter=jitter_ms)
 
     def throttle(self, source: str, target: str, kb_s: int) -> None:
         """Limit each connection from ``source`` to ``target`` to ``kb_s`` thousand bytes per second."""
-        self._poison(source, target, "bandwidth", rate=kb_s)
+        self._set_toxic(source, target, "bandwidth", rate=kb_s)
 
     def flaky(self, source: str, target: str, bytes_: int) -> None:
         """Close each connection after ``bytes_`` bytes. This is how heavy packet loss appears to a TCP application."""
-        self._poison(source, target, "limit_data", bytes=bytes_)
+        self._set_toxic(source, target, "limit_data", bytes=bytes_)
 
     def heal(self) -> None:
         """Remove all faults. Connections that were cut are closed, because the dropped data is missing from their
         streams.
         """
         closed = []
-        for name, shown in self._shown().items():
+        for name, shown in self._fetch_proxies().items():
             for toxic in shown["toxics"]:
                 self._proxies[name].destroy_toxic(toxic["name"])
             if not shown["enabled"]:
                 self._proxies[name].enable()
                 closed.append(name)
-        if closed and (still := [name for name, shown in self._shown().items() if not shown["enabled"]]):
+        if closed and (still := [name for name, shown in self._fetch_proxies().items() if not shown["enabled"]]):
             msg = f"the toxiproxy at {self._url} cannot listen any more for {', '.join(still)}: their ports were taken"
             raise ConfigError(msg)
 
     def close(self) -> None:
         """Delete the proxies, if this mesh created them."""
-        if not self._own:
+        if not self._owns_proxies:
             return
         self._server()
         for proxy in self._proxies.values():
@@ -168,7 +168,7 @@ class Mesh:
             raise ValueError(msg)
         return self._proxies[name]
 
-    def _poison(self, source: str, target: str, kind: str, **attributes: int) -> None:
+    def _set_toxic(self, source: str, target: str, kind: str, **attributes: int) -> None:
         """Add a toxic to the traffic from ``source`` to ``target``, or update the existing toxic of that type."""
         proxy = self._proxy(source, target)
         if proxy.get_toxic(kind) is None:
@@ -176,8 +176,8 @@ class Mesh:
         else:  # the client library has no method for updates
             APIConsumer.post(f"/proxies/{proxy.name}/toxics/{kind}", json={"attributes": attributes})
 
-    def _shown(self) -> dict[str, dict[str, Any]]:
+    def _fetch_proxies(self) -> dict[str, dict[str, Any]]:
         """Fetch the current state of this mesh's proxies."""
         self._server()
         shown: dict[str, dict[str, Any]] = APIConsumer.get("/proxies").json()
-        return {name: one for name, one in shown.items() if name in self._proxies}
+        return {name: item for name, item in shown.items() if name in self._proxies}

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from chaos.toxiproxy.connection import Connection
 from chaos.toxiproxy.toxics import Toxic
-from raftkv.config_values import join_address, split_address
+from raftkv.util.setting_types import join_address, split_address
 
 BACKLOG: Final = 1024
-ACCEPT_AGAIN_S: Final = 1.0
+ACCEPT_RETRY_S: Final = 1.0
 """The delay after a failed accept, for example when the process has run out of file descriptors."""
 
 log: Final = logging.getLogger("raftkv.toxiproxy")
@@ -23,7 +23,7 @@ class Proxy:
 
     def __init__(self, name: str, listen: str, upstream: str, seed: int) -> None:
         self.name = name
-        self.asked = listen
+        self.configured_listen = listen
         """The listen address as it was configured."""
         self.listen = listen
         """The actual listen address, with port 0 resolved to a real port."""
@@ -34,7 +34,7 @@ class Proxy:
         self._seed = f"{seed} {name}"
         self._connections: set[Connection] = set()
         self._accepted = 0
-        self._trouble = ""
+        self._last_error = ""
         self._listener: tuple[socket.socket, asyncio.Task[None]] | None = None
         self._dialling: set[asyncio.Task[None]] = set()
 
@@ -43,7 +43,7 @@ class Proxy:
         """Whether the proxy is listening."""
         return self._listener is not None
 
-    def shown(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the proxy's representation in the API."""
         return {
             "name": self.name, "listen": self.listen, "upstream": self.upstream, "enabled": self.enabled,
@@ -78,7 +78,7 @@ class Proxy:
                 client, _ = await loop.sock_accept(listener)
             except OSError as error:
                 log.warning("%s cannot accept a connection: %s", self.name, error)
-                await asyncio.sleep(ACCEPT_AGAIN_S)
+                await asyncio.sleep(ACCEPT_RETRY_S)
                 continue
             self._accepted += 1
             task = asyncio.create_task(self._connect(client, self._accepted))
@@ -93,10 +93,10 @@ class Proxy:
         try:
             await loop.create_connection(lambda: connection.server, *split_address(self.upstream))
             await loop.connect_accepted_socket(lambda: connection.client, client)
-            self._trouble = ""
+            self._last_error = ""
         except OSError as error:
-            if self._trouble != str(error):  # log a repeated error only once
-                self._trouble = str(error)
+            if self._last_error != str(error):  # log a repeated error only once
+                self._last_error = str(error)
                 log.warning("%s cannot connect to %s: %s", self.name, self.upstream, error)
         finally:
             if connection.client.transport is None:
@@ -108,13 +108,13 @@ class Proxy:
     def put_toxic(self, toxic: Toxic) -> None:
         """Append a toxic to the chain, or replace and restart the toxic of the same name."""
         self.toxics[toxic.name] = toxic
-        self._tell(toxic)
+        self._update_connections(toxic)
 
     def remove_toxic(self, name: str) -> None:
         """Remove a toxic from the proxy and from its open connections."""
-        self._tell(self.toxics.pop(name))
+        self._update_connections(self.toxics.pop(name))
 
-    def _tell(self, changed: Toxic) -> None:
+    def _update_connections(self, changed: Toxic) -> None:
         toxics = list(self.toxics.values())
         for connection in list(self._connections):
             connection.set_toxics(changed.stream, toxics, changed.name)
@@ -135,7 +135,7 @@ async def _listen(address: str) -> socket.socket:
     """Create one listening socket. A host name with several addresses resolves to the first, preferring IPv4."""
     host, port = split_listen(address)
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    family, *_, where = min(found, key=lambda one: one[0] != socket.AF_INET)
+    family, *_, where = min(found, key=lambda item: item[0] != socket.AF_INET)
     both = host == "::" and socket.has_dualstack_ipv6()
     listener = socket.create_server(where[:2], family=family, backlog=BACKLOG, dualstack_ipv6=both)
     listener.setblocking(False)

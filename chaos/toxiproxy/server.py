@@ -10,10 +10,10 @@ from pathlib import Path
 import uvloop
 from aiohttp import web
 
-from chaos.toxiproxy.api import Api, ProxyBody, RefusedError, decode_body
-from raftkv.config_values import join_address
+from chaos.toxiproxy.api import Api, ApiError, ProxyBody, decode_body
 from raftkv.errors import ConfigError
-from raftkv.saved_text import read_text
+from raftkv.util.setting_types import join_address
+from raftkv.util.text_encoding import read_text
 
 
 def run(host: str, port: int, config: Path | None, seed: int) -> None:
@@ -22,7 +22,7 @@ def run(host: str, port: int, config: Path | None, seed: int) -> None:
     bodies = [] if config is None else _read(config)
     try:
         uvloop.run(_serve(host, port, bodies, seed))
-    except RefusedError as error:
+    except ApiError as error:
         msg = f"{config}: {error.message}"
         raise ConfigError(msg) from None
 
@@ -40,8 +40,8 @@ def _read(config: Path) -> list[ProxyBody]:
 
 async def _serve(host: str, port: int, bodies: list[ProxyBody], seed: int) -> None:
     ended = asyncio.Event()
-    for one in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(one, ended.set)
+    for item in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(item, ended.set)
     api = Api(seed)
     await api.populate(bodies)
     runner = web.AppRunner(api.application(), access_log=None)

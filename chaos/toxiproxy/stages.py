@@ -14,18 +14,18 @@ from random import Random
 from typing import Final, Protocol, TypeAlias
 
 Data: TypeAlias = bytes | memoryview
-PIECE_BYTES: Final = 100
+CHUNK_OVERHEAD_BYTES: Final = 100
 """The overhead counted for each chunk, so that many tiny chunks also fill a pipe."""
 
 
-class Outlet(Protocol):
+class Sink(Protocol):
     """A destination for data: the next toxic's pipe, or a socket."""
 
     full: bool
     """Whether writers should wait. A full sink still accepts data."""
     put: Callable[[Data], object]
 
-    async def room(self) -> None: ...
+    async def wait_writable(self) -> None: ...
     def end(self) -> None: ...
 
 
@@ -39,15 +39,15 @@ class Pipe:
         """The time at which the end of the stream arrived, or None if it has not."""
         self._limit = limit_bytes
         self._on_full = on_full
-        self._pieces: deque[tuple[float, Data]] = deque()
+        self._chunks: deque[tuple[float, Data]] = deque()
         self._held = 0
         self._changed = asyncio.Event()
         self._now = asyncio.get_running_loop().time
         self.put: Callable[[Data], object] = self._put
 
     def _put(self, data: Data) -> None:
-        self._pieces.append((self._now(), data))
-        self._held += len(data) + PIECE_BYTES
+        self._chunks.append((self._now(), data))
+        self._held += len(data) + CHUNK_OVERHEAD_BYTES
         if not self.full and self._held >= self._limit:
             self.full = True
             self._on_full()
@@ -61,21 +61,21 @@ class Pipe:
 
     async def oldest(self) -> tuple[float, int] | None:
         """Wait for a chunk and return the oldest chunk's arrival time and length, or None at the end of the stream."""
-        while not self._pieces:
+        while not self._chunks:
             if self.ended_at is not None:
                 return None
             await self._change()
-        came, data = self._pieces[0]
-        return came, len(data)
+        arrived, data = self._chunks[0]
+        return arrived, len(data)
 
     def take(self, count: int | None = None) -> Data:
         """Remove and return the oldest chunk, or only its first ``count`` bytes."""
-        came, data = self._pieces.popleft()
-        self._held -= len(data) + PIECE_BYTES
+        arrived, data = self._chunks.popleft()
+        self._held -= len(data) + CHUNK_OVERHEAD_BYTES
         if count is not None and count < len(data):
             whole = memoryview(data)  # slicing a memoryview does not copy
-            self._pieces.appendleft((came, whole[count:]))
-            self._held += len(whole) - count + PIECE_BYTES
+            self._chunks.appendleft((arrived, whole[count:]))
+            self._held += len(whole) - count + CHUNK_OVERHEAD_BYTES
             data = whole[:count]
         if self.full and self._held <= self._limit // 2:
             self.full = False
@@ -83,7 +83,7 @@ class Pipe:
             self._on_full()
         return data
 
-    async def room(self) -> None:
+    async def wait_writable(self) -> None:
         """Wait until the pipe is not full."""
         while self.full:
             await self._change()
@@ -92,12 +92,12 @@ class Pipe:
         self._changed.clear()
         await self._changed.wait()
 
-    def empty_into(self, outlet: Outlet) -> None:
+    def flush_to(self, sink: Sink) -> None:
         """Move all buffered data to ``sink`` at once. This is used when the pipe's toxic is removed."""
-        while self._pieces:
-            outlet.put(self.take())
+        while self._chunks:
+            sink.put(self.take())
         if self.ended_at is not None:
-            outlet.end()
+            sink.end()
 
 
 class Stage:
@@ -106,19 +106,19 @@ class Stage:
     def __init__(self, pipe: Pipe, *, swallows: bool) -> None:
         self.pipe = pipe
         self.swallows = swallows
-        self.onward: Outlet
+        self.next_sink: Sink
         """The next stage's pipe or the socket. It is set whenever the chain of toxics changes."""
         self.rng: Random
         self.since = 0.0
         """The time at which the toxic was added or last changed."""
         self.passed_bytes = 0
 
-    async def pass_on(self, count: int | None = None) -> None:
+    async def forward(self, count: int | None = None) -> None:
         """Wait until the next sink is writable, then forward the oldest chunk or its first ``count`` bytes."""
-        await self.onward.room()
+        await self.next_sink.wait_writable()
         data = self.pipe.take(count)
         self.passed_bytes += len(data)
-        self.onward.put(data)
+        self.next_sink.put(data)
 
     async def sleep_until(self, when: float) -> None:
         """Sleep until ``when`` on the event loop's clock."""

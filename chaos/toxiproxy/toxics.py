@@ -53,7 +53,7 @@ class Latency(Behaviour, frozen=True):
         while (oldest := await stage.pipe.oldest()) is not None:
             delay_ms = self.latency + (stage.rng.uniform(-self.jitter, self.jitter) if self.jitter else 0.0)
             await stage.sleep_until(oldest[0] + delay_ms / 1000)
-            await stage.pass_on()
+            await stage.forward()
         return "end"
 
 
@@ -70,9 +70,9 @@ class Bandwidth(Behaviour, frozen=True):
                 count = min(oldest[1], max(1, round(bytes_s * SLICE_S)))
                 free_at = max(free_at, oldest[0]) + count / bytes_s
                 await stage.sleep_until(free_at)
-                await stage.pass_on(count)
+                await stage.forward(count)
             else:
-                await stage.pass_on()
+                await stage.forward()
         return "end"
 
 
@@ -83,7 +83,7 @@ class SlowClose(Behaviour, frozen=True):
 
     async def run(self, stage: Stage) -> Outcome:
         while await stage.pipe.oldest() is not None:
-            await stage.pass_on()
+            await stage.forward()
         await stage.sleep_until((stage.pipe.ended_at or 0.0) + self.delay / 1000)
         return "end"
 
@@ -133,7 +133,7 @@ class Slicer(Behaviour, frozen=True):
     async def run(self, stage: Stage) -> Outcome:
         while await stage.pipe.oldest() is not None:
             size = self.average_size + stage.rng.randint(-self.size_variation, self.size_variation)
-            await stage.pass_on(max(1, size))
+            await stage.forward(max(1, size))
             await asyncio.sleep(self.delay / 1e6)  # also if 0: the event loop coalesces the writes of one iteration
         return "end"
 
@@ -146,7 +146,7 @@ class LimitData(Behaviour, frozen=True):
     async def run(self, stage: Stage) -> Outcome:
         while await stage.pipe.oldest() is not None:
             if stage.passed_bytes < self.bytes:
-                await stage.pass_on(self.bytes - stage.passed_bytes)
+                await stage.forward(self.bytes - stage.passed_bytes)
             if stage.passed_bytes >= self.bytes:
                 return "close"
         return "end"

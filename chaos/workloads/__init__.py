@@ -6,7 +6,7 @@ from typing import Final
 
 from chaos.clients import text_of
 from chaos.history import Model
-from chaos.workloads.base import EVENTUAL_DATABASE, Reading, Session, Workload, members, number, texts
+from chaos.workloads.base import EVENTUAL_DATABASE, FinalRead, Session, Workload, members, number, texts
 from chaos.workloads.eventual import (
     SHORT,
     Cart,
@@ -39,33 +39,41 @@ from chaos.workloads.linearizable import (
 )
 
 WORKLOADS: Final[dict[str, type[Workload]]] = {
-    one.name: one
-    for one in (
+    item.name: item
+    for item in (
         Register, Append, Set, Counter, Queue, Bank, Lock, Ids, Expiry, Retries, Pipelines, Blocks, Mixed, Tally, Cart, Latest,
         EventualTtl, EventualList, EventualHash,
     )
 }  # fmt: skip
 
-READS: Final[dict[Model, Reading]] = {
-    "register": Reading(lambda key: ("GET", key), text_of),
-    "expiring": Reading(lambda key: ("GET", key), text_of),
-    "counter": Reading(lambda key: ("GET", key), number),
-    "list": Reading(lambda key: ("LRANGE", key, "0", "-1"), texts),
-    "set": Reading(lambda key: ("SMEMBERS", key), members),
-    "queue": Reading(lambda key: ("LRANGE", key, "0", "-1"), texts),
-    "bank": Reading(lambda key: ("MGET", *Bank.accounts(key)), lambda reply: [int(one or 0) for one in reply]),
-    "fenced": Reading(lambda key: ("LRANGE", key, "0", "-1"), lambda reply: [int(one) for one in reply]),
-    "ids": Reading(lambda key: ("GET", key), number),
-    "block": Reading(lambda key: ("MGET", *(f"{key}:{place}" for place in range(BLOCK_KEYS))), distinct),
-    "tally": Reading(lambda key: ("GET", key), number, eventual=True),
-    "cart": Reading(lambda key: ("SMEMBERS", key), members, eventual=True),
-    "latest": Reading(lambda key: ("GET", key), text_of, eventual=True),
-    "eventual-ttl": Reading(lambda key: ("PEXPIRETIME", key), deadline, eventual=True, transient=(SHORT,)),
-    "eventual-list": Reading(lambda key: ("LRANGE", key, "0", "-1"), texts, eventual=True),
-    "eventual-hash": Reading(lambda key: ("HGETALL", key), fields, eventual=True),
+FINAL_READS: Final[dict[Model, FinalRead]] = {
+    "register": FinalRead(lambda key: ("GET", key), text_of),
+    "expiring": FinalRead(lambda key: ("GET", key), text_of),
+    "counter": FinalRead(lambda key: ("GET", key), number),
+    "list": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), texts),
+    "set": FinalRead(lambda key: ("SMEMBERS", key), members),
+    "queue": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), texts),
+    "bank": FinalRead(lambda key: ("MGET", *Bank.accounts(key)), lambda reply: [int(item or 0) for item in reply]),
+    "fenced": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), lambda reply: [int(item) for item in reply]),
+    "ids": FinalRead(lambda key: ("GET", key), number),
+    "block": FinalRead(lambda key: ("MGET", *(f"{key}:{place}" for place in range(BLOCK_KEYS))), distinct),
+    "tally": FinalRead(lambda key: ("GET", key), number, eventual=True),
+    "cart": FinalRead(lambda key: ("SMEMBERS", key), members, eventual=True),
+    "latest": FinalRead(lambda key: ("GET", key), text_of, eventual=True),
+    "eventual-ttl": FinalRead(lambda key: ("PEXPIRETIME", key), deadline, eventual=True, transient=(SHORT,)),
+    "eventual-list": FinalRead(lambda key: ("LRANGE", key, "0", "-1"), texts, eventual=True),
+    "eventual-hash": FinalRead(lambda key: ("HGETALL", key), fields, eventual=True),
 }
 """The final read of each model."""
 
 __all__ = [
-    "ACCOUNTS", "EVENTUAL_DATABASE", "FUNDS", "READS", "WORKLOADS", "Mixed", "Reading", "Session", "Workload",
+    "ACCOUNTS",
+    "EVENTUAL_DATABASE",
+    "FINAL_READS",
+    "FUNDS",
+    "WORKLOADS",
+    "FinalRead",
+    "Mixed",
+    "Session",
+    "Workload",
 ]  # fmt: skip

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Any, ClassVar, Final, NamedTuple
 
-from chaos.clients import Client, DoubtError, RefusedError, Words, text_of
+from chaos.clients import Arguments, Client, IndeterminateError, RefusedError, text_of
 from chaos.history import Action, Call, Model, Recorder
 
 EVENTUAL_DATABASE: Final = 1
@@ -24,45 +24,45 @@ class Session:
     client: Client
     rng: Random
     recorder: Recorder
-    findings: list[str]
+    unexpected_errors: list[str]
     """Errors that no client should ever see."""
-    count: Callable[[], None]
+    on_acknowledged: Callable[[], None]
     """Called for each acknowledged write."""
     prefix: str = ""
     """The prefix of all keys, for clusters that are shared with other users."""
     expiring: float = 0.1
     """The fraction of operations on keys with a TTL, in the mixed workload."""
 
-    def do(self, model: Model, action: Action, key: str, argument: Any, run: Callable[[], Any]) -> Any:
+    def perform(self, model: Model, action: Action, key: str, argument: Any, run: Callable[[], Any]) -> Any:
         """Record an invocation, call ``run`` and record the completion. Return the result, or None if it was not
         acknowledged.
         """
         call = self.recorder.invoke(self.number, model, action, key, argument)
-        return self.end(call, action, key, run)
+        return self.complete(call, action, key, run)
 
-    def end(self, call: Call, action: Action, key: str, run: Callable[[], Any]) -> Any:
+    def complete(self, call: Call, action: Action, key: str, run: Callable[[], Any]) -> Any:
         """Call ``run`` and record the completion of an operation whose invocation is already recorded."""
         try:
             result = run()
         except RefusedError as error:
             call.fail(error)
-        except DoubtError as error:
+        except IndeterminateError as error:
             call.info(error)
         except Exception as error:  # noqa: BLE001 -- any error must reach the report and must not kill the thread
             call.info(error)
-            self.findings.append(f"client {self.number}, {action} {key}: {error!r}")
+            self.unexpected_errors.append(f"client {self.number}, {action} {key}: {error!r}")
         else:
             call.ok(result)
             if action not in {"read", "observe"}:
-                self.count()
+                self.on_acknowledged()
             return result
         return None
 
-    def ask(
-        self, model: Model, action: Action, key: str, argument: Any, words: Words, shape: Callable[[Any], Any]
+    def send(
+        self, model: Model, action: Action, key: str, argument: Any, args: Arguments, convert: Callable[[Any], Any]
     ) -> Any:
         """Send one command as a recorded operation. ``convert`` turns the reply into the recorded result."""
-        return self.do(model, action, key, argument, lambda: shape(self.client.call(*words)))
+        return self.perform(model, action, key, argument, lambda: convert(self.client.call(*args)))
 
 
 class Workload:
@@ -72,9 +72,9 @@ class Workload:
     about: ClassVar[str]
     eventual: ClassVar[bool] = False
     """Whether the workload runs on an eventual database."""
-    plain_only: ClassVar[bool] = False
+    redis_py_only: ClassVar[bool] = False
     """Whether the workload tests single attempts, and so excludes raftkv's own client, which retries."""
-    own_only: ClassVar[bool] = False
+    raftkv_client_only: ClassVar[bool] = False
     """Whether the workload tests retries, and so uses only raftkv's own client."""
 
     def __init__(self, session: Session) -> None:
@@ -91,17 +91,17 @@ class Workload:
         """Run one operation, or a few related operations."""
         raise NotImplementedError
 
-    def fresh(self) -> str:
+    def unique_value(self) -> str:
         """Return a value that is unique across all clients."""
         self.steps += 1
         return f"{self.session.number}.{self.steps}"
 
 
-class Reading(NamedTuple):
+class FinalRead(NamedTuple):
     """The command that reads a key of a model at the end of a run, and the conversion of its reply."""
 
-    words: Callable[[str], Words]
-    shape: Callable[[Any], Any]
+    command: Callable[[str], Arguments]
+    convert: Callable[[Any], Any]
     eventual: bool = False
     transient: tuple[Any, ...] = ()
     """Results that change without a write, such as a key that is about to expire. The final reads wait until they are
@@ -116,18 +116,18 @@ class Reading(NamedTuple):
 
         def run() -> Any:
             try:
-                return self.shape(session.client.call(*self.words(key)))
-            except (RefusedError, DoubtError) as error:
+                return self.convert(session.client.call(*self.command(key)))
+            except (RefusedError, IndeterminateError) as error:
                 failures.append(error)
                 raise
 
-        session.do(model, "read", key, None, run)
+        session.perform(model, "read", key, None, run)
         return not failures
 
 
 def texts(reply: Any) -> list[str | None]:
     """Decode an array reply to a list of strings."""
-    return [text_of(one) for one in reply]
+    return [text_of(item) for item in reply]
 
 
 def members(reply: Any) -> list[str | None]:
@@ -140,5 +140,5 @@ def number(reply: Any) -> int:
     return int(reply or 0)
 
 
-def done(_reply: Any) -> None:
+def ignore_reply(_reply: Any) -> None:
     """Discard the reply of a write that reveals no state."""

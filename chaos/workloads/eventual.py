@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from chaos.clients import Words, text_of
+from chaos.clients import Arguments, text_of
 from chaos.history import Action, Model
-from chaos.workloads.base import Session, Workload, done, texts
+from chaos.workloads.base import Session, Workload, ignore_reply, texts
 
 ELEMENTS: Final = 150
 """The number of elements after which a client moves to its next set."""
@@ -40,11 +40,11 @@ class Tally(Workload):
     name = "tally"
     about = "eventual counters: all nodes converge to a sum that includes every acknowledged increment"
     eventual = True
-    plain_only = True
+    redis_py_only = True
 
     def step(self) -> None:
         key, amount = f"{self.prefix}tally:{self.rng.randrange(4)}", self.rng.randint(1, 5)
-        self.session.ask("tally", "add", key, amount, ("INCRBY", key, str(amount)), done)
+        self.session.send("tally", "add", key, amount, ("INCRBY", key, str(amount)), ignore_reply)
 
 
 class Cart(Workload):
@@ -53,14 +53,14 @@ class Cart(Workload):
     name = "cart"
     about = "eventual sets: every element that was added and not removed is on all nodes"
     eventual = True
-    plain_only = True
+    redis_py_only = True
 
     def step(self) -> None:
-        value = self.fresh()
+        value = self.unique_value()
         key = f"{self.prefix}cart:{self.session.number % 3}:{self.steps // ELEMENTS}"
-        self.session.ask("cart", "add", key, value, ("SADD", key, value), done)
+        self.session.send("cart", "add", key, value, ("SADD", key, value), ignore_reply)
         if self.rng.random() < 0.3:
-            self.session.ask("cart", "remove", key, value, ("SREM", key, value), int)
+            self.session.send("cart", "remove", key, value, ("SREM", key, value), int)
 
 
 class Latest(Workload):
@@ -69,18 +69,18 @@ class Latest(Workload):
     name = "latest"
     about = "eventual strings: all nodes converge to one of the written values"
     eventual = True
-    plain_only = True
+    redis_py_only = True
 
     def step(self) -> None:
-        key, value = f"{self.prefix}latest:{self.rng.randrange(20)}", self.fresh()
-        self.session.ask("latest", "write", key, value, ("SET", key, value), done)
+        key, value = f"{self.prefix}latest:{self.rng.randrange(20)}", self.unique_value()
+        self.session.send("latest", "write", key, value, ("SET", key, value), ignore_reply)
 
 
 class _Contended(Workload):
     """The base of workloads in which clients on different nodes contend for a few keys and move from node to node."""
 
     eventual = True
-    plain_only = True
+    redis_py_only = True
     model: Model
 
     def step(self) -> None:
@@ -97,11 +97,13 @@ class _Contended(Workload):
         raise NotImplementedError
 
     def transact(
-        self, action: Action, key: str, argument: Any, commands: list[Words], shape: Callable[[Any], Any]
+        self, action: Action, key: str, argument: Any, commands: list[Arguments], convert: Callable[[Any], Any]
     ) -> Any:
         """Run commands in MULTI/EXEC, and record the reply to the first."""
         client = self.session.client
-        return self.session.do(self.model, action, key, argument, lambda: shape(client.batch(commands, atomic=True)[0]))
+        return self.session.perform(
+            self.model, action, key, argument, lambda: convert(client.batch(commands, atomic=True)[0])
+        )
 
 
 class EventualHash(_Contended):
@@ -111,7 +113,7 @@ class EventualHash(_Contended):
     about = "eventual hashes: no acknowledged field or increment is lost, and no replaced value comes back"
 
     def work(self, key: str, slot: int) -> None:
-        choice, value, field = self.rng.random(), self.fresh(), f"f{self.rng.randrange(4)}"
+        choice, value, field = self.rng.random(), self.unique_value(), f"f{self.rng.randrange(4)}"
         if choice < 0.02 and slot % 4 == 0:
             self.transact("clear", key, None, [("HGETALL", key), ("DEL", key)], fields)
         elif choice < 0.35:
@@ -119,10 +121,12 @@ class EventualHash(_Contended):
         elif choice < 0.55:
             self.transact("remove", key, field, [("HGET", key, field), ("HDEL", key, field)], text_of)
         elif choice < 0.8:
-            self.session.ask(self.model, "write", key, [value, value], ("HSET", key, value, value), done)
+            self.session.send(self.model, "write", key, [value, value], ("HSET", key, value, value), ignore_reply)
         else:
             amount = self.rng.randint(1, 5)
-            self.session.ask(self.model, "add", key, ["count", amount], ("HINCRBY", key, "count", str(amount)), done)
+            self.session.send(
+                self.model, "add", key, ["count", amount], ("HINCRBY", key, "count", str(amount)), ignore_reply
+            )
 
 
 class EventualList(_Contended):
@@ -132,8 +136,8 @@ class EventualList(_Contended):
     about = "eventual lists: no acknowledged element is lost, comes back or changes its order"
 
     def work(self, key: str, slot: int) -> None:
-        ask, choice = self.session.ask, self.rng.random()
-        values = [self.fresh() for _ in range(self.rng.randint(1, 3))]
+        send, choice = self.session.send, self.rng.random()
+        values = [self.unique_value() for _ in range(self.rng.randint(1, 3))]
         action: Action
         action, push, pop, end = ("append", "RPUSH", "RPOP", "-1")
         if self.rng.random() < 0.5:
@@ -143,19 +147,19 @@ class EventualList(_Contended):
         elif choice < 0.25:
             self.transact(action, key, values, [("LINDEX", key, end), (push, key, *values)], text_of)
         elif choice < 0.5:
-            ask(self.model, action, key, values, (push, key, *values), done)
+            send(self.model, action, key, values, (push, key, *values), ignore_reply)
         elif choice < 0.85:
-            ask(self.model, "pop", key, None, (pop, key), text_of)
-        elif seen := ask(self.model, "observe", key, None, ("LRANGE", key, "0", "19"), texts):
+            send(self.model, "pop", key, None, (pop, key), text_of)
+        elif seen := send(self.model, "observe", key, None, ("LRANGE", key, "0", "19"), texts):
             self._remove(key, self.rng.choice(seen), values[0])
 
     def _remove(self, key: str, old: str, new: str) -> None:
         remove = ("LREM", key, "0", old)
         if self.rng.random() < 0.5:
-            self.session.ask(self.model, "remove", key, old, remove, int)
+            self.session.send(self.model, "remove", key, old, remove, int)
         else:
             batch, commands = self.session.client.batch, [("RPUSH", key, new), remove]
-            self.session.do(self.model, "replace", key, [new, old], lambda: int(batch(commands, atomic=True)[1]))
+            self.session.perform(self.model, "replace", key, [new, old], lambda: int(batch(commands, atomic=True)[1]))
 
 
 class EventualTtl(_Contended):
@@ -172,8 +176,10 @@ class EventualTtl(_Contended):
         choice, kind = self.rng.random(), self.rng.randrange(5)
         key = f"{key}:{kind}"
         if choice < 0.01:
-            self._short = key = f"{self.prefix}{self.name}:short:{self.fresh()}"
-            self.transact("write", key, SHORT_MS, [*self._edit(key, kind), ("PEXPIRE", key, str(SHORT_MS))], done)
+            self._short = key = f"{self.prefix}{self.name}:short:{self.unique_value()}"
+            self.transact(
+                "write", key, SHORT_MS, [*self._edit(key, kind), ("PEXPIRE", key, str(SHORT_MS))], ignore_reply
+            )
         elif choice < 0.02 and self._short:
             self._expire(self._short)
         elif choice < 0.07 and slot % 4 == 0:
@@ -181,16 +187,16 @@ class EventualTtl(_Contended):
         elif choice < 0.35:
             self._expire(key)
         else:
-            self.transact("write", key, 0, self._edit(key, kind), done)
+            self.transact("write", key, 0, self._edit(key, kind), ignore_reply)
 
     def _expire(self, key: str) -> None:
         at = DISTANT_MS + self.rng.randrange(10**10)
         self.transact("expire", key, at, [("PEXPIRETIME", key), ("PEXPIREAT", key, str(at))], deadline)
 
-    def _edit(self, key: str, kind: int) -> list[Words]:
+    def _edit(self, key: str, kind: int) -> list[Arguments]:
         """Return commands that replace elements without ever emptying the key."""
         new, old = self.rng.sample("abcd", 2)
-        edits: list[list[Words]] = [
+        edits: list[list[Arguments]] = [
             [("HSET", key, new, "1"), ("HDEL", key, old)],
             [("SADD", key, new), ("SREM", key, old)],
             [("ZADD", key, "1", new), ("ZREM", key, old)],

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, ClassVar, Final
 
-from chaos.clients import DoubtError, RefusedError, Words, text_of
+from chaos.clients import Arguments, IndeterminateError, RefusedError, text_of
 from chaos.history import Action
-from chaos.workloads.base import Session, Workload, done, members, number, texts
+from chaos.workloads.base import Session, Workload, ignore_reply, members, number, texts
 
 WRITERS_PER_REGISTER: Final = 4
 """More writers would make a register too expensive to check (see the caveat of the linearizability checker)."""
@@ -15,14 +15,14 @@ READERS: Final = 5
 """One in this many clients only reads. A writer blocks while its node is partitioned, so it would never see a stale
 read.
 """
-VALUES: Final = 150
+VALUES_PER_KEY: Final = 150
 """The number of values after which a client moves to its next list or set, so that reads stay cheap."""
-LIVES: Final = 100
+STEPS_PER_EXPIRING_KEY: Final = 100
 """The number of steps after which a client moves to its next expiring key."""
-TURNS: Final = 400
+STEPS_PER_REGISTER: Final = 400
 """The number of steps after which a client moves to its next register."""
 TTLS_MS: Final = (10, 30, 100)
-LIFE: Final[tuple[Action, ...]] = ("read", "read", "read", "read", "write", "replace", "prolong", "keep")
+EXPIRY_ACTIONS: Final[tuple[Action, ...]] = ("read", "read", "read", "read", "write", "replace", "prolong", "keep")
 ACCOUNTS: Final = 8
 FUNDS: Final = 100
 LOCK_MS: Final = 400
@@ -39,45 +39,45 @@ class Register(Workload):
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         self._only_reads = session.number % READERS == READERS - 1
-        self._turn = 0
+        self._generation = 0
         """The generation of the register that a read-only client currently reads."""
 
     def step(self) -> None:
         if self._only_reads:
-            self._look()
+            self._read_newest()
             return
-        die, value = self.rng.random(), self.fresh()
-        key = self._key(self.steps // TURNS)
-        if die < 0.5:
-            self.session.ask("register", "read", key, None, ("GET", key), text_of)
-        elif die < 0.8:
-            self.session.ask("register", "write", key, value, ("SET", key, value), done)
+        draw, value = self.rng.random(), self.unique_value()
+        key = self._key(self.steps // STEPS_PER_REGISTER)
+        if draw < 0.5:
+            self.session.send("register", "read", key, None, ("GET", key), text_of)
+        elif draw < 0.8:
+            self.session.send("register", "write", key, value, ("SET", key, value), ignore_reply)
         else:
-            self._change(key, value)
+            self._compare_and_set(key, value)
 
-    def _key(self, turn: int) -> str:
-        return f"{self.prefix}register:{self.session.number // WRITERS_PER_REGISTER}:{turn}"
+    def _key(self, generation: int) -> str:
+        return f"{self.prefix}register:{self.session.number // WRITERS_PER_REGISTER}:{generation}"
 
-    def _look(self) -> None:
+    def _read_newest(self) -> None:
         """Read the newest register that has been written."""
-        if self._now(self._key(self._turn + 1)) is not None:
-            self._turn += 1
-        self._now(self._key(self._turn))
+        if self._read(self._key(self._generation + 1)) is not None:
+            self._generation += 1
+        self._read(self._key(self._generation))
 
-    def _change(self, key: str, value: str) -> None:
+    def _compare_and_set(self, key: str, value: str) -> None:
         """Read the register, then record and run a compare-and-set that expects the value read."""
-        found = text_of(self._now(key))
+        found = text_of(self._read(key))
         if found is None:
             return
-        commands: list[Words] = [("SET", key, value)]
+        commands: list[Arguments] = [("SET", key, value)]
 
         def run() -> bool:
-            return self.session.client.change(key, lambda now: commands if now == found else [])
+            return self.session.client.check_and_set(key, lambda now: commands if now == found else [])
 
-        self.session.do("register", "change", key, [found, value], run)
+        self.session.perform("register", "change", key, [found, value], run)
 
-    def _now(self, key: str) -> Any:
-        return self.session.ask("register", "read", key, None, ("GET", key), text_of)
+    def _read(self, key: str) -> Any:
+        return self.session.send("register", "read", key, None, ("GET", key), text_of)
 
 
 class Append(Workload):
@@ -88,12 +88,12 @@ class Append(Workload):
     key: ClassVar[str] = "list"
 
     def step(self) -> None:
-        value = self.fresh()
-        key = f"{self.prefix}{self.key}:{self.session.number % 4}:{self.steps // VALUES}"
+        value = self.unique_value()
+        key = f"{self.prefix}{self.key}:{self.session.number % 4}:{self.steps // VALUES_PER_KEY}"
         if self.rng.random() < 0.05:
-            self.session.ask("list", "read", key, None, ("LRANGE", key, "0", "-1"), texts)
+            self.session.send("list", "read", key, None, ("LRANGE", key, "0", "-1"), texts)
         else:
-            self.session.ask("list", "append", key, value, ("RPUSH", key, value), int)
+            self.session.send("list", "append", key, value, ("RPUSH", key, value), int)
 
 
 class Retries(Append):
@@ -102,7 +102,7 @@ class Retries(Append):
     name = "retries"
     about = "values appended by raftkv's client, which retries unacknowledged writes: each is applied exactly once"
     key = "once"
-    own_only = True
+    raftkv_client_only = True
 
 
 class Set(Workload):
@@ -112,12 +112,12 @@ class Set(Workload):
     about = "unique elements added to shared sets: every later read contains them"
 
     def step(self) -> None:
-        value = self.fresh()
-        key = f"{self.prefix}set:{self.session.number % 3}:{self.steps // VALUES}"
+        value = self.unique_value()
+        key = f"{self.prefix}set:{self.session.number % 3}:{self.steps // VALUES_PER_KEY}"
         if self.rng.random() < 0.05:
-            self.session.ask("set", "read", key, None, ("SMEMBERS", key), members)
+            self.session.send("set", "read", key, None, ("SMEMBERS", key), members)
         else:
-            self.session.ask("set", "add", key, value, ("SADD", key, value), done)
+            self.session.send("set", "add", key, value, ("SADD", key, value), ignore_reply)
 
 
 class Counter(Workload):
@@ -129,9 +129,9 @@ class Counter(Workload):
     def step(self) -> None:
         key = f"{self.prefix}counter:{self.session.number % 5}"
         if self.rng.random() < 0.2:
-            self.session.ask("counter", "read", key, None, ("GET", key), number)
+            self.session.send("counter", "read", key, None, ("GET", key), number)
         else:
-            self.session.ask("counter", "add", key, 1, ("INCR", key), int)
+            self.session.send("counter", "add", key, 1, ("INCR", key), int)
 
 
 class Ids(Workload):
@@ -142,7 +142,7 @@ class Ids(Workload):
 
     def step(self) -> None:
         key = f"{self.prefix}ids"
-        self.session.ask("ids", "take", key, None, ("INCR", key), int)
+        self.session.send("ids", "take", key, None, ("INCR", key), int)
 
 
 class Queue(Workload):
@@ -154,10 +154,10 @@ class Queue(Workload):
     def step(self) -> None:
         key = f"{self.prefix}queue:{self.session.number % 2}"
         if self.rng.random() < 0.55:
-            value = self.fresh()
-            self.session.ask("queue", "push", key, value, ("RPUSH", key, value), done)
+            value = self.unique_value()
+            self.session.send("queue", "push", key, value, ("RPUSH", key, value), ignore_reply)
         else:
-            self.session.ask("queue", "pop", key, None, ("LPOP", key), text_of)
+            self.session.send("queue", "pop", key, None, ("LPOP", key), text_of)
 
 
 class Bank(Workload):
@@ -170,24 +170,24 @@ class Bank(Workload):
     def prepare(cls, session: Session) -> None:
         session.client.connect()
         accounts = cls.accounts(f"{session.prefix}bank")
-        session.client.call("MSET", *(word for one in accounts for word in (one, str(FUNDS))))
+        session.client.call("MSET", *(word for account in accounts for word in (account, str(FUNDS))))
 
     @staticmethod
     def accounts(bank: str) -> list[str]:
         """Return the keys of a bank's accounts."""
-        return [f"{bank}:{place}" for place in range(ACCOUNTS)]
+        return [f"{bank}:{index}" for index in range(ACCOUNTS)]
 
     def step(self) -> None:
         bank = f"{self.prefix}bank"
         if self.rng.random() < 0.3:
-            words = ("MGET", *self.accounts(bank))
-            self.session.ask("bank", "read", bank, None, words, lambda reply: list(map(int, reply)))
+            args = ("MGET", *self.accounts(bank))
+            self.session.send("bank", "read", bank, None, args, lambda reply: list(map(int, reply)))
             return
         source, target = self.rng.sample(self.accounts(bank), 2)
         amount = str(self.rng.randint(1, 20))
         commands = [("DECRBY", source, amount), ("INCRBY", target, amount)]
         run = partial(self.session.client.batch, commands, atomic=True)
-        self.session.do("bank", "transfer", bank, [source, target, int(amount)], lambda: done(run()))
+        self.session.perform("bank", "transfer", bank, [source, target, int(amount)], lambda: ignore_reply(run()))
 
 
 class Lock(Workload):
@@ -197,28 +197,28 @@ class Lock(Workload):
     about = "a lock that may expire while held, with fencing tokens: no write from a stale holder is accepted"
 
     def step(self) -> None:
-        client, me = self.session.client, self.fresh()
+        client, owner = self.session.client, self.unique_value()
         lock = f"{self.prefix}lock"
         granted: list[Any] = []
 
         def take() -> int:
-            commands = [("SET", lock, me, "NX", "PX", str(LOCK_MS)), ("INCR", f"{lock}:token")]
+            commands = [("SET", lock, owner, "NX", "PX", str(LOCK_MS)), ("INCR", f"{lock}:token")]
             granted[:] = client.batch(commands, atomic=True)
             return int(granted[1])
 
-        token = self.session.do("ids", "take", f"{lock}:token", None, take)
+        token = self.session.perform("ids", "take", f"{lock}:token", None, take)
         if token is None or not granted[0]:
             return
-        key = f"{lock}:guarded:{token // VALUES}"
+        key = f"{lock}:guarded:{token // VALUES_PER_KEY}"
 
-        def newer(seen: str | None) -> list[Words]:
+        def newer(seen: str | None) -> list[Arguments]:
             return [("SET", f"{lock}:seen", str(token)), ("RPUSH", key, str(token))] if token > int(seen or 0) else []
 
-        def own(holder: str | None) -> list[Words]:
-            return [("DEL", lock)] if holder == me else []
+        def own(holder: str | None) -> list[Arguments]:
+            return [("DEL", lock)] if holder == owner else []
 
-        self.session.do("fenced", "enter", key, token, lambda: client.change(f"{lock}:seen", newer))
-        self.session.do("fenced", "leave", key, token, lambda: client.change(lock, own))
+        self.session.perform("fenced", "enter", key, token, lambda: client.check_and_set(f"{lock}:seen", newer))
+        self.session.perform("fenced", "leave", key, token, lambda: client.check_and_set(lock, own))
 
 
 class Expiry(Workload):
@@ -228,18 +228,18 @@ class Expiry(Workload):
     about = "keys with a TTL: none expires early or late, and none reappears"
 
     def step(self) -> None:
-        ttl_ms, value = self.rng.choice(TTLS_MS), self.fresh()
-        key = f"{self.prefix}expiring:{self.session.number % 3}:{self.steps // LIVES}"
-        action = self.rng.choice(LIFE)
+        ttl_ms, value = self.rng.choice(TTLS_MS), self.unique_value()
+        key = f"{self.prefix}expiring:{self.session.number % 3}:{self.steps // STEPS_PER_EXPIRING_KEY}"
+        action = self.rng.choice(EXPIRY_ACTIONS)
         argument: Any = {"write": [value, ttl_ms], "replace": [value, ttl_ms], "prolong": ttl_ms}.get(action)
-        words = {
+        args = {
             "read": ["GET", key],
             "write": ["SET", key, value, "PX", str(ttl_ms)],
             "replace": ["SET", key, value, "XX", "PX", str(ttl_ms)],
             "prolong": ["PEXPIRE", key, str(ttl_ms)],
             "keep": ["PERSIST", key],
         }[action]
-        self.session.ask("expiring", action, key, argument, words, text_of if action == "read" else bool)
+        self.session.send("expiring", action, key, argument, args, text_of if action == "read" else bool)
 
 
 class Pipelines(Workload):
@@ -247,31 +247,31 @@ class Pipelines(Workload):
 
     name = "pipelines"
     about = "pipelines through any node, with separate keys per client: no reply goes to the wrong request"
-    plain_only = True
+    redis_py_only = True
 
     def step(self) -> None:
-        asked: list[tuple[Action, str, str | None, Words]] = []
-        for place in range(PIPELINE):
-            key, value = f"{self.prefix}own:{self.session.number}:{place}", self.fresh()
+        requests: list[tuple[Action, str, str | None, Arguments]] = []
+        for index in range(PIPELINE):
+            key, value = f"{self.prefix}own:{self.session.number}:{index}", self.unique_value()
             if self.rng.random() < 0.5:
-                asked.append(("write", key, value, ("SET", key, value)))
+                requests.append(("write", key, value, ("SET", key, value)))
             else:
-                asked.append(("read", key, None, ("GET", key)))
+                requests.append(("read", key, None, ("GET", key)))
         # The commands are concurrent operations, so each is recorded under its own process.
         first = self.session.clients + 100 + self.session.number * PIPELINE
         calls = [
-            self.session.recorder.invoke(first + place, "register", action, key, value)
-            for place, (action, key, value, _) in enumerate(asked)
+            self.session.recorder.invoke(first + index, "register", action, key, value)
+            for index, (action, key, value, _) in enumerate(requests)
         ]
         try:
-            replies = self.session.client.batch([words for *_, words in asked], atomic=False)
-        except (RefusedError, DoubtError) as error:
-            replies = [error] * len(asked)
-        for call, (action, key, *_), reply in zip(calls, asked, replies, strict=True):
-            self.session.end(call, action, key, lambda reply=reply, action=action: _shown(action, reply))  # type: ignore[misc]  # default arguments bind the loop variables
+            replies = self.session.client.batch([args for *_, args in requests], atomic=False)
+        except (RefusedError, IndeterminateError) as error:
+            replies = [error] * len(requests)
+        for call, (action, key, *_), reply in zip(calls, requests, replies, strict=True):
+            self.session.complete(call, action, key, lambda reply=reply, action=action: _result_of(action, reply))  # type: ignore[misc]  # default arguments bind the loop variables
 
 
-def _shown(action: Action, reply: Any) -> str | None:
+def _result_of(action: Action, reply: Any) -> str | None:
     if isinstance(reply, Exception):
         raise reply
     return text_of(reply) if action == "read" else None
@@ -284,15 +284,15 @@ class Blocks(Workload):
     about = f"transactions that write {BLOCK_KEYS} keys at once: no read sees a partial transaction"
 
     def step(self) -> None:
-        value = self.fresh()
-        key = f"{self.prefix}block:{self.session.number % 2}:{self.steps // TURNS}"
-        keys = [f"{key}:{place}" for place in range(BLOCK_KEYS)]
+        value = self.unique_value()
+        key = f"{self.prefix}block:{self.session.number % 2}:{self.steps // STEPS_PER_REGISTER}"
+        keys = [f"{key}:{index}" for index in range(BLOCK_KEYS)]
         if self.rng.random() < 0.6:
-            self.session.ask("block", "read", key, None, ("MGET", *keys), distinct)
+            self.session.send("block", "read", key, None, ("MGET", *keys), distinct)
         else:
-            commands = [("SET", one, value) for one in keys]
-            self.session.do(
-                "block", "write", key, value, lambda: done(self.session.client.batch(commands, atomic=True))
+            commands = [("SET", key, value) for key in keys]
+            self.session.perform(
+                "block", "write", key, value, lambda: ignore_reply(self.session.client.batch(commands, atomic=True))
             )
 
 
@@ -313,17 +313,17 @@ class Mixed(Workload):
         self._append, self._expiry = Append(session), Expiry(session)
 
     def step(self) -> None:
-        session, die = self.session, self.rng.random()
+        session, draw = self.session, self.rng.random()
         if self.rng.random() < session.expiring:
             self._expiry.step()
-        elif die < 0.37:
+        elif draw < 0.37:
             self._append.step()
-        elif die < 0.67:
+        elif draw < 0.67:
             key = f"{self.prefix}counter:{session.number % 5}"
-            session.ask("counter", "add", key, 1, ("INCR", key), int)
+            session.send("counter", "add", key, 1, ("INCR", key), int)
         else:
             key = f"{self.prefix}register:{session.number % max(1, session.clients // WRITERS_PER_REGISTER)}"
-            if die < 0.87:
-                value = self.fresh()
-                session.ask("register", "write", key, value, ("SET", key, value), done)
-            session.ask("register", "read", key, None, ("GET", key), text_of)
+            if draw < 0.87:
+                value = self.unique_value()
+                session.send("register", "write", key, value, ("SET", key, value), ignore_reply)
+            session.send("register", "read", key, None, ("GET", key), text_of)

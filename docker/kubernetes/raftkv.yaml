@@ -1,5 +1,5 @@
-# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/test_kubernetes.py.
-# chart 695a951ba6a3f83e
+# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
+# chart 23247503f7fe62ef
 ---
 # Source: raftkv/templates/disruption.yaml
 # Machines are drained one by one: the next when the node is ready again elsewhere.

@@ -24,27 +24,27 @@ def is_hash(text: bytes) -> bool:
     return bool(_HEX.fullmatch(text) or _SCRYPT.fullmatch(text))
 
 
-def is_slow(kept: bytes) -> bool:
+def is_slow(stored: bytes) -> bool:
     """Return whether verifying a password against this hash is too slow to run on the event loop."""
-    return bool(_method(kept))
+    return bool(_method(stored))
 
 
-def hashed(password: bytes, beside: Sequence[bytes], salt: bytes) -> bytes:
+def hash_password(password: bytes, existing: Sequence[bytes], salt: bytes) -> bytes:
     """Hash a password for storage. It reuses the salt of the user's ``existing`` hashes, so a login derives
     only one.
     """
     if _HEX.fullmatch(password):
         return _derive(password, b"")
-    ours = b"scrypt:%d:" % COST
-    method = next((_method(one) for one in beside if one.startswith(ours)), ours + salt.hex().encode())
+    prefix = b"scrypt:%d:" % COST
+    method = next((_method(item) for item in existing if item.startswith(prefix)), prefix + salt.hex().encode())
     return _derive(password, method)
 
 
-def matching(password: bytes, kept: Iterable[bytes]) -> list[bytes]:
+def matching_hashes(password: bytes, stored: Iterable[bytes]) -> list[bytes]:
     """Return the hashes in ``stored`` that match the password."""
-    kept = list(kept)
-    derived = {method: _derive(password, method) for method in set(map(_method, kept))}
-    return [one for one in kept if hmac.compare_digest(one, derived[_method(one)])]
+    stored = list(stored)
+    derived = {method: _derive(password, method) for method in set(map(_method, stored))}
+    return [item for item in stored if hmac.compare_digest(item, derived[_method(item)])]
 
 
 def same_secret(given: bytes, expected: bytes) -> bool:
@@ -52,8 +52,8 @@ def same_secret(given: bytes, expected: bytes) -> bool:
     return hmac.compare_digest(_derive(given, b""), _derive(expected, b""))
 
 
-def _method(kept: bytes) -> bytes:
-    return kept.rpartition(b":")[0]
+def _method(stored: bytes) -> bytes:
+    return stored.rpartition(b":")[0]
 
 
 def _derive(password: bytes, method: bytes) -> bytes:

@@ -12,13 +12,13 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from raftkv.access.passwords import SALT_BYTES, hashed, is_hash, matching
+from raftkv.access.passwords import SALT_BYTES, hash_password, is_hash, matching_hashes
 from raftkv.access.roles import ROLES
 from raftkv.access.users import ALL_CHANNELS, ALL_KEYS, READ, WRITE, Selector, User
-from raftkv.commands.args import shown
+from raftkv.commands.args import printable_arg
 from raftkv.commands.glob import PATTERN_BYTES_MAX
-from raftkv.commands.instead import INSTEAD
 from raftkv.commands.registry import TABLE, all_categories
+from raftkv.commands.unsupported import UNSUPPORTED
 from raftkv.errors import CommandError
 
 Entropy: TypeAlias = Callable[[int], bytes]
@@ -27,15 +27,17 @@ Entropy: TypeAlias = Callable[[int], bytes]
 NAME_BYTES_MAX: Final = 256
 _SYNTAX: Final = "Syntax error"
 _UNKNOWN: Final = "Unknown command or category name in ACL"
-_SHORT: Final = {b"allkeys": b"~*", b"allchannels": b"&*", b"allcommands": b"+@all", b"nocommands": b"-@all"}
+_ALIASES: Final = {b"allkeys": b"~*", b"allchannels": b"&*", b"allcommands": b"+@all", b"nocommands": b"-@all"}
 _PASSWORD: Final = re.compile(rb"(?s)(^|[\s(])[<>].*")
-_MARKS: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
-_WITHOUT_EFFECT: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
+_KEY_PREFIXES: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
+_IGNORED_RULES: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
 """Rules that are accepted and ignored, because RESTORE always validates its payload."""
 _SINCE_7_2: Final = (
     "CLUSTER|MYSHARDID HEXPIRE HEXPIREAT HEXPIRETIME HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HTTL"
 )
-_UNIMPLEMENTED: Final = frozenset(name.replace(" ", "|").lower().encode() for name in (*INSTEAD, *_SINCE_7_2.split()))
+_UNIMPLEMENTED: Final = frozenset(
+    name.replace(" ", "|").lower().encode() for name in (*UNSUPPORTED, *_SINCE_7_2.split())
+)
 """Commands and subcommands of Redis 7 that raftkv lacks. Rules may name them, so that Redis' ACL files load.
 
 This needs no cluster version: only the node that parses a rule checks names, and replicas store them as text.
@@ -46,7 +48,7 @@ class RuleError(CommandError):
     """An invalid ACL rule. The caller adds the offending rule to the message."""
 
 
-def name_of(word: bytes) -> str:
+def parse_user_name(word: bytes) -> str:
     """Validate and decode the name of a new user. Raises CommandError."""
     if _has_spaces(word):
         raise CommandError("Usernames can't contain spaces or null characters")
@@ -56,23 +58,23 @@ def name_of(word: bytes) -> str:
     return name
 
 
-def changed(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
+def apply_rules(user: User, rules: Sequence[bytes], entropy: Entropy) -> User:
     """Return the user with the rules applied. Slow if the rules contain passwords. Raises CommandError."""
     user = replace(user, secret=user.secret or entropy(SALT_BYTES))
-    for rule in _joined(rules):
+    for rule in _join_selectors(rules):
         try:
             user = _with_rule(user, rule, entropy)
         except RuleError as error:
-            raise CommandError(f"Error in ACL SETUSER modifier '{_told(rule)}': {error.message}") from None
+            raise CommandError(f"Error in ACL SETUSER modifier '{_redact(rule)}': {error.message}") from None
     return user
 
 
-def _told(rule: bytes) -> str:
+def _redact(rule: bytes) -> str:
     """Format a rule for an error message, cutting it off at the first password because errors may be logged."""
-    return shown(_PASSWORD.sub(rb"\1(password)", rule))
+    return printable_arg(_PASSWORD.sub(rb"\1(password)", rule))
 
 
-def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
+def _join_selectors(rules: Sequence[bytes]) -> Iterator[bytes]:
     """Yield the rules, joining a parenthesized selector that spans several arguments into one."""
     words = iter(rules)
     for first in words:
@@ -80,14 +82,14 @@ def _joined(rules: Sequence[bytes]) -> Iterator[bytes]:
         while first.startswith(b"(") and not parts[-1].endswith(b")"):
             word = next(words, None)
             if word is None:
-                raise CommandError(f"Unmatched parenthesis in acl selector starting at '{_told(first)}'.")
+                raise CommandError(f"Unmatched parenthesis in acl selector starting at '{_redact(first)}'.")
             parts.append(word)
         yield b" ".join(parts)
 
 
 def _with_rule(user: User, rule: bytes, entropy: Entropy) -> User:
     word = rule.lower()
-    if word in _WITHOUT_EFFECT:
+    if word in _IGNORED_RULES:
         return user
     if word in {b"on", b"off"}:
         return replace(user, enabled=word == b"on")
@@ -105,11 +107,11 @@ def _with_rule(user: User, rule: bytes, entropy: Entropy) -> User:
     if rule[:1] in b"><#!":
         return _with_password(user, rule[:1], rule[1:], entropy)
     words = rule[1:-1].split() if rule.startswith(b"(") else [rule]
-    for one in words:
-        _check_names(one.lower())
+    for item in words:
+        _check_names(item.lower())
     if rule.startswith(b"("):
-        return replace(user, selectors=(*user.selectors, extended(Selector(), words)))
-    return replace(user, selectors=(extended(user.selectors[0], words), *user.selectors[1:]))
+        return replace(user, selectors=(*user.selectors, extend_selector(Selector(), words)))
+    return replace(user, selectors=(extend_selector(user.selectors[0], words), *user.selectors[1:]))
 
 
 def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> User:
@@ -118,10 +120,10 @@ def _with_password(user: User, mark: bytes, text: bytes, entropy: Entropy) -> Us
             "The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters"
         )
     if mark in b">#":
-        new = text if mark == b"#" else hashed(text, user.passwords, entropy(SALT_BYTES))
+        new = text if mark == b"#" else hash_password(text, user.passwords, entropy(SALT_BYTES))
         return replace(user, nopass=False, passwords=tuple(dict.fromkeys((*user.passwords, new))))
-    gone = [text] if mark == b"!" else matching(text, user.passwords)
-    left = tuple(one for one in user.passwords if one not in gone)
+    gone = [text] if mark == b"!" else matching_hashes(text, user.passwords)
+    left = tuple(password for password in user.passwords if password not in gone)
     if left == user.passwords:
         raise RuleError("The password you are trying to remove from the user does not exist")
     return replace(user, passwords=left)
@@ -155,13 +157,13 @@ def _check_names(rule: bytes) -> None:
 
 
 # ------------------------------------------------------------------ selectors
-def extended(selector: Selector, rules: Sequence[bytes]) -> Selector:
+def extend_selector(selector: Selector, rules: Sequence[bytes]) -> Selector:
     """Return the selector with the rules applied. Raises RuleError.
 
     Command names are not validated, so the result is the same on every replica regardless of its version.
     """
     for given in rules:
-        rule = _SHORT.get(given.lower(), given)
+        rule = _ALIASES.get(given.lower(), given)
         word = rule.lower()
         if _has_spaces(rule):
             raise RuleError(_SYNTAX)
@@ -177,7 +179,7 @@ def extended(selector: Selector, rules: Sequence[bytes]) -> Selector:
             selector = replace(selector, channels=_with_channels(selector.channels, rule[1:]))
         elif rule.startswith((b"+", b"-")):
             before = () if word[1:] == b"@all" else selector.commands
-            selector = replace(selector, commands=(*(one for one in before if one[1:] != word[1:]), word))
+            selector = replace(selector, commands=(*(item for item in before if item[1:] != word[1:]), word))
         else:
             raise RuleError(_SYNTAX)
     return selector
@@ -187,7 +189,7 @@ def _with_keys(keys: tuple[tuple[bytes, int], ...], rule: bytes) -> tuple[tuple[
     if rule == b"~*":
         return ALL_KEYS
     if keys == ALL_KEYS:
-        raise _after_all("keys", "patterns")
+        raise _after_wildcard_error("keys", "patterns")
     marks, tilde, pattern = rule.partition(b"~")
     letters = marks[1:].upper() if marks else b"RW"
     if not tilde or not letters or letters.strip(b"RW"):
@@ -201,11 +203,11 @@ def _with_channels(channels: tuple[bytes, ...], pattern: bytes) -> tuple[bytes, 
     if pattern == b"*":
         return ALL_CHANNELS
     if channels == ALL_CHANNELS:
-        raise _after_all("channels", "channels")
+        raise _after_wildcard_error("channels", "channels")
     return tuple(dict.fromkeys((*channels, pattern)))
 
 
-def _after_all(kind: str, items: str) -> RuleError:
+def _after_wildcard_error(kind: str, items: str) -> RuleError:
     return RuleError(
         f"Adding a pattern after the * pattern (or the 'all{kind}' flag) is not valid and does not have any effect. "
         f"Try 'reset{kind}' to start with an empty list of {items}"
@@ -217,35 +219,37 @@ def _has_spaces(word: bytes) -> bool:
 
 
 # ------------------------------------------------------------------ formatting
-def parts_of(selector: Selector) -> dict[bytes, bytes]:
+def selector_fields(selector: Selector) -> dict[bytes, bytes]:
     """Return the selector's fields as ACL GETUSER shows them."""
     return {
         b"commands": b" ".join(selector.commands),
-        b"keys": b" ".join(_MARKS[uses] + pattern for pattern, uses in selector.keys),
+        b"keys": b" ".join(_KEY_PREFIXES[uses] + pattern for pattern, uses in selector.keys),
         b"channels": b" ".join(b"&" + pattern for pattern in selector.channels),
     }
 
 
-def text_of(selector: Selector) -> bytes:
+def format_selector(selector: Selector) -> bytes:
     """Return the rules that recreate the selector."""
-    parts = parts_of(selector)
+    parts = selector_fields(selector)
     reset = b"" if selector.channels == ALL_CHANNELS else b"resetchannels"
     return b" ".join(filter(None, (parts[b"keys"], reset, parts[b"channels"], parts[b"commands"])))
 
 
-def flags_of(user: User) -> list[bytes]:
+def user_flags(user: User) -> list[bytes]:
     """Return the user's flags, such as ``on`` and ``nopass``."""
     return [b"on" if user.enabled else b"off", *[b"nopass"] * user.nopass]
 
 
-def line_of(name: str, user: User) -> bytes:
+def format_user(name: str, user: User) -> bytes:
     """Format a user as a line of ACL LIST or of an ACL file."""
-    first, *others = map(text_of, user.selectors)
-    passwords = (b"#" + one for one in user.passwords)
-    return b" ".join((b"user", name.encode(), *flags_of(user), *passwords, first, *(b"(%b)" % one for one in others)))
+    first, *others = map(format_selector, user.selectors)
+    passwords = (b"#" + password for password in user.passwords)
+    return b" ".join(
+        (b"user", name.encode(), *user_flags(user), *passwords, first, *(b"(%b)" % other for other in others))
+    )
 
 
-def users_in(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
+def parse_acl_file(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
     """Parse an ACL file. Users already in ``known`` keep their identity. Raises CommandError with the line number."""
     found: dict[str, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
@@ -255,10 +259,10 @@ def users_in(text: bytes, source: str, known: Mapping[str, User], entropy: Entro
         try:
             if len(words) < 2 or words[0].lower() != b"user":
                 raise CommandError("a line is: user NAME RULE ...")
-            name = name_of(words[1])
+            name = parse_user_name(words[1])
             if name in found:
                 raise CommandError(f"Duplicate user '{name}' found")
-            found[name] = changed(known.get(name, User()), [b"reset", *words[2:]], entropy)
+            found[name] = apply_rules(known.get(name, User()), [b"reset", *words[2:]], entropy)
         except CommandError as error:
             raise CommandError(f"{source}:{number}: {error.message}") from None
     return found

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from raftkv.access.rights import Rights
-from raftkv.access.rules import extended, text_of
+from raftkv.access.permissions import Rights
+from raftkv.access.rules import extend_selector, format_selector
 from raftkv.access.users import Selector
 from raftkv.commands.registry import Argv, Command, Context, command, lookup
 from raftkv.errors import CommandError
@@ -27,24 +27,24 @@ _CANNOT: Final = {
 }
 
 
-def wrapped(argv: Argv, rights: Rights, caller: bytes) -> Argv:
+def wrap_script(argv: Argv, rights: Rights, caller: bytes) -> Argv:
     """Wrap a script command in RAFT.AS with the caller's permissions. Return any other command unchanged."""
-    return [AS, _written(rights), caller, *argv] if argv[0].upper() in SCRIPTS else argv
+    return [AS, _encode_rights(rights), caller, *argv] if argv[0].upper() in SCRIPTS else argv
 
 
-def unwrapped(argv: Argv) -> Argv:
+def unwrap_script(argv: Argv) -> Argv:
     """Return the command as the client sent it, without the RAFT.AS wrapper."""
     return argv[3:] if argv[0] == AS and len(argv) > 5 and argv[3].upper() in SCRIPTS else argv
 
 
 @lru_cache(maxsize=1024)
-def _written(rights: Rights) -> bytes:
-    return b"\n".join(map(text_of, rights.selectors))
+def _encode_rights(rights: Rights) -> bytes:
+    return b"\n".join(map(format_selector, rights.selectors))
 
 
 @lru_cache(maxsize=1024)
-def _read(rules: bytes) -> Rights:
-    return Rights(tuple(extended(Selector(), line.split()) for line in rules.split(b"\n")))
+def _decode_rights(rules: bytes) -> Rights:
+    return Rights(tuple(extend_selector(Selector(), line.split()) for line in rules.split(b"\n")))
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +54,14 @@ class _Caller:
     rights: Rights
     name: bytes
 
-    def may(self, called: Command, argv: Argv) -> bool:
+    def is_allowed(self, called: Command, argv: Argv) -> bool:
         return self.rights.refusal(called, argv) is None
 
     def check(self, context: Context, called: Command, argv: Argv) -> None:
         refusal = self.rights.refusal(called, argv)
         if refusal is not None:
-            if context.refused is not None:
-                context.refused(self.name, *refusal)
+            if context.on_denied is not None:
+                context.on_denied(self.name, *refusal)
             raise CommandError(f"The user executing the script can't {_CANNOT[refusal.reason]}")
 
 
@@ -76,7 +76,7 @@ def run_as(ctx: Context, argv: Argv) -> Reply:
     script = argv[3:]
     if script[0].upper() not in SCRIPTS:
         raise CommandError("RAFT.AS runs only EVAL, EVALSHA, FCALL and their _RO forms")
-    ctx.caller = _Caller(_read(argv[1]), argv[2])
+    ctx.caller = _Caller(_decode_rights(argv[1]), argv[2])
     try:
         return lookup(script).function(ctx, script)
     finally:

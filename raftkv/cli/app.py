@@ -18,36 +18,36 @@ from chaos.matrix.command import matrix
 from chaos.run.command import app as chaos_app
 from chaos.sim.command import sim
 from chaos.toxiproxy.command import toxiproxy
-from raftkv.cli.archive import app as archive_app
-from raftkv.cli.audit import audit
-from raftkv.cli.backup import app as backup_app
-from raftkv.cli.cluster import app as cluster_app
-from raftkv.cli.ctl import EPILOG, ctl
-from raftkv.cli.diff import diff
-from raftkv.cli.endpoint import Endpoint
-from raftkv.cli.export import export
-from raftkv.cli.import_file import import_file
+from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.cluster.audit import audit
+from raftkv.cli.cluster.commands import app as cluster_app
+from raftkv.cli.cluster.users import app as users_app
+from raftkv.cli.migrate.export import export
+from raftkv.cli.migrate.import_file import import_file
 from raftkv.cli.options import Database, OutputFormat, connects
-from raftkv.cli.recover import recover
-from raftkv.cli.repair import repair
-from raftkv.cli.restore import restore
 from raftkv.cli.server import CONFIG, serve
-from raftkv.cli.snapshot import app as snapshot_app
-from raftkv.cli.users import app as users_app
-from raftkv.cli.wal import app as wal_app
+from raftkv.cli.shell.ctl import EPILOG, ctl
+from raftkv.cli.storage.archive import app as archive_app
+from raftkv.cli.storage.backup import app as backup_app
+from raftkv.cli.storage.diff import diff
+from raftkv.cli.storage.recover import recover
+from raftkv.cli.storage.repair import repair
+from raftkv.cli.storage.restore import restore
+from raftkv.cli.storage.snapshot import app as snapshot_app
+from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
-from raftkv.config_values import YesNo
 from raftkv.errors import RaftKVError
-from raftkv.saved_text import MARK_BYTES, encoding_of
+from raftkv.util.setting_types import YesNo
+from raftkv.util.text_encoding import BOM_BYTES, encoding_of
 
 if TYPE_CHECKING:
-    from raftkv.cli.shell import Shell
+    from raftkv.cli.shell.repl import Shell
 
-RUN: Final = "Run nodes"
-USE: Final = "Use and manage a cluster"
-KEEP: Final = "Back up and restore"
-RESCUE: Final = "Inspect and repair a node's files"
-PROVE: Final = "Test for bugs"
+RUN_PANEL: Final = "Run nodes"
+USE_PANEL: Final = "Use and manage a cluster"
+BACKUP_PANEL: Final = "Back up and restore"
+RESCUE_PANEL: Final = "Inspect and repair a node's files"
+TESTING_PANEL: Final = "Test for bugs"
 """Titles under which ``raftkv --help`` lists the commands."""
 
 app = typer.Typer(
@@ -111,15 +111,15 @@ def _declare_server() -> None:
     ]
     parameters = [config, *map(_flag, SETTINGS.values()), *others]
     _server.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
-    _server.__annotations__ = {one.name: one.annotation for one in parameters}
-    app.command("server", rich_help_panel=RUN)(_server)
+    _server.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    app.command("server", rich_help_panel=RUN_PANEL)(_server)
 
 
 _declare_server()
 
 
 # --------------------------------------------------------------------------- dev
-@app.command("dev", rich_help_panel=RUN)
+@app.command("dev", rich_help_panel=RUN_PANEL)
 def _dev(
     context: typer.Context,
     nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes.")] = 3,
@@ -139,7 +139,10 @@ def _dev(
     config: Annotated[Path | None, typer.Option("--config", help="TOML file with settings for every node.")] = None,
     restart: Annotated[bool, typer.Option("--restart", help="Restart nodes that exit unexpectedly.")] = False,
     eventual: Annotated[
-        str, typer.Option("--eventual", metavar="1,2", help="Eventual databases: writable on any node, even if partitioned.")
+        str,
+        typer.Option(
+            "--eventual", metavar="1,2", help="Eventual databases: writable on any node, even if partitioned."
+        ),
     ] = "",
     faults: Annotated[
         bool, typer.Option("--faults", help="Allow FAULT CUT and FAULT HEAL, to try partitions.")
@@ -152,14 +155,15 @@ def _dev(
 
     Settings for every node: --config, or the environment (RAFTKV_FSYNC=everysec raftkv dev).
     """
-    from raftkv.cli import dev, tls, topology
+    from raftkv.admin import tls, topology
+    from raftkv.cli import dev
 
     members = topology.fixed_layout(nodes, port, data)
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
     if with_tls:
-        context.with_resource(tls.own_authority(data / "tls"))
+        context.with_resource(tls.local_authority(data / "tls"))
     settings = load(config, os.environ, flags)  # report an invalid setting once, before any node starts
-    reach = dev.Reach.of(settings, tls.arguments())
+    tls_flags = dev.TlsFlags.of(settings, tls.arguments())
     cluster = dev.Cluster(
         members,
         extra=[
@@ -169,30 +173,30 @@ def _dev(
         ],
         restart=restart,
         has_admin=bool(settings.admin_password),
-        reach=reach,
+        tls_flags=tls_flags,
         api_ports=topology.api_ports(members, api_port),
     )
     raise typer.Exit(cluster.run())
 
 
 # ----------------------------------------------------------------------- cluster
-app.add_typer(cluster_app, name="cluster", rich_help_panel=USE)
-app.add_typer(users_app, name="user", rich_help_panel=USE)
-app.command("audit", rich_help_panel=USE)(connects(audit))
-app.add_typer(archive_app, name="archive", rich_help_panel=KEEP)
-app.add_typer(backup_app, name="backup", rich_help_panel=KEEP)
+app.add_typer(cluster_app, name="cluster", rich_help_panel=USE_PANEL)
+app.add_typer(users_app, name="user", rich_help_panel=USE_PANEL)
+app.command("audit", rich_help_panel=USE_PANEL)(connects(audit))
+app.add_typer(archive_app, name="archive", rich_help_panel=BACKUP_PANEL)
+app.add_typer(backup_app, name="backup", rich_help_panel=BACKUP_PANEL)
 
 
 # ------------------------------------------------------------ a node's files
-app.add_typer(wal_app, name="wal", rich_help_panel=RESCUE)
-app.add_typer(snapshot_app, name="snapshot", rich_help_panel=RESCUE)
+app.add_typer(wal_app, name="wal", rich_help_panel=RESCUE_PANEL)
+app.add_typer(snapshot_app, name="snapshot", rich_help_panel=RESCUE_PANEL)
 
 
 # --------------------------------------------------------------------------- cli
 Several = Annotated[bool, typer.Option("--several", help="Read `del a get b` as two commands, not as three keys.")]
 
 
-@app.command("cli", context_settings={"allow_interspersed_args": False}, rich_help_panel=USE)
+@app.command("cli", context_settings={"allow_interspersed_args": False}, rich_help_panel=USE_PANEL)
 @connects
 def _cli(
     endpoint: Endpoint,
@@ -226,13 +230,13 @@ def _cli(
 
     The prompt has completion and hints. Options go before the command. Exit code 1 if a reply is an error.
     """
-    from raftkv.cli.shell import Options, Shell, run_prompt
+    from raftkv.cli.shell.repl import Options, Shell, run_prompt
 
     terminal = sys.stdout.isatty()
     chosen = style or (OutputFormat.PRETTY if terminal else OutputFormat.RAW)
-    wide = chosen in (OutputFormat.JSON, OutputFormat.TABLE) if resp3 is None else resp3
+    use_resp3 = chosen in (OutputFormat.JSON, OutputFormat.TABLE) if resp3 is None else resp3
     options = Options(
-        endpoint, database=database, resp3=wide, style=chosen.value,
+        endpoint, database=database, resp3=use_resp3, style=chosen.value,
         color=terminal and not no_color and not os.environ.get("NO_COLOR"),
     )  # fmt: skip
     shell = Shell(options, sys.stdout.buffer)
@@ -261,12 +265,12 @@ def _cli(
 def _lines(source: Any) -> TextIOWrapper:
     """Wrap a binary command file as text. The encoding comes from the byte order mark, never from the locale."""
     peeking = source if isinstance(source, BufferedReader) else BufferedReader(source)
-    encoding = encoding_of(peeking.peek(MARK_BYTES))
+    encoding = encoding_of(peeking.peek(BOM_BYTES))
     return TextIOWrapper(peeking, encoding=encoding, errors="surrogateescape")
 
 
 def _pipe(shell: Shell, timeout_s: float) -> int:
-    from raftkv.cli.pipe import pump
+    from raftkv.cli.shell.pipe import pump
 
     outcome = pump(shell.connect().stream, sys.stdin.fileno(), timeout_s=timeout_s)
     for text in outcome.first_errors:
@@ -278,7 +282,7 @@ def _pipe(shell: Shell, timeout_s: float) -> int:
 
 
 # ------------------------------------------------------------------------- bench
-@app.command("bench", rich_help_panel=USE)
+@app.command("bench", rich_help_panel=USE_PANEL)
 @connects
 def _bench(
     endpoint: Endpoint,
@@ -308,7 +312,8 @@ def _bench(
     Connecting to the leader is fastest. The load generator is written in Python and reports its own CPU use;
     benchmarks/loadgen is a generator in C.
     """
-    from raftkv.cli import bench, probe
+    from raftkv.admin import probe
+    from raftkv.cli import bench
 
     names = [name for name in workloads.split(",") if name]
     first, run = names[0] if names else "", secrets.token_hex(6)
@@ -316,9 +321,9 @@ def _bench(
     bench.check(plan, names, processes)
     endpoint.check()
     status = probe.status((endpoint.host, endpoint.port), "fast_path", password=endpoint.password, user=endpoint.user)
-    form = (status or {}).get("fast_path", "")
+    fast_path = (status or {}).get("fast_path", "")
     try:
-        code = bench.run(plan, names, processes, lambda rows: print(bench.report(rows, form, as_json=as_json)))
+        code = bench.run(plan, names, processes, lambda rows: print(bench.report(rows, fast_path, as_json=as_json)))
     except RaftKVError as error:
         print(f"raftkv bench: {error.message}", file=sys.stderr)
         raise typer.Exit(1) from None
@@ -326,17 +331,17 @@ def _bench(
 
 
 # ------------------------------------------- commands that declare their options in their own modules
-app.command("ctl", context_settings={"allow_interspersed_args": False}, epilog=EPILOG, rich_help_panel=USE)(
+app.command("ctl", context_settings={"allow_interspersed_args": False}, epilog=EPILOG, rich_help_panel=USE_PANEL)(
     connects(ctl)
 )
-app.command("import", rich_help_panel=USE)(connects(import_file, alias="--to", retries=True))
-app.command("export", rich_help_panel=USE)(connects(export, alias="--from"))
-app.command("restore", rich_help_panel=KEEP)(restore)
-app.command("diff", rich_help_panel=KEEP)(diff)
-app.command("recover", rich_help_panel=RESCUE)(recover)
-app.command("repair", rich_help_panel=RESCUE)(repair)
-app.add_typer(chaos_app, name="chaos", rich_help_panel=PROVE)
-app.command("sim", rich_help_panel=PROVE)(sim)
-app.command("fuzz", rich_help_panel=PROVE)(fuzz)
-app.command("matrix", rich_help_panel=PROVE)(matrix)
-app.command("toxiproxy", rich_help_panel=PROVE)(toxiproxy)
+app.command("import", rich_help_panel=USE_PANEL)(connects(import_file, alias="--to", retries=True))
+app.command("export", rich_help_panel=USE_PANEL)(connects(export, alias="--from"))
+app.command("restore", rich_help_panel=BACKUP_PANEL)(restore)
+app.command("diff", rich_help_panel=BACKUP_PANEL)(diff)
+app.command("recover", rich_help_panel=RESCUE_PANEL)(recover)
+app.command("repair", rich_help_panel=RESCUE_PANEL)(repair)
+app.add_typer(chaos_app, name="chaos", rich_help_panel=TESTING_PANEL)
+app.command("sim", rich_help_panel=TESTING_PANEL)(sim)
+app.command("fuzz", rich_help_panel=TESTING_PANEL)(fuzz)
+app.command("matrix", rich_help_panel=TESTING_PANEL)(matrix)
+app.command("toxiproxy", rich_help_panel=TESTING_PANEL)(toxiproxy)

@@ -32,17 +32,17 @@ from typing import Final, NamedTuple, cast
 import hiredis
 import uvloop
 
-from raftkv.cli import tls
-from raftkv.cli.connection import ReplyError
-from raftkv.cli.endpoint import Endpoint
-from raftkv.cli.resp import ErrorText, encode
+from raftkv.admin import tls
+from raftkv.admin.connection import ReplyError
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.resp import ErrorText, encode
 from raftkv.errors import ConfigError, RaftKVError
-from raftkv.tls.mistakes import explain, is_mistake
+from raftkv.tls.errors import explain, is_tls_failure
 
 RECONNECT_DELAY_S: Final = 0.1
 RECONNECTS_MAX: Final = 50
 """Consecutive connection attempts without a reply after which a client gives up."""
-BUSY: Final = 0.9
+BUSY_THRESHOLD: Final = 0.9
 """Fraction of a core above which the generator is probably the bottleneck."""
 PERCENTILES: Final = (50.0, 95.0, 99.0, 99.9)
 
@@ -60,7 +60,7 @@ NOT_EXECUTED: Final = frozenset({"cannot connect", "MOVED", "NOAUTH", "NOPERM"})
 class Workload(NamedTuple):
     """A benchmark workload: the command to send and the keys it uses."""
 
-    words: Callable[[str, int, bytes], list[bytes | str | int]]
+    command: Callable[[str, int, bytes], list[bytes | str | int]]
     """Builds the command from a key, a random number and a value."""
     family: str = "key"
     creates: bool = True
@@ -160,22 +160,22 @@ class _Load:
         if count <= 0 or _SIGNALS[0] or time.perf_counter() >= self.deadline:
             return b"", 0
         self.left -= count
-        words, key, run, value = self._workload.words, self._workload.key, self.plan.run, self._value
-        return b"".join([encode(words(key(run, n), n, value)) for n in islice(self._numbers, count)]), count
+        command, key, run, value = self._workload.command, self._workload.key, self.plan.run, self._value
+        return b"".join([encode(command(key(run, n), n, value)) for n in islice(self._numbers, count)]), count
 
 
 class _Client(asyncio.Protocol):
     """One connection in a closed loop."""
 
-    def __init__(self, load: _Load, greeting: bytes) -> None:
+    def __init__(self, load: _Load, auth_command: bytes) -> None:
         self._load = load
-        self._greeting = greeting
+        self._auth_command = auth_command
         self._reader = hiredis.Reader()
         self._transport: asyncio.Transport | None = None
         self._pending = 0
-        self._greeted = not greeting
+        self._authenticated = not auth_command
         self._sent_at = 0.0
-        self.answered = False
+        self.got_reply = False
         """Whether any reply came on this connection."""
         self.finished = False
         """Whether the connection was closed because the work was done."""
@@ -184,8 +184,8 @@ class _Client(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transport does not subclass it
-        if self._greeting:
-            self._transport.write(self._greeting)
+        if self._auth_command:
+            self._transport.write(self._auth_command)
         else:
             self._send()
 
@@ -195,16 +195,16 @@ class _Client(asyncio.Protocol):
         reader.feed(data)
         result = self._load.result
         while (reply := reader.gets()) is not False:
-            if not self._greeted:
-                self._greet(reply)
+            if not self._authenticated:
+                self._on_auth_reply(reply)
                 continue
             if isinstance(reply, hiredis.ReplyError):
                 result.errors[str(reply).partition(" ")[0]] += 1
             else:
                 result.latencies_us.append(int((now - self._sent_at) * 1e6))
             self._pending -= 1
-            self.answered = True
-        if self._greeted and self._pending == 0:
+            self.got_reply = True
+        if self._authenticated and self._pending == 0:
             self._send()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 -- asyncio's signature
@@ -213,8 +213,8 @@ class _Client(asyncio.Protocol):
         if not self.closed.done():
             self.closed.set_result(None)
 
-    def _greet(self, reply: object) -> None:
-        self._greeted = True
+    def _on_auth_reply(self, reply: object) -> None:
+        self._authenticated = True
         if isinstance(reply, hiredis.ReplyError):
             code, _, text = str(reply).partition(" ")
             self.closed.set_exception(RaftKVError(text, code=code))
@@ -238,7 +238,7 @@ class _Client(asyncio.Protocol):
 async def _client(load: _Load, context: SSLContext | None) -> None:
     """Run one client until the work is done, reconnecting after a lost connection."""
     loop = asyncio.get_running_loop()
-    greeting = (
+    auth_command = (
         encode(["AUTH", *filter(None, [load.plan.endpoint.user]), load.plan.endpoint.password])
         if load.plan.endpoint.password
         else b""
@@ -247,10 +247,10 @@ async def _client(load: _Load, context: SSLContext | None) -> None:
     while failures < RECONNECTS_MAX:
         try:
             transport, client = await loop.create_connection(
-                lambda: _Client(load, greeting), load.plan.endpoint.host, load.plan.endpoint.port, ssl=context
+                lambda: _Client(load, auth_command), load.plan.endpoint.host, load.plan.endpoint.port, ssl=context
             )
         except OSError as error:
-            if is_mistake(error):
+            if is_tls_failure(error):
                 raise RaftKVError(f"{load.plan.endpoint.host}:{load.plan.endpoint.port}: {explain(error)}") from None
             load.result.errors["cannot connect"] += 1
             failures += 1
@@ -261,7 +261,7 @@ async def _client(load: _Load, context: SSLContext | None) -> None:
                 transport.abort()
             if client.finished:
                 return
-            failures = 0 if client.answered else failures + 1
+            failures = 0 if client.got_reply else failures + 1
         if load.left <= 0 or _SIGNALS[0] or time.perf_counter() >= load.deadline:
             return
         await asyncio.sleep(RECONNECT_DELAY_S)
@@ -293,11 +293,11 @@ def split(plan: Plan, processes: int) -> list[Plan]:
     return [
         replace(
             plan,
-            clients=plan.clients // processes + (place < plan.clients % processes),
-            requests=plan.requests // processes + (place < plan.requests % processes),
-            seed=plan.seed + place,
+            clients=plan.clients // processes + (index < plan.clients % processes),
+            requests=plan.requests // processes + (index < plan.requests % processes),
+            seed=plan.seed + index,
         )
-        for place in range(min(processes, plan.clients))
+        for index in range(min(processes, plan.clients))
     ]
 
 
@@ -350,7 +350,7 @@ def report(rows: list[dict[str, object]], fast_path: str, *, as_json: bool) -> s
         lines.append("".join(f"{row[name]!s:>12}" for name in columns) + f"  {shown}")
     busiest = max(float(str(row["generator_busy"])) for row in rows)
     lines += ["", f"The load generator (Python) was busy {busiest:.0%} of its processes' time at most."]
-    if busiest >= BUSY:
+    if busiest >= BUSY_THRESHOLD:
         lines.append("That is its limit, not the server's: try more --processes, or a generator in C (benchmarks/).")
     if fast_path:
         lines.append(f"The server runs the {'compiled' if fast_path == 'c' else 'Python'} form of its fast path.")
@@ -387,8 +387,8 @@ def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
 def _needs_preload(name: str, earlier: Sequence[str]) -> bool:
     """Return whether a workload reads keys that earlier workloads have not written, or have already popped."""
     workload = WORKLOADS[name]
-    related = [WORKLOADS[one] for one in earlier if WORKLOADS[one].family == workload.family]
-    return bool(workload.reads) and sum(one.creates - one.pops for one in related) <= 0
+    related = [WORKLOADS[item] for item in earlier if WORKLOADS[item].family == workload.family]
+    return bool(workload.reads) and sum(workload.creates - workload.pops for workload in related) <= 0
 
 
 def _numbers_read(plan: Plan, processes: int) -> Iterator[int]:
@@ -420,7 +420,7 @@ def _preload(plan: Plan, processes: int, written: set[str]) -> None:
             keys = [writer.key(plan.run, number) for number in batch]
             new = set(keys) - written
             written |= new
-            connection.send(b"".join(encode(writer.words(key, n, value)) for key, n in zip(keys, batch, strict=True)))
+            connection.send(b"".join(encode(writer.command(key, n, value)) for key, n in zip(keys, batch, strict=True)))
             errors = [ReplyError(reply) for _ in batch if isinstance(reply := connection.read(), ErrorText)]
             if sum(error.code in NOT_EXECUTED for error in errors) == len(batch):
                 written -= new  # a user who may not write may not delete either
@@ -437,7 +437,7 @@ def _remove(plan: Plan, keys: list[str]) -> None:
         try:
             with plan.endpoint.connect(timeout_s) as connection:
                 while keys and not _SIGNALS[0]:
-                    connection.ask("DEL", *keys[-DELETE_KEYS:])
+                    connection.request("DEL", *keys[-DELETE_KEYS:])
                     del keys[-DELETE_KEYS:]
                     deadline = time.monotonic() + timeout_s
             problem = "interrupted"
@@ -458,17 +458,21 @@ def run(plan: Plan, names: Sequence[str], processes: int, show: Callable[[list[d
     preloaded: set[str] = set()
     before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     try:
-        for place, name in enumerate(names):
+        for index, name in enumerate(names):
             step = replace(plan, workload=name)
             try:
-                if _needs_preload(name, names[:place]):
+                if _needs_preload(name, names[:index]):
                     _preload(step, processes, preloaded)
             except (OSError, RaftKVError) as error:
                 print(f"raftkv bench: warning: {name} measures misses; cannot write its keys: {error}", file=sys.stderr)
             results.append((name, run_workload(step, processes)))
             if _SIGNALS[0] or not results[-1][1].errors.keys().isdisjoint({"cannot connect", "timeout"}):
                 break
-        code = 128 + _SIGNALS[0] if _SIGNALS[0] else int(any(one.errors or not one.latencies_us for _, one in results))
+        code = (
+            128 + _SIGNALS[0]
+            if _SIGNALS[0]
+            else int(any(result.errors or not result.latencies_us for _, result in results))
+        )
         show([summary(name, result, processes) for name, result in results])
         return code
     finally:

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final
 
-from raftkv.cli import probe
-from raftkv.cli.topology import LOOPBACK, Member, log_tail, ports_in_use, spawn
+from raftkv.admin import probe
+from raftkv.admin.topology import LOOPBACK, Member, log_tail, ports_in_use, spawn
 from raftkv.config import Settings
 from raftkv.errors import ConfigError
 
@@ -27,14 +27,14 @@ STOP_GRACE_S: Final = 10.0
 READY_POLL_S: Final = 0.1
 SLOW_START_S: Final = 20.0
 """Time without a leader after which a one-time notice is printed."""
-OTHERS_GRACE_S: Final = 5.0
+FOLLOWERS_GRACE_S: Final = 5.0
 """How long to wait for the followers, once a leader serves, before printing ``ready``."""
 RESTART_DELAY_S: Final = 1.0
 """Delay before ``--restart`` restarts a node, so that a node that cannot start does not spin."""
 
 
 @dataclass(slots=True)
-class Running:
+class NodeProcess:
     """A node and its process."""
 
     member: Member
@@ -51,7 +51,7 @@ class Running:
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class TlsFlags:
     """The TLS flags and URL scheme to put in the example commands that ``raftkv dev`` prints."""
 
     cli: str = ""
@@ -59,12 +59,12 @@ class Reach:
     scheme: str = "http"
 
     @classmethod
-    def of(cls, settings: Settings, client: Mapping[str, object]) -> Reach:
-        """Derive the flags from the node settings and ``client``, the client arguments from :mod:`raftkv.cli.tls`."""
+    def of(cls, settings: Settings, client: Mapping[str, object]) -> TlsFlags:
+        """Derive the flags from the node settings and ``client``, the client arguments from :mod:`raftkv.admin.tls`."""
         trust = f" --cacert {quote(str(settings.tls_ca_cert_file))}" if settings.tls_ca_cert_file else ""
         cli = "" if settings.tls_clients == "no" else f" --tls{trust}"
         if settings.tls_auth_clients == "yes":
-            cli += "".join(f" --{one} {quote(str(client.get(f'ssl_{one}file', 'FILE')))}" for one in ("cert", "key"))
+            cli += "".join(f" --{item} {quote(str(client.get(f'ssl_{item}file', 'FILE')))}" for item in ("cert", "key"))
         return cls(cli) if settings.tls_http == "no" else cls(cli, trust, "https")
 
 
@@ -77,10 +77,10 @@ class Cluster:
     """Extra arguments for every ``raftkv server``."""
     restart: bool = False
     has_admin: bool = False
-    reach: Reach = field(default_factory=Reach)
+    tls_flags: TlsFlags = field(default_factory=TlsFlags)
     api_ports: dict[int, int] = field(default_factory=dict)
     """HTTP data API port by member number, for the members that serve the API."""
-    nodes: list[Running] = field(default_factory=list)
+    nodes: list[NodeProcess] = field(default_factory=list)
     stop_requests: int = 0
 
     def run(self) -> int:
@@ -88,20 +88,20 @@ class Cluster:
 
         Raises ConfigError, before starting anything, if a port is in use.
         """
-        self._refuse_taken_ports()
+        self._check_ports_free()
         with self._signals() as wake:
             self.nodes = [self._start(member) for member in self.members]
-            self._introduce()
+            self._print_layout()
             try:
                 served = self._wait_ready(wake)
                 if served:
-                    self._watch(wake)
+                    self._supervise(wake)
             finally:
                 clean = self._stop(wake)
         return 0 if self.stop_requests and clean else 1
 
     # ------------------------------------------------------------------ start
-    def _refuse_taken_ports(self) -> None:
+    def _check_ports_free(self) -> None:
         taken = ports_in_use(self.members)
         if not taken:
             return
@@ -109,114 +109,114 @@ class Cluster:
         lines += [
             f"{member.pid_file} names process {pid}, which still runs; to stop it: kill {pid}"
             for member in self.members
-            if set(member.ports) & set(taken) and (pid := _living_pid(member))
+            if set(member.ports) & set(taken) and (pid := _running_pid(member))
         ]
         lines.append("Stop what listens there, or choose other ports: raftkv dev --port PORT")
         raise ConfigError("\n".join(lines))
 
-    def _start(self, member: Member) -> Running:
+    def _start(self, member: Member) -> NodeProcess:
         size = member.log.stat().st_size if member.log.exists() else 0
         api = f"{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
-        return Running(member, spawn(member, self.members, [*self.extra, "--api-listen", api]), size)
+        return NodeProcess(member, spawn(member, self.members, [*self.extra, "--api-listen", api]), size)
 
     def _api_url(self, member: Member) -> str:
-        scheme = "https" if self.reach.cli else "http"
+        scheme = "https" if self.tls_flags.cli else "http"
         return f"{scheme}://{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
 
-    def _introduce(self) -> None:
-        say(f"{len(self.members)} nodes, one process each; their files are in {self.members[0].directory.parent}")
+    def _print_layout(self) -> None:
+        echo(f"{len(self.members)} nodes, one process each; their files are in {self.members[0].directory.parent}")
         for node in self.nodes:
             client, peer, http = node.member.ports
-            say(
-                f"  {node.member.node_id}  clients {LOOPBACK}:{client}  {self.reach.scheme}://{LOOPBACK}:{http}"
+            echo(
+                f"  {node.member.node_id}  clients {LOOPBACK}:{client}  {self.tls_flags.scheme}://{LOOPBACK}:{http}"
                 f"  peers {LOOPBACK}:{peer}  pid {node.process.pid}  api {self._api_url(node.member) or 'off (--api-port)'}"
             )
 
     # ------------------------------------------------------------------ ready
     def _wait_ready(self, wake: int) -> bool:
         """Wait until a leader serves. Return False if startup failed or a stop was requested."""
-        began, told = time.monotonic(), False
+        began, warned = time.monotonic(), False
         while not self.stop_requests:
             if failed := [node for node in self.nodes if not node.alive and node.process.returncode >= 0]:
-                self._report_ended()
-                say(f"{failed[0].member.node_id} could not start: stopping the others")
+                self._report_exits()
+                echo(f"{failed[0].member.node_id} could not start: stopping the others")
                 return False
-            self._report_ended()
+            self._report_exits()
             if not any(node.alive for node in self.nodes):
                 return False
-            leader = next((place for place, one in enumerate(self.members) if self._role(one) == "leader"), None)
+            leader = next((index for index, member in enumerate(self.members) if self._role(member) == "leader"), None)
             if leader is not None:
-                self._wait_others(wake)
+                self._wait_followers(wake)
                 self._announce(leader)
                 return True
-            if not told and time.monotonic() - began > SLOW_START_S:
-                told = True
-                say(f"still no leader after {SLOW_START_S:g} s; the nodes' logs: {self.members[0].log} ...")
+            if not warned and time.monotonic() - began > SLOW_START_S:
+                warned = True
+                echo(f"still no leader after {SLOW_START_S:g} s; the nodes' logs: {self.members[0].log} ...")
             self._sleep(wake, READY_POLL_S)
         return False
 
     def _role(self, member: Member) -> str | None:
-        return probe.role_if_ready(member.http_port, tls=self.reach.scheme == "https")
+        return probe.role_if_ready(member.http_port, tls=self.tls_flags.scheme == "https")
 
-    def _wait_others(self, wake: int) -> None:
+    def _wait_followers(self, wake: int) -> None:
         """Wait briefly for the remaining nodes, so that "ready" usually means that every node serves."""
-        deadline = time.monotonic() + OTHERS_GRACE_S
+        deadline = time.monotonic() + FOLLOWERS_GRACE_S
         waiting = list(self.members)
         while not self.stop_requests and time.monotonic() < deadline:
-            waiting = [one for one in waiting if not self._role(one)]
+            waiting = [member for member in waiting if not self._role(member)]
             if not waiting:
                 return
             self._sleep(wake, READY_POLL_S)
         for member in waiting:
-            say(f"{LOOPBACK}:{member.client_port} does not serve yet")
+            echo(f"{LOOPBACK}:{member.client_port} does not serve yet")
 
     def _announce(self, leader: int) -> None:
-        first, last, led = self.members[0], self.members[-1], self.members[leader]
-        cli, curl = self.reach.cli, f"curl{self.reach.curl} {self.reach.scheme}"
+        first, last, leader_member = self.members[0], self.members[-1], self.members[leader]
+        cli, curl = self.tls_flags.cli, f"curl{self.tls_flags.curl} {self.tls_flags.scheme}"
         for_api = cli.removeprefix(" --tls")
         if self.has_admin:
             cli, for_api = f"{cli} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
-        say("")
-        say("Any node takes any command. In another terminal, try:")
-        say(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
-        say(f"  redis-cli{cli} -p {last.client_port} get greeting")
+        echo("")
+        echo("Any node takes any command. In another terminal, try:")
+        echo(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
+        echo(f"  redis-cli{cli} -p {last.client_port} get greeting")
         if api := self._api_url(first):
-            say(f"  curl{for_api} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
-        say(
+            echo(f"  curl{for_api} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
+        echo(
             f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
         )
-        say(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
-        say(f"  kill -9 $(cat {led.pid_file})   the leader; what was acknowledged stays")
-        say("Ctrl-C here stops all nodes; their data stays.")
-        say("")
-        say(f"ready: {led.node_id} leads at {LOOPBACK}:{led.client_port}")
+        echo(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
+        echo(f"  kill -9 $(cat {leader_member.pid_file})   the leader; what was acknowledged stays")
+        echo("Ctrl-C here stops all nodes; their data stays.")
+        echo("")
+        echo(f"ready: {leader_member.node_id} leads at {LOOPBACK}:{leader_member.client_port}")
 
     # ------------------------------------------------------------------ watch
-    def _watch(self, wake: int) -> None:
+    def _supervise(self, wake: int) -> None:
         """Supervise the nodes until a stop is requested, or until all have exited and none will be restarted."""
         while not self.stop_requests:
-            self._report_ended()
+            self._report_exits()
             due = [node.restart_at for node in self.nodes if node.restart_at is not None]
             if not due and not any(node.alive for node in self.nodes):
-                say("no node is left")
+                echo("no node is left")
                 return
-            for place, node in enumerate(self.nodes):
+            for index, node in enumerate(self.nodes):
                 if node.restart_at is not None and node.restart_at <= time.monotonic():
-                    self.nodes[place] = self._start(node.member)
-                    say(f"{node.member.node_id} started again, pid {self.nodes[place].process.pid}")
+                    self.nodes[index] = self._start(node.member)
+                    echo(f"{node.member.node_id} started again, pid {self.nodes[index].process.pid}")
             now = time.monotonic()
             due = [node.restart_at for node in self.nodes if node.restart_at is not None]
             self._sleep(wake, max(0.0, min(due) - now) if due else None)
 
-    def _report_ended(self) -> None:
+    def _report_exits(self) -> None:
         for node in self.nodes:
             if node.alive or node.reported:
                 continue
             node.reported = True
-            say(f"{node.member.node_id} (pid {node.process.pid}) ended: {how_it_ended(node.process.returncode)}")
+            echo(f"{node.member.node_id} (pid {node.process.pid}) ended: {describe_exit(node.process.returncode)}")
             if tail := log_tail(node.member, since=node.log_start):
-                say(f"the end of {node.member.log}:")
-                say("\n".join("  | " + line for line in tail.splitlines()))
+                echo(f"the end of {node.member.log}:")
+                echo("\n".join("  | " + line for line in tail.splitlines()))
             if self.restart and not self.stop_requests:
                 node.restart_at = time.monotonic() + RESTART_DELAY_S
 
@@ -226,7 +226,7 @@ class Cluster:
         before = self.stop_requests
         running = [node for node in self.nodes if node.alive]
         if running:
-            say(f"stopping {', '.join(node.member.node_id for node in running)}")
+            echo(f"stopping {', '.join(node.member.node_id for node in running)}")
         for node in running:
             node.process.terminate()
         deadline = time.monotonic() + STOP_GRACE_S
@@ -237,7 +237,7 @@ class Cluster:
             self._sleep(wake, min(left, READY_POLL_S))
         for node in running:
             if node.alive:
-                say(f"{node.member.node_id} (pid {node.process.pid}) did not stop: killed")
+                echo(f"{node.member.node_id} (pid {node.process.pid}) did not stop: killed")
                 node.process.kill()
             node.process.wait()
         for node in self.nodes:
@@ -246,9 +246,11 @@ class Cluster:
         failed = [node for node in running if node.process.returncode not in (0, -signal.SIGTERM)]
         for node in failed:
             if not node.reported:
-                say(f"{node.member.node_id} ended: {how_it_ended(node.process.returncode)}; its log: {node.member.log}")
+                echo(
+                    f"{node.member.node_id} ended: {describe_exit(node.process.returncode)}; its log: {node.member.log}"
+                )
         if running and not failed:
-            say("all stopped")
+            echo("all stopped")
         return not failed
 
     # ---------------------------------------------------------------- signals
@@ -288,7 +290,7 @@ def _ignore(_number: int, _frame: object) -> None:
     """Do nothing. Python writes to the wakeup pipe only for signals that have a Python handler."""
 
 
-def _living_pid(member: Member) -> int | None:
+def _running_pid(member: Member) -> int | None:
     """Return the pid from the member's pid file, if that process still exists."""
     try:
         pid = int(member.pid_file.read_text())
@@ -298,12 +300,12 @@ def _living_pid(member: Member) -> int | None:
     return pid
 
 
-def how_it_ended(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe a :mod:`subprocess` return code in words."""
     return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"
 
 
-def say(text: str) -> None:
+def echo(text: str) -> None:
     """Print a line and flush, so that it appears immediately even through a pipe."""
     with suppress(OSError):  # the terminal or pipe is closed, and the nodes must still be stopped
         print(text, flush=True)

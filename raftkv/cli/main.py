@@ -21,17 +21,17 @@ EXIT_OUTPUT: Final = 74
 """Standard output could not be written (EX_IOERR of sysexits.h)."""
 
 
-def _as_well_as_it_goes(error: UnicodeError) -> tuple[str | bytes, int]:
+def _encode_leniently(error: UnicodeError) -> tuple[str | bytes, int]:
     """Handle an encoding error on stdout: restore the raw bytes of non-UTF-8 paths, and print ``?`` for the rest."""
     assert isinstance(error, UnicodeEncodeError)
     text = error.object[error.start : error.end]
-    return b"".join(bytes((ord(one) - 0xDC00,)) if "\udc80" <= one <= "\udcff" else b"?" for one in text), error.end
+    return b"".join(bytes((ord(item) - 0xDC00,)) if "\udc80" <= item <= "\udcff" else b"?" for item in text), error.end
 
 
 def main() -> None:
     """Run the command that the process was started with. Exits with its code."""
     if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
-        codecs.register_error("raftkv", _as_well_as_it_goes)
+        codecs.register_error("raftkv", _encode_leniently)
         sys.stdout.reconfigure(errors="raftkv")
     try:
         try:
@@ -55,9 +55,9 @@ def main() -> None:
         sys.exit(EXIT_OUTPUT)
 
 
-def _run(words: list[str]) -> None:
-    if words[:1] == ["server"]:
-        given = server.plain(words[1:])
+def _run(args: list[str]) -> None:
+    if args[:1] == ["server"]:
+        given = server.parse_flags(args[1:])
         if given is not None:
             sys.exit(server.serve(given))
     from raftkv.cli.app import app

@@ -10,10 +10,10 @@ from typing import Annotated, Any, Final, NoReturn
 
 import typer
 
-from raftkv.cli import tls_options
-from raftkv.cli.endpoint import START_S, TIMEOUT_S, ConnectError, Endpoint
-from raftkv.config_values import PORT_MAX, Integer, split_address
+from raftkv.admin import tls_options
+from raftkv.admin.endpoint import START_S, TIMEOUT_S, ConnectError, Endpoint
 from raftkv.errors import AuthError
+from raftkv.util.setting_types import PORT_MAX, Integer, split_address
 
 DEFAULT_PORT: Final = 7379
 TIMEOUT_S_MAX: Final = 86_400.0
@@ -129,10 +129,10 @@ def connects(command: Callable[..., None], *, alias: str = "", retries: bool = F
 
     parameters = [
         inspect.Parameter("context", inspect.Parameter.KEYWORD_ONLY, annotation=typer.Context),
-        *(one.replace(kind=one.KEYWORD_ONLY) for name, one in own.items() if name not in {"context", "endpoint"}),
+        *(item.replace(kind=item.KEYWORD_ONLY) for name, item in own.items() if name not in {"context", "endpoint"}),
         *_parameters(alias, retries=retries),
     ]
     call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]  # what inspect.signature reads
-    call.__annotations__ = {one.name: one.annotation for one in parameters}
+    call.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     call.__doc__ = command.__doc__
     return tls_options.connects(call)

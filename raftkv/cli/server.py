@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv.config import OTHER_FLAGS, SETTINGS, load
-from raftkv.config_values import YesNo
 from raftkv.errors import RaftKVError
+from raftkv.util.setting_types import YesNo
 
 EXIT_CONFIG: Final = 2
 """Exit code for an invalid setting or a failed startup, which a restart will not fix."""
 CONFIG: Final = "--config"
 
 
-def plain(words: Sequence[str]) -> dict[str, Any] | None:
+def parse_flags(args: Sequence[str]) -> dict[str, Any] | None:
     """Parse setting flags without typer, for :func:`serve`. Return None if ``args`` contains anything else.
 
     Values are returned as written; the settings table validates them later.
@@ -30,7 +30,7 @@ def plain(words: Sequence[str]) -> dict[str, Any] | None:
         else:
             valued[setting.flag] = name
     given: dict[str, Any] = {}
-    rest = iter(words)
+    rest = iter(args)
     for word in rest:
         flag, equals, value = word.partition("=")
         if word in switches:

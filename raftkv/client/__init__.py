@@ -7,7 +7,9 @@ with RaftKV(["127.0.0.1:7379"], decode_responses=True) as client:
 from raftkv.client.asyncio_client import AsyncPipeline, AsyncRaftKV, AsyncTransaction
 from raftkv.client.blocking import Pipeline, RaftKV, Transaction
 from raftkv.client.bolt import AsyncBoltClient, BoltClient
+from raftkv.client.change_subscription import Change
 from raftkv.client.changes import AsyncChanges, AsyncMessages, Changes, Messages
+from raftkv.client.channel_subscription import Message
 from raftkv.client.diskdb import DiskDB, DiskDBError, TypeMismatchError
 from raftkv.client.errors import (
     ClosedError,
@@ -17,8 +19,6 @@ from raftkv.client.errors import (
     TlsError,
     WatchError,
 )
-from raftkv.client.following import Change
-from raftkv.client.subscribing import Message
 
 __all__ = [
     "AsyncBoltClient",

@@ -8,14 +8,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Seque
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single
+from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import AsyncChanges, AsyncMessages
 from raftkv.client.commands import T
+from raftkv.client.conversion import Shape, Word, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
-from raftkv.client.policy import Effect, Exchange, Kind, Outcome, Policy, Request
+from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
 from raftkv.client.streams import Connection, Pool
 from raftkv.client.twins import AsyncCommands, PipelineCommands
-from raftkv.client.words import Shape, Word, to_bytes
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
@@ -151,7 +151,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         await self.close()
 
     async def _call(self, *words: Word, shape: Shape | None = None) -> Any:
-        request = single(words)
+        request = single_request(words)
         await self._run([request])
         return result_of(request, shape, decode=self._decode)
 
@@ -238,7 +238,7 @@ class AsyncTransaction(AsyncCommands[T]):
         return AsyncPipeline(Batch(transaction=True, decode=self._decode), self._commit)
 
     async def __aenter__(self) -> Self:
-        request = Request([[b"WATCH", *self._keys]], Kind.READ)
+        request = Request([[b"WATCH", *self._keys]], RequestKind.READ)
         self._address, self._connection = await drive(self._policy.watch(request), self._pool)
         return self
 
@@ -250,17 +250,17 @@ class AsyncTransaction(AsyncCommands[T]):
             self._connection = None
 
     async def _call(self, *words: Word, shape: Shape | None = None) -> Any:
-        request = single(words)
-        if request.kind is not Kind.READ:
+        request = single_request(words)
+        if request.kind is not RequestKind.READ:
             raise CommandError("only reads are answered inside a watched transaction; write with multi()")
-        await self._converse(request)
+        await self._run_pinned(request)
         return result_of(request, shape, decode=self._decode)
 
     async def _commit(self, requests: Sequence[Request]) -> None:
         for request in requests:
-            self._clean = await self._converse(request)
+            self._clean = await self._run_pinned(request)
 
-    async def _converse(self, request: Request) -> bool:
+    async def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:
             raise CommandError("use the transaction inside its with block")
-        return await drive(self._policy.converse(request, self._address, self._connection), self._pool)
+        return await drive(self._policy.run_pinned(request, self._address, self._connection), self._pool)

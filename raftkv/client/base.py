@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
 
-from raftkv.client.kinds import kind_of, patience_s
-from raftkv.client.policy import Kind, Options, Policy, Request
+from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
+from raftkv.client.kinds import blocking_timeout_s, kind_of
+from raftkv.client.policy import Options, Policy, Request, RequestKind
 from raftkv.client.tls import TlsArguments
-from raftkv.client.words import Shape, Word, shaped, to_words
 from raftkv.errors import RaftKVError
 
 
@@ -47,10 +47,10 @@ def make_policy(options: Options) -> Policy:
     return Policy(options, time.monotonic, SystemRandom())
 
 
-def single(words: Sequence[Word]) -> Request:
+def single_request(words: Sequence[Word]) -> Request:
     """Build the request for one command."""
-    argv = to_words(words)
-    return Request([argv], kind_of(argv), patience_s=patience_s(argv))
+    argv = to_argv(words)
+    return Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv))
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,16 +71,16 @@ class Batch:
 
     def add(self, words: Sequence[Word], shape: Shape | None) -> None:
         """Queue a command."""
-        self.queued.append(Queued(single(words), shape))
+        self.queued.append(Queued(single_request(words), shape))
 
     def requests(self) -> list[Request]:
         """Return one request per command or, for a transaction, a single atomic request."""
-        requests = [one.request for one in self.queued]
+        requests = [queued.request for queued in self.queued]
         if not self._transaction or not requests:
             return requests
-        writes = any(request.kind is not Kind.READ for request in requests)
+        writes = any(request.kind is not RequestKind.READ for request in requests)
         argvs = [request.commands[0] for request in requests]
-        return [Request(argvs, Kind.WRITE if writes else Kind.READ, atomic=True)]
+        return [Request(argvs, RequestKind.WRITE if writes else RequestKind.READ, atomic=True)]
 
     def results(self, requests: Sequence[Request], *, raise_on_error: bool) -> list[Any]:
         """Return one result per command, in order. With ``raise_on_error``, raise the first error instead.
@@ -94,7 +94,8 @@ class Batch:
         else:
             replies = [request.reply for request in requests]
         results = [
-            shaped(reply, one.shape, decode=self._decode) for reply, one in zip(replies, self.queued, strict=True)
+            convert_reply(reply, queued.shape, decode=self._decode)
+            for reply, queued in zip(replies, self.queued, strict=True)
         ]
         self.queued.clear()
         if raise_on_error:
@@ -106,7 +107,7 @@ class Batch:
 
 def result_of(request: Request, shape: Shape | None, *, decode: bool) -> Any:
     """Return the converted reply of a finished request, or raise its error."""
-    result = shaped(request.reply, shape, decode=decode)
+    result = convert_reply(request.reply, shape, decode=decode)
     if isinstance(result, RaftKVError):
         raise result
     return result

@@ -7,14 +7,14 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single
+from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import Changes, Messages
 from raftkv.client.commands import Commands, T
+from raftkv.client.conversion import Shape, Word, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
-from raftkv.client.policy import Effect, Exchange, Kind, Outcome, Policy, Request
+from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
 from raftkv.client.sockets import Connection, Pool
 from raftkv.client.twins import PipelineCommands
-from raftkv.client.words import Shape, Word, to_bytes
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
@@ -147,7 +147,7 @@ class RaftKV(Commands[T]):
         self.close()
 
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
-        request = single(words)
+        request = single_request(words)
         self._run([request])
         return result_of(request, shape, decode=self._decode)
 
@@ -233,7 +233,7 @@ class Transaction(Commands[T]):
         return Pipeline(Batch(transaction=True, decode=self._decode), self._commit)
 
     def __enter__(self) -> Self:
-        request = Request([[b"WATCH", *self._keys]], Kind.READ)
+        request = Request([[b"WATCH", *self._keys]], RequestKind.READ)
         self._address, self._connection = drive(self._policy.watch(request), self._pool)
         return self
 
@@ -245,17 +245,17 @@ class Transaction(Commands[T]):
             self._connection = None
 
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
-        request = single(words)
-        if request.kind is not Kind.READ:
+        request = single_request(words)
+        if request.kind is not RequestKind.READ:
             raise CommandError("only reads are answered inside a watched transaction; write with multi()")
-        self._converse(request)
+        self._run_pinned(request)
         return result_of(request, shape, decode=self._decode)
 
     def _commit(self, requests: Sequence[Request]) -> None:
         for request in requests:
-            self._clean = self._converse(request)
+            self._clean = self._run_pinned(request)
 
-    def _converse(self, request: Request) -> bool:
+    def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:
             raise CommandError("use the transaction inside its with block")
-        return drive(self._policy.converse(request, self._address, self._connection), self._pool)
+        return drive(self._policy.run_pinned(request, self._address, self._connection), self._pool)

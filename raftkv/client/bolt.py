@@ -14,7 +14,7 @@ from raftkv.client.asyncio_client import AsyncRaftKV
 from raftkv.client.base import ClientOptions
 from raftkv.client.blocking import RaftKV
 from raftkv.client.commands import Caller
-from raftkv.client.words import Span, Word, done, in_seconds, info, report
+from raftkv.client.conversion import Duration, Word, in_seconds, info, is_ok, report
 
 STATS: Final = ("INFO", "server", "clients", "stats", "commandstats", "keyspace")
 """The INFO command whose reply :func:`stats_of` parses."""
@@ -40,17 +40,17 @@ def stats_of(reply: Any) -> dict[str, int]:
 
 
 def _status_of(reply: list[Any]) -> dict[str, Any]:
-    nodes = [{"node_id": one["node"], **one} for one in map(report, reply)]
-    own = next((one for one in nodes if one["self"]), {})
-    return own | {"peers": [one for one in nodes if one is not own]}
+    nodes = [{"node_id": item["node"], **item} for item in map(report, reply)]
+    own = next((node for node in nodes if node["self"]), {})
+    return own | {"peers": [node for node in nodes if node is not own]}
 
 
 class _BoltCalls(Caller[str]):
     """The methods with Bolt's signatures. They return ``Any`` because the asyncio client returns awaitables."""
 
-    def setex(self, key: Word, value: Word, seconds: Span) -> Any:
+    def setex(self, key: Word, value: Word, seconds: Duration) -> Any:
         """Set ``key`` to ``value`` with a TTL in seconds."""
-        return self._call("SETEX", key, in_seconds(seconds), value, shape=done)
+        return self._call("SETEX", key, in_seconds(seconds), value, shape=is_ok)
 
     def exists(self, key: Word) -> Any:
         """Return whether the key exists."""

@@ -10,18 +10,18 @@ import time
 from typing import Self
 
 from raftkv.client import sockets, streams
+from raftkv.client.change_subscription import Change, ChangeSubscription
+from raftkv.client.channel_subscription import ChannelSubscription, Message
 from raftkv.client.commands import T
-from raftkv.client.following import Change, Following
-from raftkv.client.listening import Listening, News
-from raftkv.client.subscribing import Message, Subscribing
+from raftkv.client.subscription import Event, Subscription
 from raftkv.errors import RaftKVError
 
 
-class _Blocking(Listening[News]):
+class _BlockingIterator(Subscription[Event]):
     _connection: sockets.Connection | None
 
     def __enter__(self) -> Self:
-        while not self._watches and not self._arrived:
+        while not self._subscribed and not self._arrived:
             self._step()
         return self
 
@@ -31,7 +31,7 @@ class _Blocking(Listening[News]):
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> News:
+    def __next__(self) -> Event:
         while not self._arrived:
             self._step()
         return self._take()
@@ -39,23 +39,23 @@ class _Blocking(Listening[News]):
     def _step(self) -> None:
         if self._failure is not None:
             raise self._failure
-        until, payload = time.monotonic() + self._silence_s, self._go_on()
+        until, payload = time.monotonic() + self._read_timeout_s, self._keepalive()
         try:
             if self._connection is None:
-                payload = self._begin()
+                payload = self._connect_payload()
                 self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
-            self._hear(self._connection.listen(payload, until))
+            self._on_replies(self._connection.listen(payload, until))
         except RaftKVError as error:
-            time.sleep(self._lost(error))
+            time.sleep(self._on_error(error))
 
 
-class _Awaiting(Listening[News]):
+class _AsyncIterator(Subscription[Event]):
     """The asyncio iterator. Cancelling a wait loses no events."""
 
     _connection: streams.Connection | None
 
     async def __aenter__(self) -> Self:
-        while not self._watches and not self._arrived:
+        while not self._subscribed and not self._arrived:
             await self._step()
         return self
 
@@ -65,7 +65,7 @@ class _Awaiting(Listening[News]):
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> News:
+    async def __anext__(self) -> Event:
         while not self._arrived:
             await self._step()
         return self._take()
@@ -73,27 +73,27 @@ class _Awaiting(Listening[News]):
     async def _step(self) -> None:
         if self._failure is not None:
             raise self._failure
-        until, payload = asyncio.get_running_loop().time() + self._silence_s, self._go_on()
+        until, payload = asyncio.get_running_loop().time() + self._read_timeout_s, self._keepalive()
         try:
             if self._connection is None:
-                payload = self._begin()
+                payload = self._connect_payload()
                 self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
-            self._hear(await self._connection.listen(payload, until))
+            self._on_replies(await self._connection.listen(payload, until))
         except RaftKVError as error:
-            await asyncio.sleep(self._lost(error))
+            await asyncio.sleep(self._on_error(error))
 
 
-class Changes(_Blocking[Change[T]], Following[T]):
+class Changes(_BlockingIterator[Change[T]], ChangeSubscription[T]):
     """See :meth:`raftkv.client.RaftKV.changes`."""
 
 
-class AsyncChanges(_Awaiting[Change[T]], Following[T]):
+class AsyncChanges(_AsyncIterator[Change[T]], ChangeSubscription[T]):
     """See :meth:`raftkv.client.AsyncRaftKV.changes`."""
 
 
-class Messages(_Blocking[Message[T]], Subscribing[T]):
+class Messages(_BlockingIterator[Message[T]], ChannelSubscription[T]):
     """See :meth:`raftkv.client.RaftKV.subscribe`."""
 
 
-class AsyncMessages(_Awaiting[Message[T]], Subscribing[T]):
+class AsyncMessages(_AsyncIterator[Message[T]], ChannelSubscription[T]):
     """See :meth:`raftkv.client.AsyncRaftKV.subscribe`."""

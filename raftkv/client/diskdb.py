@@ -12,9 +12,9 @@ from typing import Any, Unpack
 
 from raftkv.client.base import Batch, ClientOptions
 from raftkv.client.blocking import Pipeline, RaftKV
+from raftkv.client.conversion import Word
 from raftkv.client.errors import ResponseError
 from raftkv.client.policy import Request
-from raftkv.client.words import Word
 from raftkv.errors import NoLeaderError, RaftKVError, WrongTypeError
 
 DiskDBError = RaftKVError
@@ -78,9 +78,9 @@ class DiskDB(RaftKV[str]):
 
     def _run(self, requests: Sequence[Request]) -> None:
         super()._run(requests)
-        for one in requests:
-            several = one.atomic and isinstance(one.reply, list)
-            one.reply = [_classified(reply) for reply in one.reply] if several else _classified(one.reply)
+        for request in requests:
+            several = request.atomic and isinstance(request.reply, list)
+            request.reply = [_classified(reply) for reply in request.reply] if several else _classified(request.reply)
 
 
 def _classified(reply: Any) -> Any:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftkv.client.policy import Kind
+from raftkv.client.policy import RequestKind
 from raftkv.errors import CommandError
 
 
@@ -56,26 +56,26 @@ _TIMEOUT_AT: Final = dict.fromkeys(_names("BLMOVE BLPOP BRPOP BRPOPLPUSH BZPOPMA
 _STREAM_OPTIONS: Final = {b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
 
 
-def kind_of(argv: Sequence[bytes]) -> Kind:
+def kind_of(argv: Sequence[bytes]) -> RequestKind:
     """Return the request kind of ``argv``, which determines whether it may be retried.
 
     Raises CommandError for a command that would change the state of a pooled connection.
     """
     name = argv[0].upper()
     if name in READS:
-        return Kind.READ
+        return RequestKind.READ
     if name in WRITES:
-        return Kind.WRITE
+        return RequestKind.WRITE
     if name in BOUND_TO_CONNECTION or (name == b"CLIENT" and argv[1:2] and argv[1].upper() in {b"REPLY", b"SETNAME"}):
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "
             "client's arguments (username, password, db, client_name), pipeline(transaction=True), transaction(), "
             "changes() or subscribe()"
         )
-    return Kind.OTHER
+    return RequestKind.OTHER
 
 
-def patience_s(argv: Sequence[bytes]) -> float:
+def blocking_timeout_s(argv: Sequence[bytes]) -> float:
     """Return how many seconds ``argv`` asks the server to block: 0 if it does not block, infinity for no timeout."""
     name, seconds = argv[0].upper(), -1.0
     if name not in _TIMEOUT_AT and not name.startswith(b"XREAD"):

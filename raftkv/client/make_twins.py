@@ -29,7 +29,7 @@ from raftkv.client.commands.caller import T
 from raftkv.client.commands.documents import HasJson
 from raftkv.client.commands.lists import End
 from raftkv.client.commands.zranges import Aggregate
-from raftkv.client.words import Moment, Shape, Span, Word, Words
+from raftkv.client.conversion import Duration, Shape, Timestamp, Word, Words
 """
 _CALL: Final = "    def _call(self, *words: Word, shape: Shape | None = None) -> Any: ..."
 
@@ -61,7 +61,7 @@ def _methods() -> Iterator[tuple[bool, str, str, str]]:
         for node in ast.parse(inspect.getsource(group)).body[0].body:  # type: ignore[attr-defined]  # a class has a body
             if isinstance(node, ast.FunctionDef) and not node.name.startswith("_"):
                 assert node.returns is not None
-                is_overload = any(ast.unparse(one) == "overload" for one in node.decorator_list)
+                is_overload = any(ast.unparse(item) == "overload" for item in node.decorator_list)
                 yield is_overload, node.name, _plain(ast.unparse(node.args)), _plain(ast.unparse(node.returns))
 
 

@@ -30,7 +30,7 @@ class Nodes:
         self._known = list(dict.fromkeys(given))
         self._avoid: dict[str, float] = {}  # address -> time until which it is tried last
         self._checked = monotonic()
-        self._turn = 0
+        self._next_index = 0
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
@@ -50,9 +50,9 @@ class Nodes:
             if self.leader is not None and not spread and not self._avoided(self.leader):
                 return self.leader
             count = len(self._known)
-            order = [self._known[(self._turn + step) % count] for step in range(count)]
-            self._turn = (self._turn + 1) % count
-            return next((one for one in order if not self._avoided(one)), order[0])
+            order = [self._known[(self._next_index + step) % count] for step in range(count)]
+            self._next_index = (self._next_index + 1) % count
+            return next((item for item in order if not self._avoided(item)), order[0])
 
     def learn(self, address: str, status: Any) -> str:
         """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
@@ -61,20 +61,20 @@ class Nodes:
         if not isinstance(status, dict):
             return ""
         halted: str = status.get(b"halted", b"").decode("utf-8", "replace")
-        members = [one.decode() for one in status.get(b"client_addresses", ())]
+        members = [item.decode() for item in status.get(b"client_addresses", ())]
         if halted:
             self.failed(address)
             with self._lock:  # this may be a removed node and the only one known, so keep the members it lists
-                self._are([*self._known, *members])
+                self._set_members([*self._known, *members])
             return halted
         with self._lock:
             self._checked = self._monotonic()
-            leads = status.get(b"role") == b"leader"
-            leader = address if leads else status.get(b"leader", b"").decode()
+            is_leader = status.get(b"role") == b"leader"
+            leader = address if is_leader else status.get(b"leader", b"").decode()
             if leader:  # a node without a leader may have a stale member list
-                self._are(members)
+                self._set_members(members)
             if leader and not self._avoided(leader):
-                self._follow(leader)
+                self._set_leader(leader)
             elif self.leader == address or self._avoided(leader):
                 self.leader = None  # it stepped down, or its followers have not noticed yet that it is gone
         return ""
@@ -83,27 +83,27 @@ class Nodes:
         """Record that a node failed, so that it is tried last for a while."""
         with self._lock:
             now = self._monotonic()
-            self._avoid = {one: until for one, until in self._avoid.items() if until > now} | {address: now + AVOID_S}
+            self._avoid = {item: until for item, until in self._avoid.items() if until > now} | {address: now + AVOID_S}
             if self.leader == address:
                 self.leader = None
 
-    def follow(self, leader: str) -> None:
+    def set_leader(self, leader: str) -> None:
         """Record the leader that a redirect named."""
         with self._lock:
-            self._follow(leader)
+            self._set_leader(leader)
 
-    def leads_no_more(self, address: str) -> None:
+    def forget_leader(self, address: str) -> None:
         """Forget the leader if it is ``address``, which has just rejected a request."""
         with self._lock:
             if self.leader == address:
                 self.leader = None
 
-    def _are(self, members: list[str]) -> None:
+    def _set_members(self, members: list[str]) -> None:
         """Replace the known nodes with ``members`` plus the seed addresses."""
         if members:
             self._known = list(dict.fromkeys([*members[:NODES_MAX], *self._given]))
 
-    def _follow(self, leader: str) -> None:
+    def _set_leader(self, leader: str) -> None:
         self.leader = leader
         if leader not in self._known and len(self._known) < NODES_MAX + len(self._given):
             self._known.append(leader)

@@ -44,7 +44,7 @@ BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 OPENING_POLL_S: Final = 0.005
 """Polling interval for operations that wait while another operation opens the session."""
-PATIENCE_S_MAX: Final = 86_400.0
+BLOCK_S_MAX: Final = 86_400.0
 """Maximum blocking time of one attempt. A command with a longer timeout is then sent again."""
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
@@ -60,7 +60,7 @@ _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
-class Kind(Enum):
+class RequestKind(Enum):
     """The class of a request, which determines whether it may be retried. See the module docstring."""
 
     READ = "read"
@@ -83,7 +83,7 @@ class Exchange:
     """A held connection to use instead of one from the pool."""
     hold: bool = False
     """Whether to keep the connection after a success and return it in the outcome, instead of releasing it."""
-    patience_s: float = 0.0
+    block_s: float = 0.0
     """Extra time allowed for the replies of blocking commands, added to both timeouts."""
 
 
@@ -131,7 +131,7 @@ class Session:
             self._outstanding[sequence] = None
             return sequence
 
-    def answered(self, sequence: int) -> None:
+    def release(self, sequence: int) -> None:
         """Record that ``sequence`` will not be retried."""
         with self._lock:
             self._outstanding.pop(sequence, None)
@@ -149,7 +149,7 @@ class Request:
     """One command or one transaction, with its retry state and eventually its reply."""
 
     commands: Sequence[Sequence[bytes]]
-    kind: Kind
+    kind: RequestKind
     atomic: bool = False
     """Whether the commands are wrapped in MULTI and EXEC."""
     reply: Any = None
@@ -159,7 +159,7 @@ class Request:
     """Whether an attempt may have taken effect without returning a reply."""
     session: Session | None = None
     sequence: int = 0
-    patience_s: float = 0.0
+    block_s: float = 0.0
     """How long the command may block on the server. That time does not count against any deadline."""
 
     @property
@@ -224,7 +224,7 @@ class Options(TlsOptions):
             raise ValueError(f"reads: {self.reads!r} is none of linearizable, bounded <milliseconds>, token, local")
 
 
-class Budget:
+class RetryBudget:
     """The retry budget of one operation: its deadline and its failure counts."""
 
     def __init__(self, policy: Policy) -> None:
@@ -296,7 +296,7 @@ class Policy:
         commands.append(STATUS)
         return encode_commands(commands), len(commands)
 
-    def greeted(self, address: str, replies: Sequence[Any]) -> bool:
+    def check_handshake(self, address: str, replies: Sequence[Any]) -> bool:
         """Check the handshake replies. Return False if the connection should be dropped because another node is leader.
 
         A client with non-linearizable reads uses all nodes. Raises AuthError if authentication fails, NoLeaderError if
@@ -320,7 +320,7 @@ class Policy:
         with self._lock:
             self._token = max(self._token, token)
 
-    def _blame(self, address: str, outcome: Outcome) -> None:
+    def _note_failure(self, address: str, outcome: Outcome) -> None:
         """Deprioritize a node that is unreachable or silent. A broken connection alone is not held against the node."""
         error = outcome.error
         if isinstance(error, NoAnswerError) or (isinstance(error, ConnectionLostError) and not outcome.sent):
@@ -329,21 +329,21 @@ class Policy:
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
-        budget = Budget(self)
+        budget = RetryBudget(self)
         waiting = list(requests)
         try:
             while waiting:
                 chunk = self._chunk(waiting)
-                if any(one.kind is Kind.WRITE and one.session is None for one in chunk):
-                    yield from self._number(chunk, budget)
-                yield from self._attempt([one for one in chunk if not one.done], budget)
+                if any(request.kind is RequestKind.WRITE and request.session is None for request in chunk):
+                    yield from self._assign_sequences(chunk, budget)
+                yield from self._attempt([request for request in chunk if not request.done], budget)
                 for request in chunk:
                     if request.done:
-                        self._answered(request)
-                waiting = [one for one in chunk if not one.done] + waiting[len(chunk) :]
+                        self._release_sequence(request)
+                waiting = [request for request in chunk if not request.done] + waiting[len(chunk) :]
         finally:
             for request in requests:
-                self._answered(request)
+                self._release_sequence(request)
 
     def _chunk(self, waiting: Sequence[Request]) -> list[Request]:
         """Return the longest prefix of ``waiting`` that fits in one exchange, and at least one request."""
@@ -357,7 +357,7 @@ class Policy:
             chunk.append(request)
         return chunk
 
-    def _attempt(self, chunk: Sequence[Request], budget: Budget) -> Flow:
+    def _attempt(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
         """Send ``chunk`` once, process the replies, and back off if any request must be retried."""
         if not chunk:
             return
@@ -365,49 +365,49 @@ class Policy:
         if left_s <= 0:
             self._give_up(chunk, budget)
             return
-        spread = self.options.reads != "linearizable" and all(request.kind is Kind.READ for request in chunk)
+        spread = self.options.reads != "linearizable" and all(request.kind is RequestKind.READ for request in chunk)
         address = self.nodes.pick(spread=spread)
         check = self.nodes.check_is_due
         argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
-        patience_s, began = min(PATIENCE_S_MAX, sum(one.patience_s for one in chunk)), self.monotonic()
+        block_s, began = min(BLOCK_S_MAX, sum(request.block_s for request in chunk)), self.monotonic()
         outcome = yield Exchange(
-            address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s, patience_s=patience_s
+            address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s, block_s=block_s
         )
-        if patience_s and outcome.sent and not any(isinstance(one, ResponseError) for one in outcome.replies):
-            budget.until += min(patience_s, self.monotonic() - began)
+        if block_s and outcome.sent and not any(isinstance(reply, ResponseError) for reply in outcome.replies):
+            budget.until += min(block_s, self.monotonic() - began)
         outcome = replace(outcome, replies=outcome.replies[len(first) :])
-        self._settle(chunk, outcome, address, budget)
+        self._handle_outcome(chunk, outcome, address, budget)
         if check and len(first) + len(outcome.replies) == len(argvs):
             self.nodes.learn(address, outcome.replies[-1])
         if all(request.done for request in chunk):
             budget.renew()
             return
-        elsewhere = outcome.error is not None or self.nodes.leader not in {None, address}
-        if not (elsewhere and budget.hop()):
+        try_other_node = outcome.error is not None or self.nodes.leader not in {None, address}
+        if not (try_other_node and budget.hop()):
             yield Wait(budget.backoff_s())
 
-    def _settle(self, chunk: Sequence[Request], outcome: Outcome, address: str, budget: Budget) -> None:
+    def _handle_outcome(self, chunk: Sequence[Request], outcome: Outcome, address: str, budget: RetryBudget) -> None:
         at = 0
         for request in chunk:
             replies = outcome.replies[at : at + request.replies]
             at += request.replies
             if len(replies) == request.replies:
-                self._judge(request, _decisive(replies), address, budget)
+                self._handle_reply(request, _decisive(replies), address, budget)
             elif outcome.sent:
-                self._lost(request, outcome.error)
+                self._handle_lost_reply(request, outcome.error)
         if outcome.error is None:
             return
         budget.last_error = outcome.error
         if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(address, outcome.error):
             for request in chunk:
                 if not request.done:
-                    _not_let_in(request, outcome.error)
+                    _fail_rejected(request, outcome.error)
         else:
-            self._blame(address, outcome)
+            self._note_failure(address, outcome)
 
-    def _judge(self, request: Request, reply: Any, address: str, budget: Budget) -> None:
+    def _handle_reply(self, request: Request, reply: Any, address: str, budget: RetryBudget) -> None:
         """Complete ``request`` with ``reply``, or leave it pending for a retry."""
         code = reply.code if isinstance(reply, ResponseError) else ""
         if code in _REFUSED:
@@ -418,13 +418,13 @@ class Policy:
         elif code in _IN_DOUBT:
             budget.last_error = reply
             self.nodes.failed(address)  # it stopped, or has just lost its leadership
-            self._lost(request, reply)
+            self._handle_lost_reply(request, reply)
         elif code == "SESSIONEXPIRED" and request.session is not None:
             self._expired(request, reply)
         elif code == PartialError.code:
             request.finish(PartialError(reply.message))
         elif code in _NO_ACCESS:
-            _not_let_in(request, AuthError(reply.message, code=code))
+            _fail_rejected(request, AuthError(reply.message, code=code))
         else:
             request.finish(reply)
 
@@ -433,18 +433,20 @@ class Policy:
         if reply.code == "MOVED" and len(words) == 2 and words[1].rpartition(":")[2].isdigit():
             host, _, port = words[1].rpartition(":")
             host = host or address.rpartition(":")[0]  # an empty host means the same
-            self.nodes.follow(f"[{host}]:{port}" if ":" in host.strip("[]") and host[0] != "[" else f"{host}:{port}")
+            self.nodes.set_leader(
+                f"[{host}]:{port}" if ":" in host.strip("[]") and host[0] != "[" else f"{host}:{port}"
+            )
         elif reply.code != "TRYAGAIN":
-            self.nodes.leads_no_more(address)
+            self.nodes.forget_leader(address)
 
-    def _lost(self, request: Request, error: RaftKVError | None) -> None:
+    def _handle_lost_reply(self, request: Request, error: RaftKVError | None) -> None:
         """Handle a missing reply, or a reply that says the outcome is unknown."""
-        if request.kind is not Kind.READ:
+        if request.kind is not RequestKind.READ:
             request.in_doubt = True
-        if request.kind is Kind.OTHER or (request.kind is Kind.WRITE and request.session is None):
+        if request.kind is RequestKind.OTHER or (request.kind is RequestKind.WRITE and request.session is None):
             request.finish(UnknownOutcomeError(f"the command may have taken effect: {error}"))
 
-    def _give_up(self, chunk: Sequence[Request], budget: Budget) -> None:
+    def _give_up(self, chunk: Sequence[Request], budget: RetryBudget) -> None:
         deadline_s, last = self.options.deadline_s, budget.last_error
         for request in chunk:
             if request.in_doubt:
@@ -455,10 +457,10 @@ class Policy:
                 request.finish(NoLeaderError(f"not done within {deadline_s:g} s: {last}"))
 
     # ---------------------------------------------------------------- the session
-    def _number(self, chunk: Sequence[Request], budget: Budget) -> Flow:
+    def _assign_sequences(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
         """Assign a sequence number to each write in ``chunk``, opening a session if needed."""
         for request in chunk:
-            if request.kind is not Kind.WRITE or request.session is not None or request.done:
+            if request.kind is not RequestKind.WRITE or request.session is not None or request.done:
                 continue
             while not self._take(request):
                 if not self._begin_opening():
@@ -479,9 +481,9 @@ class Policy:
             self._opening = True
             return True
 
-    def _open(self, chunk: Sequence[Request], budget: Budget) -> Generator[Effect, Outcome, bool]:
+    def _open(self, chunk: Sequence[Request], budget: RetryBudget) -> Generator[Effect, Outcome, bool]:
         """Open a session. On failure, complete all of ``chunk`` with the error and return False."""
-        opening = Request([[b"RAFT.SESSION", b"OPEN"]], Kind.READ)  # safe to retry: an unused session expires
+        opening = Request([[b"RAFT.SESSION", b"OPEN"]], RequestKind.READ)  # safe to retry: an unused session expires
         while not opening.done:
             yield from self._attempt([opening], budget)
         if isinstance(opening.reply, Exception):
@@ -501,16 +503,16 @@ class Policy:
         request.session, request.sequence = session, sequence
         return True
 
-    def _answered(self, request: Request) -> None:
+    def _release_sequence(self, request: Request) -> None:
         """Release the request's sequence number, so that the server may drop the cached reply."""
         if request.session is not None:
-            request.session.answered(request.sequence)
+            request.session.release(request.sequence)
 
     def _expired(self, request: Request, reply: ResponseError) -> None:
         with self._lock:
             if self._session is request.session:
                 self._session = None
-        self._answered(request)
+        self._release_sequence(request)
         request.session = None
         if request.in_doubt:
             request.finish(SessionExpiredError(reply.message))
@@ -518,7 +520,7 @@ class Policy:
     # ---------------------------------------------------------------- watched transactions
     def watch(self, request: Request) -> Generator[Effect, Outcome, tuple[str, Any]]:
         """Send a WATCH and hold its connection. Return (address, connection), or raise the error that prevented it."""
-        budget = Budget(self)
+        budget = RetryBudget(self)
         while True:
             left_s = budget.left_s()
             if left_s <= 0:
@@ -527,14 +529,14 @@ class Policy:
             address = self.nodes.pick()
             payload = encode_commands(request.argvs())
             outcome = yield Exchange(address, payload, 1, self.options.attempt_timeout_s, left_s, hold=True)
-            self._settle([request], outcome, address, budget)
+            self._handle_outcome([request], outcome, address, budget)
             if outcome.connection is not None:
                 return address, outcome.connection
             if request.done:
                 raise request.reply
             yield Wait(budget.backoff_s())
 
-    def converse(self, request: Request, address: str, connection: Any) -> Generator[Effect, Outcome, bool]:
+    def run_pinned(self, request: Request, address: str, connection: Any) -> Generator[Effect, Outcome, bool]:
         """Run ``request`` once on a held connection. It cannot be retried, because the watches belong to that
         connection.
 
@@ -553,21 +555,21 @@ class Policy:
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
                 self.nodes.failed(address)
-                if request.kind is Kind.WRITE:
+                if request.kind is RequestKind.WRITE:
                     reply = UnknownOutcomeError(f"the transaction may have taken effect: {reply}")
                 else:
                     reply = NoLeaderError(f"the transaction did not happen: {reply}")
             request.finish(reply)
             return request.atomic and not isinstance(outcome.replies[-1], ResponseError)
-        self._blame(address, outcome)
-        if outcome.sent and request.kind is Kind.WRITE:
+        self._note_failure(address, outcome)
+        if outcome.sent and request.kind is RequestKind.WRITE:
             request.finish(UnknownOutcomeError(f"the transaction may have taken effect: {outcome.error}"))
         else:
             request.finish(ConnectionLostError(f"the transaction did not happen: {outcome.error}"))
         return False
 
 
-def _not_let_in(request: Request, error: RaftKVError) -> None:
+def _fail_rejected(request: Request, error: RaftKVError) -> None:
     """Fail a request whose connection was rejected. If an earlier attempt is in doubt, the outcome stays unknown."""
     doubt = UnknownOutcomeError(f"the command may have taken effect, and cannot be asked for: {error}")
     request.finish(doubt if request.in_doubt else error)

@@ -23,7 +23,7 @@ class Grant(Generic[C]):
 
 
 @dataclass(slots=True, eq=False)
-class Turn(Generic[C]):
+class Waiter(Generic[C]):
     """A caller in the queue. ``wake`` is called once, when the caller gets a grant or the pool is closed."""
 
     address: str
@@ -40,35 +40,35 @@ class Slots(Generic[C]):
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._idle: defaultdict[str, list[C]] = defaultdict(list)
-        self._queue: deque[Turn[C]] = deque()
+        self._queue: deque[Waiter[C]] = deque()
         self.open = 0
         """Number of connections that are granted or idle."""
 
-    def enter(self, address: str, wake: Callable[[], None]) -> Turn[C]:
+    def enter(self, address: str, wake: Callable[[], None]) -> Waiter[C]:
         """Request a connection to ``address``. If the returned waiter has no grant yet, the caller waits for
         ``wake``.
         """
-        turn: Turn[C] = Turn(address, wake)
+        waiter: Waiter[C] = Waiter(address, wake)
         if not self._queue:
-            turn.grant = self._take(address)
-        if turn.grant is None:
-            self._queue.append(turn)
-        return turn
+            waiter.grant = self._take(address)
+        if waiter.grant is None:
+            self._queue.append(waiter)
+        return waiter
 
-    def leave(self, turn: Turn[C]) -> C | None:
+    def leave(self, waiter: Waiter[C]) -> C | None:
         """Cancel a wait, passing any grant on to the next waiter. Return a connection that the caller must close."""
-        grant = turn.grant
+        grant = waiter.grant
         if grant is None:
-            if turn in self._queue:
-                self._queue.remove(turn)
+            if waiter in self._queue:
+                self._queue.remove(waiter)
         elif grant.idle is not None:
-            self.give(turn.address, grant.idle)
+            self.release(waiter.address, grant.idle)
         else:
             self.drop()
             return grant.evict
         return None
 
-    def give(self, address: str, connection: C) -> None:
+    def release(self, address: str, connection: C) -> None:
         """Return a reusable connection to the pool."""
         self._idle[address].append(connection)
         self._serve()
@@ -89,12 +89,12 @@ class Slots(Generic[C]):
 
     def _serve(self) -> None:
         while self._queue:
-            turn = self._queue[0]
-            turn.grant = self._take(turn.address)
-            if turn.grant is None:
+            waiter = self._queue[0]
+            waiter.grant = self._take(waiter.address)
+            if waiter.grant is None:
                 return
             self._queue.popleft()
-            turn.wake()
+            waiter.wake()
 
     def _take(self, address: str) -> Grant[C] | None:
         """Grant the most recently used idle connection, a free slot, or the slot of another node's idle connection."""

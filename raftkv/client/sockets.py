@@ -13,12 +13,12 @@ from typing import Any, Final
 
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Exchange, Outcome, Policy
-from raftkv.client.pool import Slots, Turn
-from raftkv.client.tls import check_let_in
+from raftkv.client.pool import Slots, Waiter
+from raftkv.client.tls import check_tls_required
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
-from raftkv.tls.mistakes import explain, is_mistake
+from raftkv.tls.errors import explain, is_tls_failure
 
 READ_BYTES: Final = 256 * 1024
 
@@ -29,26 +29,26 @@ def split_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def excused(outcome: Outcome, given_s: float, timeout_s: float) -> Outcome:
+def excuse_short_timeout(outcome: Outcome, given_s: float, timeout_s: float) -> Outcome:
     """Downgrade a timeout if the deadline left the node under half its time, so that it is not marked as failed."""
     if isinstance(outcome.error, NoAnswerError) and given_s < timeout_s / 2:
         return replace(outcome, error=ConnectionLostError(outcome.error.message))
     return outcome
 
 
-def lost(address: str, error: Exception) -> ConnectionLostError:
+def connection_error(address: str, error: Exception) -> ConnectionLostError:
     """Convert a network or protocol error to the matching :class:`ConnectionLostError`."""
     if isinstance(error, TimeoutError):
         return NoAnswerError(f"{address}: no answer in time")
-    if is_mistake(error):
+    if is_tls_failure(error):
         return TlsError(f"{address}: {explain(error)}")
     return ConnectionLostError(f"{address}: {error}")
 
 
-def counted(replies: list[Any], count: int, address: str) -> Outcome:
+def completed_outcome(replies: list[Any], count: int, address: str) -> Outcome:
     """Return the outcome of a completed exchange. More than ``count`` replies is a protocol error."""
     if len(replies) > count:
-        return Outcome(replies[:count], lost(address, ProtocolError("more replies than requests")))
+        return Outcome(replies[:count], connection_error(address, ProtocolError("more replies than requests")))
     return Outcome(replies)
 
 
@@ -62,8 +62,8 @@ class Connection:
                 self._socket.settimeout(max(0.001, until - time.monotonic()))
                 self._socket = tls.wrap_socket(self._socket, server_hostname=split_address(address)[0])
         except (OSError, UnicodeError) as error:
-            if is_mistake(error):
-                raise lost(address, error) from error
+            if is_tls_failure(error):
+                raise connection_error(address, error) from error
             raise ConnectionLostError(f"cannot connect to {address}: {error}") from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._parser = ReplyParser()
@@ -78,7 +78,7 @@ class Connection:
                 payload = b""
         except ConnectionLostError as error:
             return Outcome(replies, error)
-        return counted(replies, count, self._address)
+        return completed_outcome(replies, count, self._address)
 
     def listen(self, payload: bytes, until: float) -> list[Any]:
         """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
@@ -92,7 +92,7 @@ class Connection:
                 raise ConnectionError("closed by the server")
             return self._parser.feed(data)
         except (OSError, ProtocolError) as error:
-            raise lost(self._address, error) from error
+            raise connection_error(self._address, error) from error
 
     def stale(self) -> bool:
         """Return whether an idle connection is readable, which means end of file or an unsolicited reply."""
@@ -131,8 +131,8 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = connection.exchange(effect.payload, effect.replies, until + effect.patience_s)
-            outcome = excused(outcome, until - begun, effect.timeout_s)
+            outcome = connection.exchange(effect.payload, effect.replies, until + effect.block_s)
+            outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
         finally:
@@ -144,7 +144,7 @@ class Pool:
         """Return a connection to the pool, or close it if it is not reusable."""
         with self._lock:
             if reusable and not self._closed:
-                self._slots.give(address, connection)
+                self._slots.release(address, connection)
             else:
                 connection.close()
                 self._slots.drop()
@@ -161,19 +161,19 @@ class Pool:
         while True:
             woken = threading.Event()
             with self._lock:
-                turn = None if self._closed else self._slots.enter(address, woken.set)
-            if turn is not None and turn.grant is None:
-                self._wait(turn, woken, deadline)
-            if turn is None or turn.grant is None:
+                waiter = None if self._closed else self._slots.enter(address, woken.set)
+            if waiter is not None and waiter.grant is None:
+                self._wait(waiter, woken, deadline)
+            if waiter is None or waiter.grant is None:
                 raise ClosedError("the client was closed")
-            grant = turn.grant
+            grant = waiter.grant
             if grant.evict is not None:
                 grant.evict.close()
             if grant.idle is None or not grant.idle.stale():
                 return grant.idle
             self.release(address, grant.idle, reusable=False)
 
-    def _wait(self, turn: Turn[Connection], woken: threading.Event, deadline: float) -> None:
+    def _wait(self, waiter: Waiter[Connection], woken: threading.Event, deadline: float) -> None:
         try:
             if woken.wait(max(0.0, deadline - time.monotonic())):
                 return
@@ -181,7 +181,7 @@ class Pool:
         except BaseException as interrupt:  # noqa: BLE001 -- re-raised below, after leaving the queue
             error = interrupt
         with self._lock:
-            evicted = self._slots.leave(turn)
+            evicted = self._slots.leave(waiter)
         if evicted is not None:
             evicted.close()
         raise error
@@ -191,10 +191,10 @@ class Pool:
         try:
             connection = Connection(address, until, self._policy.tls.current())
             greeting = connection.exchange(*self._policy.hello(), until)
-            check_let_in(address, greeting.replies)
+            check_tls_required(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
-            if not self._policy.greeted(address, greeting.replies):
+            if not self._policy.check_handshake(address, greeting.replies):
                 raise NoLeaderError(f"{address} does not lead")
         except BaseException:
             if connection is not None:

@@ -10,13 +10,13 @@ from typing import Any
 
 from raftkv.client.errors import ClosedError, ConnectionLostError
 from raftkv.client.policy import Exchange, Outcome, Policy
-from raftkv.client.pool import Slots, Turn
-from raftkv.client.sockets import READ_BYTES, counted, excused, lost, split_address
-from raftkv.client.tls import check_let_in
+from raftkv.client.pool import Slots, Waiter
+from raftkv.client.sockets import READ_BYTES, completed_outcome, connection_error, excuse_short_timeout, split_address
+from raftkv.client.tls import check_tls_required
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
-from raftkv.tls.mistakes import is_mistake
+from raftkv.tls.errors import is_tls_failure
 
 
 class Connection:
@@ -37,8 +37,8 @@ class Connection:
             async with asyncio.timeout_at(until):
                 return cls(address, *await asyncio.open_connection(host, port, ssl=tls))
         except (OSError, UnicodeError) as error:
-            if is_mistake(error):
-                raise lost(address, error) from error
+            if is_tls_failure(error):
+                raise connection_error(address, error) from error
             raise ConnectionLostError(f"cannot connect to {address}: {error or 'no answer in time'}") from error
 
     async def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
@@ -50,7 +50,7 @@ class Connection:
                 payload = b""
         except ConnectionLostError as error:
             return Outcome(replies, error)
-        return counted(replies, count, self._address)
+        return completed_outcome(replies, count, self._address)
 
     async def listen(self, payload: bytes, until: float) -> list[Any]:
         """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
@@ -64,7 +64,7 @@ class Connection:
                 raise ConnectionError("closed by the server")
             return self._parser.feed(data)
         except (OSError, ProtocolError) as error:
-            raise lost(self._address, error) from error
+            raise connection_error(self._address, error) from error
 
     def stale(self) -> bool:
         """Return whether the server has closed an idle connection."""
@@ -104,8 +104,8 @@ class Pool:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = await connection.exchange(effect.payload, effect.replies, until + effect.patience_s)
-            outcome = excused(outcome, until - begun, effect.timeout_s)
+            outcome = await connection.exchange(effect.payload, effect.replies, until + effect.block_s)
+            outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
         finally:
@@ -116,7 +116,7 @@ class Pool:
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a connection to the pool, or close it if it is not reusable."""
         if reusable and not self._closed:
-            self._slots.give(address, connection)
+            self._slots.release(address, connection)
         else:
             connection.close()
             self._slots.drop()
@@ -130,42 +130,42 @@ class Pool:
     async def _grant(self, address: str, deadline: float) -> Connection | None:
         """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
-            turn = None if self._closed else await self._turn(address, deadline)
-            if turn is None or turn.grant is None:
+            waiter = None if self._closed else await self._wait_for_slot(address, deadline)
+            if waiter is None or waiter.grant is None:
                 raise ClosedError("the client was closed")
-            grant = turn.grant
+            grant = waiter.grant
             if grant.evict is not None:
                 grant.evict.close()
             if grant.idle is None or not grant.idle.stale():
                 return grant.idle
             self.release(address, grant.idle, reusable=False)
 
-    async def _turn(self, address: str, deadline: float) -> Turn[Connection]:
+    async def _wait_for_slot(self, address: str, deadline: float) -> Waiter[Connection]:
         woken = asyncio.Event()
-        turn = self._slots.enter(address, woken.set)
-        if turn.grant is not None:
-            return turn
+        waiter = self._slots.enter(address, woken.set)
+        if waiter.grant is not None:
+            return waiter
         try:
             async with asyncio.timeout_at(deadline):
                 await woken.wait()
         except (TimeoutError, asyncio.CancelledError) as error:
-            evicted = self._slots.leave(turn)
+            evicted = self._slots.leave(waiter)
             if evicted is not None:
                 evicted.close()
             if isinstance(error, TimeoutError):
                 raise BusyError(f"all {self._policy.options.max_connections} connections are in use") from None
             raise
-        return turn
+        return waiter
 
     async def _open(self, address: str, until: float) -> Connection:
         connection: Connection | None = None
         try:
             connection = await Connection.open(address, until, self._policy.tls.current())
             greeting = await connection.exchange(*self._policy.hello(), until)
-            check_let_in(address, greeting.replies)
+            check_tls_required(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
-            if not self._policy.greeted(address, greeting.replies):
+            if not self._policy.check_handshake(address, greeting.replies):
                 raise NoLeaderError(f"{address} does not lead")
         except BaseException:
             if connection is not None:

@@ -11,8 +11,8 @@ from typing import Final, TypeAlias, TypedDict
 
 from raftkv.client.errors import ResponseError, TlsError
 from raftkv.errors import ConfigError
-from raftkv.tls.files import Pem, present, trust
-from raftkv.tls.mistakes import PLAIN_CODE
+from raftkv.tls.errors import PLAIN_CODE
+from raftkv.tls.files import Pem, load_identity, trust
 
 File: TypeAlias = str | os.PathLike[str] | None
 _VERIFIES: Final[dict[object, bool]] = {
@@ -53,7 +53,7 @@ class TlsOptions:
     ssl_check_hostname: bool = True
 
 
-def check_let_in(address: str, greeting: Sequence[object]) -> None:
+def check_tls_required(address: str, greeting: Sequence[object]) -> None:
     """Raise TlsError if a node's handshake replies say that it requires TLS."""
     if greeting and isinstance(first := greeting[0], ResponseError) and first.code == PLAIN_CODE:
         raise TlsError(f"{address}: {first.message}")
@@ -98,5 +98,5 @@ class Contexts:
         if verifies and not (authorities or options.ssl_ca_data):
             context.load_default_certs()
         if chain:
-            present(context, chain, key or chain, options.ssl_password)
+            load_identity(context, chain, key or chain, options.ssl_password)
         return context

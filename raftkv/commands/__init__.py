@@ -4,68 +4,33 @@ Importing this package registers the data commands in :data:`raftkv.commands.reg
 own commands separately.
 """
 
-from raftkv.commands import (
-    bitfields,
-    bitmaps,
-    blocking,
-    counters,
-    expiry,
-    functions,
-    geo,
-    hashes,
-    hyperloglogs,
-    introspection,
-    json_edits,
-    json_queries,
-    json_reads,
-    json_writes,
-    keys,
-    lcs,
-    lists,
-    payloads,
-    scan,
-    scripts,
-    sets,
-    sorting,
-    stream_groups,
-    stream_info,
-    stream_reads,
-    streams,
-    strings,
-    zset_algebra,
-    zset_ranges,
-    zsets,
-)
-
-__all__ = [
-    "bitfields",
-    "bitmaps",
-    "blocking",
-    "counters",
-    "expiry",
-    "functions",
-    "geo",
-    "hashes",
-    "hyperloglogs",
-    "introspection",
-    "json_edits",
-    "json_queries",
-    "json_reads",
-    "json_writes",
-    "keys",
-    "lcs",
-    "lists",
-    "payloads",
-    "scan",
-    "scripts",
-    "sets",
-    "sorting",
-    "stream_groups",
-    "stream_info",
-    "stream_reads",
-    "streams",
-    "strings",
-    "zset_algebra",
-    "zset_ranges",
-    "zsets",
-]
+import raftkv.commands.bitfields
+import raftkv.commands.bitmaps
+import raftkv.commands.blocking
+import raftkv.commands.counters
+import raftkv.commands.dump_restore
+import raftkv.commands.expiry
+import raftkv.commands.geo
+import raftkv.commands.hashes
+import raftkv.commands.hyperloglogs
+import raftkv.commands.introspection
+import raftkv.commands.json.edits
+import raftkv.commands.json.queries
+import raftkv.commands.json.reads
+import raftkv.commands.json.writes
+import raftkv.commands.keys
+import raftkv.commands.lcs
+import raftkv.commands.lists
+import raftkv.commands.scan
+import raftkv.commands.scripts.evaluation
+import raftkv.commands.scripts.functions
+import raftkv.commands.sets
+import raftkv.commands.sorting
+import raftkv.commands.streams.entries
+import raftkv.commands.streams.groups
+import raftkv.commands.streams.info
+import raftkv.commands.streams.reads
+import raftkv.commands.strings
+import raftkv.commands.zsets.algebra
+import raftkv.commands.zsets.members
+import raftkv.commands.zsets.ranges  # noqa: F401 -- importing a module registers its commands

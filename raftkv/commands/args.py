@@ -26,7 +26,7 @@ _HEX_FLOAT = re.compile(rb"[+-]?0x(?:([0-9a-f]+\.?[0-9a-f]*|\.[0-9a-f]+))(?:p[+-
 _SHOWN_BYTES_MAX: Final = 128
 
 
-def shown(word: bytes) -> str:
+def printable_arg(word: bytes) -> str:
     """Format an argument for an error message like C's ``%.128s``: at most 128 bytes, up to the first NUL."""
     return word[:_SHOWN_BYTES_MAX].partition(b"\0")[0].decode("utf-8", "replace")
 
@@ -105,17 +105,17 @@ def invalid_expire(name: str) -> CommandError:
     return CommandError(f"invalid expire time in '{name}' command")
 
 
-def parse_expiry(raw: bytes, word: bytes, now_ms: int, name: str) -> int:
+def parse_expiry(raw: bytes, option: bytes, now_ms: int, name: str) -> int:
     """Convert the value of an EX, PX, EXAT or PXAT ``option`` to milliseconds since the epoch.
 
     ``name`` is the lower-case command name for the error message. Raises CommandError unless the value is positive.
     """
     value = parse_int(raw)
-    seconds = word[:1] == b"E"
+    seconds = option[:1] == b"E"
     if value <= 0 or (seconds and value > _SECONDS_MAX):
         raise invalid_expire(name)
     at_ms = value * 1000 if seconds else value
-    if len(word) == 2:
+    if len(option) == 2:
         at_ms += now_ms
     if at_ms > INT64_MAX:
         raise invalid_expire(name)

@@ -14,7 +14,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
-_WORDS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
+_ARG_COUNTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
 """The number of arguments that each subcommand takes."""
 _WINDOW_BYTES: Final = 9
 """The most bytes that an unaligned 64-bit field can span."""
@@ -55,10 +55,10 @@ Overflow = Callable[[_Field, int], int | None]
 _OVERFLOWS: Final[dict[bytes, Overflow]] = {b"WRAP": _wrap, b"SAT": _saturate, b"FAIL": _fail}
 
 
-class _Step(NamedTuple):
+class _Operation(NamedTuple):
     """A parsed BITFIELD subcommand."""
 
-    word: bytes
+    name: bytes
     """GET, SET or INCRBY."""
     field: _Field
     number: int
@@ -74,16 +74,16 @@ def _parse_field(kind: bytes, offset: bytes) -> _Field:
     return _Field(signed, width, parse_offset(offset, width))
 
 
-def _parse_steps(words: list[bytes]) -> list[_Step]:
-    steps: list[_Step] = []
+def _parse_operations(tokens: list[bytes]) -> list[_Operation]:
+    steps: list[_Operation] = []
     overflow: Overflow = _wrap
     at = 0
-    while at < len(words):
-        word = words[at].upper()
-        count = _WORDS.get(word)
-        if count is None or at + count >= len(words):
+    while at < len(tokens):
+        word = tokens[at].upper()
+        count = _ARG_COUNTS.get(word)
+        if count is None or at + count >= len(tokens):
             raise syntax_error()
-        args = words[at + 1 : at + 1 + count]
+        args = tokens[at + 1 : at + 1 + count]
         at += 1 + count
         if word == b"OVERFLOW":
             if args[0].upper() not in _OVERFLOWS:
@@ -91,11 +91,11 @@ def _parse_steps(words: list[bytes]) -> list[_Step]:
             overflow = _OVERFLOWS[args[0].upper()]
             continue
         field = _parse_field(args[0], args[1])
-        steps.append(_Step(word, field, 0 if word == b"GET" else parse_int(args[2]), overflow))
+        steps.append(_Operation(word, field, 0 if word == b"GET" else parse_int(args[2]), overflow))
     return steps
 
 
-class _Bits:
+class _BitBuffer:
     """A view of a string that buffers writes, so that the stored value is updated only once, at the end."""
 
     def __init__(self, value: bytes) -> None:
@@ -115,19 +115,19 @@ class _Bits:
         return int.from_bytes(window, "big"), start, 8 * _WINDOW_BYTES - (field.offset & 7) - field.width
 
     def read(self, field: _Field) -> int:
-        window, _, behind = self._window(field)
-        return field.wrapped(window >> behind)
+        window, _, trailing_bits = self._window(field)
+        return field.wrapped(window >> trailing_bits)
 
     def write(self, field: _Field, number: int) -> None:
         """Write a number to a field. The number must be within the field's limits."""
-        window, start, behind = self._window(field)
+        window, start, trailing_bits = self._window(field)
         mask = (1 << field.width) - 1
-        made = (window & ~(mask << behind) | (number & mask) << behind).to_bytes(_WINDOW_BYTES, "big")
+        updated = (window & ~(mask << trailing_bits) | (number & mask) << trailing_bits).to_bytes(_WINDOW_BYTES, "big")
         stop = (field.offset + field.width + 7) >> 3
-        self.written.update(zip(range(start, stop), made, strict=False))
+        self.written.update(zip(range(start, stop), updated, strict=False))
 
 
-def _as_c_sees_it(field: _Field, number: int) -> int:
+def _emulate_c_overflow(field: _Field, number: int) -> int:
     """Adjust a SET value to reproduce the 64-bit arithmetic of Redis' overflow check.
 
     A value whose distance to the field's maximum does not fit in 64 bits counts as too large, so SAT stores the maximum
@@ -138,18 +138,18 @@ def _as_c_sees_it(field: _Field, number: int) -> int:
     return number + (1 << 64)
 
 
-def _run(bits: _Bits, step: _Step) -> Reply:
+def _run(bits: _BitBuffer, step: _Operation) -> Reply:
     field = step.field
     old = bits.read(field)
-    if step.word == b"GET":
+    if step.name == b"GET":
         return old
     low, high = field.limits
-    wanted = old + step.number if step.word == b"INCRBY" else _as_c_sees_it(field, step.number)
-    made = wanted if low <= wanted <= high else step.overflow(field, wanted)
-    if made is None:
+    wanted = old + step.number if step.name == b"INCRBY" else _emulate_c_overflow(field, step.number)
+    new = wanted if low <= wanted <= high else step.overflow(field, wanted)
+    if new is None:
         return None
-    bits.write(field, made)
-    return old if step.word == b"SET" else made
+    bits.write(field, new)
+    return old if step.name == b"SET" else new
 
 
 @command(
@@ -160,11 +160,11 @@ def _run(bits: _Bits, step: _Step) -> Reply:
     summary="Get, set and increment integer fields of up to 64 bits at arbitrary offsets in a string.",
 )  # fmt: skip
 def bitfield(ctx: Context, argv: Argv) -> Reply:
-    key, steps = argv[1], _parse_steps(argv[2:])
+    key, steps = argv[1], _parse_operations(argv[2:])
     value: bytes = ctx.db.typed(key, bytes) or b""
-    length, bits = len(value), _Bits(value)
+    length, bits = len(value), _BitBuffer(value)
     replies = [_run(bits, step) for step in steps]
-    size = max([step.field.offset + step.field.width + 7 >> 3 for step in steps if step.word != b"GET"], default=0)
+    size = max([step.field.offset + step.field.width + 7 >> 3 for step in steps if step.name != b"GET"], default=0)
     parts = [(at, bytes([byte])) for at, byte in bits.written.items()]
     del value, bits  # a live reference would force patch() to copy the string
     if parts or size > length:
@@ -178,8 +178,8 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
     summary="Read-only variant of BITFIELD that supports only GET.",
 )  # fmt: skip
 def bitfield_ro(ctx: Context, argv: Argv) -> Reply:
-    steps = _parse_steps(argv[2:])
-    if any(step.word != b"GET" for step in steps):
+    steps = _parse_operations(argv[2:])
+    if any(step.name != b"GET" for step in steps):
         raise CommandError("BITFIELD_RO only supports the GET subcommand")
-    bits = _Bits(ctx.db.typed(argv[1], bytes) or b"")
+    bits = _BitBuffer(ctx.db.typed(argv[1], bytes) or b"")
     return [_run(bits, step) for step in steps]

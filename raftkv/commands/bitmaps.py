@@ -15,12 +15,12 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
-STEP_BYTES: Final = 1 << 16
+CHUNK_BYTES: Final = 1 << 16
 """The number of bytes processed at a time. A chunk fits in the CPU cache, and other threads can run between chunks."""
 
 _NOT_AN_OFFSET: Final = "bit offset is not an integer or out of range"
 _NOT_A_BIT: Final = "bit is not an integer or out of range"
-_BLANK: Final = (bytes(STEP_BYTES), b"\xff" * STEP_BYTES)
+_BLANK: Final = (bytes(CHUNK_BYTES), b"\xff" * CHUNK_BYTES)
 """Chunks that a search can skip: all zeros when looking for a 1, all ones when looking for a 0."""
 _INVERSE: Final = bytes(range(255, -1, -1))
 
@@ -62,13 +62,13 @@ def getbit(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ ranges
-def _in_bits(word: bytes) -> bool:
+def _is_bit_unit(word: bytes) -> bool:
     if word.upper() not in (b"BIT", b"BYTE"):
         raise syntax_error()
     return word.upper() == b"BIT"
 
 
-def _span(start: int, end: int, size: int, *, bits: bool) -> tuple[int, int]:
+def _bit_range(start: int, end: int, size: int, *, bits: bool) -> tuple[int, int]:
     """Convert an inclusive byte or bit range to its first and last bit offsets. Negative indexes count from the end."""
     total = 8 * size if bits else size
     first = max(start + total, 0) if start < 0 else start
@@ -76,11 +76,11 @@ def _span(start: int, end: int, size: int, *, bits: bool) -> tuple[int, int]:
     return (first, last) if bits else (8 * first, 8 * last + 7)
 
 
-def _ones(value: bytes, first: int, last: int) -> int:
+def _count_set_bits(value: bytes, first: int, last: int) -> int:
     """Count the set bits from ``first`` to ``last`` inclusive. ``last`` must be within the string."""
     start, stop = first >> 3, (last >> 3) + 1
     outside = (value[start] & ~(0xFF >> (first & 7))).bit_count() + (value[stop - 1] & (0x7F >> (last & 7))).bit_count()
-    parts = (value[at : min(at + STEP_BYTES, stop)] for at in range(start, stop, STEP_BYTES))
+    parts = (value[at : min(at + CHUNK_BYTES, stop)] for at in range(start, stop, CHUNK_BYTES))
     return sum(int.from_bytes(part, "little").bit_count() for part in parts) - outside
 
 
@@ -98,14 +98,14 @@ def bitcount(ctx: Context, argv: Argv) -> Reply:
         start, end = parse_int(argv[2]), parse_int(argv[3])
         if end < start < 0:
             return 0
-        bits = len(argv) == 5 and _in_bits(argv[4])
+        bits = len(argv) == 5 and _is_bit_unit(argv[4])
     elif len(argv) != 2:
         raise syntax_error()
-    first, last = _span(start, end, len(value), bits=bits)
-    return _ones(value, first, last) if first <= last else 0
+    first, last = _bit_range(start, end, len(value), bits=bits)
+    return _count_set_bits(value, first, last) if first <= last else 0
 
 
-def _first_equal(value: bytes, bit: int, first: int, last: int) -> int:
+def _find_bit(value: bytes, bit: int, first: int, last: int) -> int:
     """Return the offset of the first ``bit`` in ``first..last``, or an offset above ``last`` if there is none.
 
     ``last`` must be within the string.
@@ -117,10 +117,10 @@ def _first_equal(value: bytes, bit: int, first: int, last: int) -> int:
         at += 1
         blank = _BLANK[1 - bit]
         while at < stop and value.startswith(blank, at):
-            at += STEP_BYTES
+            at += CHUNK_BYTES
         if at >= stop:
             return last + 1
-        rest = value[at : min(at + STEP_BYTES, stop)]
+        rest = value[at : min(at + CHUNK_BYTES, stop)]
         at += len(rest) - len(rest.lstrip(blank[:1]))
         if at >= stop:
             return last + 1
@@ -143,36 +143,36 @@ def bitpos(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 6:
         raise syntax_error()
     start = parse_int(argv[3]) if len(argv) > 3 else 0
-    bits = len(argv) == 6 and _in_bits(argv[5])
+    bits = len(argv) == 6 and _is_bit_unit(argv[5])
     end = parse_int(argv[4]) if len(argv) > 4 else -1
-    first, last = _span(start, end, len(value), bits=bits)
+    first, last = _bit_range(start, end, len(value), bits=bits)
     if first > last:
         return -1
-    found = _first_equal(value, bit, first, last)
+    found = _find_bit(value, bit, first, last)
     return found if found <= last or (bit == 0 and len(argv) < 5) else -1
 
 
 # ------------------------------------------------------------------ whole strings
-_JOINED: Final[dict[bytes, Callable[[int, int], int]]] = {
+_OPERATORS: Final[dict[bytes, Callable[[int, int], int]]] = {
     b"AND": operator.and_,
     b"OR": operator.or_,
     b"XOR": operator.xor,
 }
 
 
-def _steps(value: bytes) -> list[bytes]:
-    return [value[at : at + STEP_BYTES] for at in range(0, len(value), STEP_BYTES)]
+def _chunks(value: bytes) -> list[bytes]:
+    return [value[at : at + CHUNK_BYTES] for at in range(0, len(value), CHUNK_BYTES)]
 
 
-def _joined(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
+def _combine(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
     """Combine strings with a bitwise operator, padding the shorter strings with zeros."""
     size = max(map(len, values))
     found: list[bytes] = []
-    for at in range(0, size, STEP_BYTES):
-        first, *others = (int.from_bytes(value[at : at + STEP_BYTES], "little") for value in values)
+    for at in range(0, size, CHUNK_BYTES):
+        first, *others = (int.from_bytes(value[at : at + CHUNK_BYTES], "little") for value in values)
         for other in others:
             first = join(first, other)
-        found.append(first.to_bytes(min(STEP_BYTES, size - at), "little"))
+        found.append(first.to_bytes(min(CHUNK_BYTES, size - at), "little"))
     return b"".join(found)
 
 
@@ -183,15 +183,15 @@ def _joined(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
 )  # fmt: skip
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]
-    if word != b"NOT" and word not in _JOINED:
+    if word != b"NOT" and word not in _OPERATORS:
         raise syntax_error()
     if word == b"NOT" and len(argv) != 4:
         raise CommandError("BITOP NOT must be called with a single source key.")
     values: list[bytes] = [ctx.db.typed(key, bytes) or b"" for key in argv[3:]]
-    made = (
-        b"".join(part.translate(_INVERSE) for part in _steps(values[0]))
+    result = (
+        b"".join(part.translate(_INVERSE) for part in _chunks(values[0]))
         if word == b"NOT"
-        else _joined(values, _JOINED[word])
+        else _combine(values, _OPERATORS[word])
     )
-    ctx.db.store(target, made)
-    return len(made)
+    ctx.db.store(target, result)
+    return len(result)

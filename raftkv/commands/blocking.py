@@ -1,6 +1,6 @@
 """Blocking list and sorted set commands, and the commands that restore an element whose reply was never delivered.
 
-The state machine implements the blocking itself (:mod:`raftkv.machine.waiting`). A handler in this module returns nil
+The state machine implements the blocking itself (:mod:`raftkv.machine.blocked_clients`). A handler in this module returns nil
 when no element is available.
 
 Source: https://redis.io/docs/latest/commands/blpop/ and related commands, version 7.0.
@@ -16,8 +16,8 @@ from raftkv.commands.args import INT64_MAX, format_float
 from raftkv.commands.key_finders import counted_keys_after_timeout
 from raftkv.commands.lists import is_left, move, parse_mpop, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
-from raftkv.commands.zsets import parse_mpop as parse_zmpop
-from raftkv.commands.zsets import pop_from, zset_at
+from raftkv.commands.zsets.members import parse_mpop as parse_zmpop
+from raftkv.commands.zsets.members import pop_from, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 
@@ -36,11 +36,11 @@ def parse_timeout(raw: bytes) -> int:
     raise CommandError("timeout is negative")  # Redis gives this message for infinity too
 
 
-def _last(argv: Argv) -> int:
+def _trailing_timeout(argv: Argv) -> int:
     return parse_timeout(argv[-1])
 
 
-def _first(argv: Argv) -> int:
+def _leading_timeout(argv: Argv) -> int:
     return parse_timeout(argv[1])
 
 
@@ -60,12 +60,12 @@ def _one_counted_key(argv: Argv, key: bytes) -> Argv:
 
 # -------------------------------------------------------------------- lists
 def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
-    _last(argv)
+    _trailing_timeout(argv)
     found = pop_first(ctx, argv[1:-1], 1, left=left)
     return NIL_ARRAY if found is None else [found[0], found[1][0]]
 
 
-def _popped_back(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
+def _undo_pop(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
     return lambda _argv, reply: [[push, *reply]]
 
 
@@ -73,7 +73,7 @@ def _popped_back(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
     "BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
     summary="Pop the head of the first non-empty list, blocking for up to timeout seconds if all are empty.",
     syntax="key [key ...] timeout", complexity="O(N) for N keys",
-    blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"LPUSH")),
+    blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"LPUSH")),
 )  # fmt: skip
 def blpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=True)
@@ -82,13 +82,13 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
     summary="Like BLPOP, but pop the tail.", syntax="key [key ...] timeout", complexity="O(N) for N keys",
-    blocking=Blocking(_last, "list", _all_keys, _one_key, _popped_back(b"RPUSH")),
+    blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"RPUSH")),
 )  # fmt: skip
 def brpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=False)
 
 
-def _several_back(argv: Argv, reply: Any) -> list[Argv]:
+def _undo_mpop(argv: Argv, reply: Any) -> list[Argv]:
     key, taken = reply
     return [[b"LPUSH" if parse_mpop(argv[1:])[1] else b"RPUSH", key, *reversed(taken)]]
 
@@ -99,25 +99,25 @@ def _several_back(argv: Argv, reply: Any) -> list[Argv]:
     summary="Like LMPOP, but block for up to timeout seconds if all lists are empty.",
     syntax="timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
-    blocking=Blocking(_first, "list", counted_keys_after_timeout, _one_counted_key, _several_back),
+    blocking=Blocking(_leading_timeout, "list", counted_keys_after_timeout, _one_counted_key, _undo_mpop),
 )  # fmt: skip
 def blmpop(ctx: Context, argv: Argv) -> Reply:
     keys, left, count = parse_mpop(argv[1:])
-    _first(argv)
+    _leading_timeout(argv)
     found = pop_first(ctx, keys, count, left=left)
     return NIL_ARRAY if found is None else list(found)
 
 
-def _moved_back(source: bytes, target: bytes, item: bytes, *, from_left: bool, to_left: bool) -> list[Argv]:
+def _undo_move(source: bytes, target: bytes, item: bytes, *, from_left: bool, to_left: bool) -> list[Argv]:
     """Return the commands that undo a move. They have no effect if the item has since left the target list."""
     return [[b"LREM", target, b"1" if to_left else b"-1", item], [b"LPUSH" if from_left else b"RPUSH", source, item]]
 
 
-def _source(argv: Argv) -> list[bytes]:
+def _source_key(argv: Argv) -> list[bytes]:
     return argv[1:2]
 
 
-def _same(argv: Argv, _key: bytes) -> Argv:
+def _unchanged(argv: Argv, _key: bytes) -> Argv:
     return argv
 
 
@@ -126,13 +126,13 @@ def _same(argv: Argv, _key: bytes) -> Argv:
     summary="Like LMOVE, but block for up to timeout seconds if the source is empty.",
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
-        _last, "list", _source, _same,
-        lambda argv, item: _moved_back(argv[1], argv[2], item, from_left=is_left(argv[3]), to_left=is_left(argv[4])),
+        _trailing_timeout, "list", _source_key, _unchanged,
+        lambda argv, item: _undo_move(argv[1], argv[2], item, from_left=is_left(argv[3]), to_left=is_left(argv[4])),
     ),
 )  # fmt: skip
 def blmove(ctx: Context, argv: Argv) -> Reply:
     from_left, to_left = is_left(argv[3]), is_left(argv[4])
-    _last(argv)
+    _trailing_timeout(argv)
     return move(ctx, argv[1], argv[2], from_left=from_left, to_left=to_left)
 
 
@@ -140,26 +140,28 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
     "BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="2.2.0", version=2,
     summary="Equivalent to BLMOVE with RIGHT LEFT.", syntax="source destination timeout",
     blocking=Blocking(
-        _last, "list", _source, _same,
-        lambda argv, item: _moved_back(argv[1], argv[2], item, from_left=False, to_left=True),
+        _trailing_timeout, "list", _source_key, _unchanged,
+        lambda argv, item: _undo_move(argv[1], argv[2], item, from_left=False, to_left=True),
     ),
 )  # fmt: skip
 def brpoplpush(ctx: Context, argv: Argv) -> Reply:
-    _last(argv)
+    _trailing_timeout(argv)
     return move(ctx, argv[1], argv[2], from_left=False, to_left=True)
 
 
 # -------------------------------------------------------------------- sorted sets
-def _scored_back(key: bytes, entries: list[Any]) -> list[Argv]:
+def _undo_zpop(key: bytes, entries: list[Any]) -> list[Argv]:
     """Return the command that restores popped members. A member that was added again meanwhile keeps its new score."""
     return [[b"ZADD", key, b"NX", *(word for member, score in entries for word in (format_float(score), member))]]
 
 
-_SCORED: Final = Blocking(_last, "zset", _all_keys, _one_key, lambda _argv, reply: _scored_back(reply[0], [reply[1:]]))
+_ZPOP_BLOCKING: Final = Blocking(
+    _trailing_timeout, "zset", _all_keys, _one_key, lambda _argv, reply: _undo_zpop(reply[0], [reply[1:]])
+)
 
 
 def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
-    _last(argv)
+    _trailing_timeout(argv)
     for key in argv[1:-1]:
         zset = zset_at(ctx, key)
         if zset is not None:
@@ -170,7 +172,7 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 @command(
     "BZPOPMIN", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
     summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty.",
-    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
+    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_ZPOP_BLOCKING,
 )  # fmt: skip
 def bzpopmin(ctx: Context, argv: Argv) -> Reply:
     return _pop_scored(ctx, argv, lowest=True)
@@ -179,7 +181,7 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
 @command(
     "BZPOPMAX", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
     summary="Like BZPOPMIN, but pop the highest-scoring member.",
-    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_SCORED,
+    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_ZPOP_BLOCKING,
 )  # fmt: skip
 def bzpopmax(ctx: Context, argv: Argv) -> Reply:
     return _pop_scored(ctx, argv, lowest=False)
@@ -191,11 +193,11 @@ def bzpopmax(ctx: Context, argv: Argv) -> Reply:
     summary="Like ZMPOP, but block for up to timeout seconds if all sorted sets are empty.",
     syntax="timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
-    blocking=Blocking(_first, "zset", counted_keys_after_timeout, _one_counted_key, lambda _argv, reply: _scored_back(*reply)),
+    blocking=Blocking(_leading_timeout, "zset", counted_keys_after_timeout, _one_counted_key, lambda _argv, reply: _undo_zpop(*reply)),
 )  # fmt: skip
 def bzmpop(ctx: Context, argv: Argv) -> Reply:
     keys, lowest, count = parse_zmpop(argv[1:])
-    _first(argv)
+    _leading_timeout(argv)
     for key in keys:
         zset = zset_at(ctx, key)
         if zset is not None:

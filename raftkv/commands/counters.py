@@ -71,34 +71,36 @@ def decrby(ctx: Context, argv: Argv) -> Reply:
 def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
     old = ctx.db.typed(key, bytes)
-    text = longdouble.show(longdouble.add(longdouble.parse(b"0" if old is None else old), longdouble.parse(argv[2])))
+    text = longdouble.format_number(
+        longdouble.add(longdouble.parse(b"0" if old is None else old), longdouble.parse(argv[2]))
+    )
     ctx.db.replace(key, text)
     return text
 
 
 # ------------------------------------------------------------------ Bolt-compatible CRDT counters
-def _only_eventual(ctx: Context, name: str, instead: str) -> None:
+def _require_eventual(ctx: Context, name: str, alternative: str) -> None:
     if not ctx.db.eventual:
-        raise CommandError(f"{name} is of eventual databases: select one, or use {instead}")
+        raise CommandError(f"{name} is of eventual databases: select one, or use {alternative}")
 
 
-def _summed(name: bytes) -> None:
+def _register_crdt_alias(name: bytes) -> None:
     """Register ``C<name>``, an alias of the counter command ``name`` that works only in eventual databases."""
-    usual = TABLE[name]
+    base = TABLE[name]
 
     @command(
-        f"C{usual.name}", arity=usual.arity, flags=" ".join(usual.flags), keys=usual.keys, group="eventual",
-        since="raftkv 0.1.0", version=2, syntax=usual.syntax,
-        summary=f"{usual.name} for eventual databases only. Increments from all nodes are summed.",
+        f"C{base.name}", arity=base.arity, flags=" ".join(base.flags), keys=base.keys, group="eventual",
+        since="raftkv 0.1.0", version=2, syntax=base.syntax,
+        summary=f"{base.name} for eventual databases only. Increments from all nodes are summed.",
     )  # fmt: skip
     def run(ctx: Context, argv: Argv) -> Reply:
-        _only_eventual(ctx, f"C{usual.name}", usual.name)
-        reply: Reply = usual.function(ctx, argv)
+        _require_eventual(ctx, f"C{base.name}", base.name)
+        reply: Reply = base.function(ctx, argv)
         return reply
 
 
 for _name in (b"INCR", b"DECR", b"INCRBY"):
-    _summed(_name)
+    _register_crdt_alias(_name)
 
 
 @command(
@@ -106,6 +108,6 @@ for _name in (b"INCR", b"DECR", b"INCRBY"):
     summary="Get the counter at a key of an eventual database. Returns 0 if the key is missing.",
 )  # fmt: skip
 def cget(ctx: Context, argv: Argv) -> Reply:
-    _only_eventual(ctx, "CGET", "GET")
+    _require_eventual(ctx, "CGET", "GET")
     value = ctx.db.typed(argv[1], bytes)
     return 0 if value is None else parse_int(value)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int, shown
+from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int, printable_arg
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -20,11 +20,11 @@ _MISSING: Final = -2
 _NO_EXPIRY: Final = -1
 
 
-def _parse_conditions(words: list[bytes]) -> set[bytes]:
+def _parse_conditions(args: list[bytes]) -> set[bytes]:
     found = set()
-    for word in words:
+    for word in args:
         if word.upper() not in _CONDITIONS:
-            raise CommandError(f"Unsupported option {shown(word)}")
+            raise CommandError(f"Unsupported option {printable_arg(word)}")
         found.add(word.upper())
     if b"NX" in found and len(found) > 1:
         msg = "NX and XX, GT or LT options at the same time are not compatible"
@@ -92,7 +92,7 @@ def pexpireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=0)
 
 
-def _time(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
+def _deadline_reply(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
     """Return the deadline of ``key`` in units after ``base_ms``, rounded half up, or -1 (no TTL) or -2 (no key)."""
     if key not in ctx.db:
         return _MISSING
@@ -105,7 +105,7 @@ def _time(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
     summary="Get a key's time to live in seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def ttl(ctx: Context, argv: Argv) -> Reply:
-    return _time(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
+    return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
 
 
 @command(
@@ -113,7 +113,7 @@ def ttl(ctx: Context, argv: Argv) -> Reply:
     summary="Get a key's time to live in milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def pttl(ctx: Context, argv: Argv) -> Reply:
-    return _time(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
+    return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
 
 
 @command(
@@ -121,7 +121,7 @@ def pttl(ctx: Context, argv: Argv) -> Reply:
     summary="Get a key's expiry time in Unix seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def expiretime(ctx: Context, argv: Argv) -> Reply:
-    return _time(ctx, argv[1], unit_ms=1000, base_ms=0)
+    return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=0)
 
 
 @command(
@@ -129,7 +129,7 @@ def expiretime(ctx: Context, argv: Argv) -> Reply:
     summary="Get a key's expiry time in Unix milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
 )  # fmt: skip
 def pexpiretime(ctx: Context, argv: Argv) -> Reply:
-    return _time(ctx, argv[1], unit_ms=1, base_ms=0)
+    return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=0)
 
 
 @command(

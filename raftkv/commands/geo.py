@@ -7,23 +7,23 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftkv.commands.args import parse_float, parse_int, shown, syntax_error
+from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
 from raftkv.commands.registry import Argv, Context, command
-from raftkv.commands.zsets import zadd, zset_at
+from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
 from raftkv.store import geohash
-from raftkv.store.geohash import EXACT, LATITUDES, LONGITUDES, QUICK, Cell, Shape
+from raftkv.store.geohash import EXACT, FAST, LATITUDES, LONGITUDES, Cell, Shape
 from raftkv.store.zset import ScoreRange, ZSet
 
-Place = tuple[float, float]
+Location = tuple[float, float]
 """Longitude and latitude."""
-Measure = Callable[[Place], float | None]
+DistanceFunction = Callable[[Location], float | None]
 """A function that returns a location's distance from the center of the search, or None if it is outside the area."""
 
 _UNITS: Final = {b"m": 1.0, b"km": 1000.0, b"ft": 0.3048, b"mi": 1609.34}
-_LETTERS: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
-_LETTER_COUNT: Final = 11
+_BASE32: Final = b"0123456789bcdefghjkmnpqrstuvwxyz"
+_GEOHASH_LENGTH: Final = 11
 _SEARCH_AREA: Final = "(FROMMEMBER member | FROMLONLAT longitude latitude) (BYRADIUS radius (M | KM | FT | MI) | BYBOX width height (M | KM | FT | MI))"
 _ORDER: Final = "[ASC | DESC] [COUNT count [ANY]]"
 _WITH: Final = "[WITHCOORD] [WITHDIST] [WITHHASH]"
@@ -31,40 +31,40 @@ _COMPLEXITY: Final = "O(N + log M) for N members in the cells around the area, o
 
 
 # ------------------------------------------------------------------ argument parsing
-def _place(longitude: bytes, latitude: bytes) -> Place:
-    place = parse_float(longitude), parse_float(latitude)
-    if not (LONGITUDES[0] <= place[0] <= LONGITUDES[1] and LATITUDES[0] <= place[1] <= LATITUDES[1]):
-        raise CommandError(f"invalid longitude,latitude pair {place[0]:f},{place[1]:f}")
-    return place
+def _parse_location(longitude: bytes, latitude: bytes) -> Location:
+    location = parse_float(longitude), parse_float(latitude)
+    if not (LONGITUDES[0] <= location[0] <= LONGITUDES[1] and LATITUDES[0] <= location[1] <= LATITUDES[1]):
+        raise CommandError(f"invalid longitude,latitude pair {location[0]:f},{location[1]:f}")
+    return location
 
 
-def _unit(word: bytes) -> float:
+def _parse_unit(word: bytes) -> float:
     found = _UNITS.get(word.lower())
     if found is None:
         raise CommandError("unsupported unit provided. please use M, KM, FT, MI")
     return found
 
 
-def _radius(radius: bytes, unit: bytes) -> tuple[float, float, float]:
+def _parse_radius(radius: bytes, unit: bytes) -> tuple[float, float, float]:
     """Parse a radius into the (unit, width, height) of a :class:`Shape`."""
     length = parse_float(radius, "need numeric radius")
     if length < 0:
         raise CommandError("radius cannot be negative")
-    return _unit(unit), length, length
+    return _parse_unit(unit), length, length
 
 
-def _box(width: bytes, height: bytes, unit: bytes) -> tuple[float, float, float]:
+def _parse_box(width: bytes, height: bytes, unit: bytes) -> tuple[float, float, float]:
     sides = parse_float(width, "need numeric width"), parse_float(height, "need numeric height")
     if min(sides) < 0:
         raise CommandError("height or width cannot be negative")
-    return _unit(unit), *sides
+    return _parse_unit(unit), *sides
 
 
-def _place_of(zset: ZSet, member: bytes) -> Place:
+def _member_location(zset: ZSet, member: bytes) -> Location:
     score = zset.score(member)
     if score is None:
         raise CommandError("could not decode requested zset member")
-    return geohash.place_of(score)
+    return geohash.decode_score(score)
 
 
 # ------------------------------------------------------------------ members and locations
@@ -77,11 +77,11 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
     at = 2
     while at < len(argv) and argv[at].upper() in (b"NX", b"XX", b"CH"):
         at += 1
-    options, words = argv[2:at], argv[at:]
-    if len(words) % 3 or {b"NX", b"XX"} <= {word.upper() for word in options}:
+    options, args = argv[2:at], argv[at:]
+    if len(args) % 3 or {b"NX", b"XX"} <= {word.upper() for word in options}:
         raise syntax_error()
-    scores = (geohash.cell_at(_place(*words[place : place + 2])).bits for place in range(0, len(words), 3))
-    added = [word for score, member in zip(scores, words[2::3], strict=True) for word in (b"%d" % score, member)]
+    scores = (geohash.cell_at(_parse_location(*args[i : i + 2])).bits for i in range(0, len(args), 3))
+    added = [word for score, member in zip(scores, args[2::3], strict=True) for word in (b"%d" % score, member)]
     return zadd(ctx, [b"ZADD", argv[1], *options, *added])
 
 
@@ -92,7 +92,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
     scores = map(zset.score, argv[2:])
-    return [NIL_ARRAY if score is None else list(map(Coordinate, geohash.place_of(score))) for score in scores]
+    return [NIL_ARRAY if score is None else list(map(Coordinate, geohash.decode_score(score))) for score in scores]
 
 
 @command(
@@ -102,15 +102,15 @@ def geopos(ctx: Context, argv: Argv) -> Reply:
 def geodist(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 5:
         raise syntax_error()
-    unit = _unit(argv[4]) if len(argv) == 5 else 1.0
+    unit = _parse_unit(argv[4]) if len(argv) == 5 else 1.0
     zset = zset_at(ctx, argv[1]) or ZSet()
     one, other = map(zset.score, argv[2:4])
     if one is None or other is None:
         return None
-    return _distance(QUICK.distance(geohash.place_of(one), geohash.place_of(other)) / unit)
+    return _format_distance(FAST.distance(geohash.decode_score(one), geohash.decode_score(other)) / unit)
 
 
-def _distance(distance: float) -> bytes:
+def _format_distance(distance: float) -> bytes:
     return b"%.4f" % distance
 
 
@@ -120,24 +120,24 @@ def _distance(distance: float) -> bytes:
 )  # fmt: skip
 def geohash_(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
-    return [None if score is None else _letters(score) for score in map(zset.score, argv[2:])]
+    return [None if score is None else _geohash_string(score) for score in map(zset.score, argv[2:])]
 
 
-def _letters(score: float) -> bytes:
+def _geohash_string(score: float) -> bytes:
     """Convert a score to a standard geohash, which covers latitudes -90 to 90.
 
     Eleven characters need 55 bits and a score has only 52, so like Redis this computes ten characters and appends a 0.
     """
-    bits = geohash.cell_at(geohash.place_of(score), latitudes=(-90.0, 90.0)).bits
-    found = [_LETTERS[bits >> (2 * geohash.STEPS - 5 * at) & 31] for at in range(1, _LETTER_COUNT)]
-    return bytes([*found, _LETTERS[0]])
+    bits = geohash.cell_at(geohash.decode_score(score), latitudes=(-90.0, 90.0)).bits
+    found = [_BASE32[bits >> (2 * geohash.STEPS - 5 * at) & 31] for at in range(1, _GEOHASH_LENGTH)]
+    return bytes([*found, _BASE32[0]])
 
 
 # ------------------------------------------------------------------ searching
-class _Found(NamedTuple):
+class _Match(NamedTuple):
     member: bytes
     score: float
-    place: Place
+    location: Location
     distance: float
 
 
@@ -145,10 +145,10 @@ class _Found(NamedTuple):
 class _Search:
     """The parsed options of a geospatial search."""
 
-    place: Place | None = None
+    center: Location | None = None
     area: tuple[float, float, float] | None = None
     circle: bool = True
-    told: set[bytes] = field(default_factory=set)
+    with_options: set[bytes] = field(default_factory=set)
     """The WITHDIST, WITHHASH and WITHCOORD options that were given."""
     order: bytes = b""
     count: int = 0
@@ -156,15 +156,15 @@ class _Search:
     target: bytes | None = None
     stores_distance: bool = False
 
-    def take(self, word: bytes, args: Iterator[bytes]) -> bool:
+    def parse_option(self, option: bytes, args: Iterator[bytes]) -> bool:
         """Parse an option common to all search commands. Return False if ``option`` is not one of those."""
-        if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
-            self.told.add(word)
-        elif word in (b"ASC", b"DESC"):
-            self.order = word
-        elif word == b"ANY":
+        if option in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
+            self.with_options.add(option)
+        elif option in (b"ASC", b"DESC"):
+            self.order = option
+        elif option == b"ANY":
             self.any = True
-        elif word == b"COUNT":
+        elif option == b"COUNT":
             number = next(args, None)
             if number is None:
                 return False
@@ -177,101 +177,105 @@ class _Search:
 
     def check(self, name: str) -> None:
         """Raise CommandError if the options conflict."""
-        if self.target is not None and self.told:
+        if self.target is not None and self.with_options:
             raise CommandError(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
-    def _measure(self, shape: Shape) -> Measure:
+    def _measure(self, shape: Shape) -> DistanceFunction:
         """Choose the distance function. Stored results must match on all replicas, so they use slower, exact math."""
         if self.target is None:
-            return lambda place: shape.distance_to(place, QUICK)
+            return lambda location: shape.distance_to(location, FAST)
         if self.stores_distance or (self.count and not self.any):
-            return lambda place: shape.distance_to(place, EXACT) if shape.holds(place) else None
-        return lambda place: 0.0 if shape.holds(place) else None
+            return lambda location: shape.distance_to(location, EXACT) if shape.contains(location) else None
+        return lambda location: 0.0 if shape.contains(location) else None
 
-    def run(self, ctx: Context, zset: ZSet) -> list[_Found]:
+    def run(self, ctx: Context, zset: ZSet) -> list[_Match]:
         """Return the members inside the area, in the requested order or else in cell order."""
-        assert self.place is not None
+        assert self.center is not None
         assert self.area is not None
-        shape = Shape(self.place, *self.area, self.circle)
-        found = _inside(ctx, zset, shape.cells(QUICK if self.target is None else EXACT), self._measure(shape))
+        shape = Shape(self.center, *self.area, self.circle)
+        found = _matches_in_cells(ctx, zset, shape.cells(FAST if self.target is None else EXACT), self._measure(shape))
         if self.any:
             found = islice(found, self.count)
         members = list(found)
         if self.order or (self.count and not self.any):
-            members.sort(key=lambda one: one.distance, reverse=self.order == b"DESC")
+            members.sort(key=lambda match: match.distance, reverse=self.order == b"DESC")
         return members[: self.count or None]
 
 
-def _inside(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: Measure) -> Iterator[_Found]:
+def _matches_in_cells(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: DistanceFunction) -> Iterator[_Match]:
     for cell in cells:
         low, high = cell.scores
         members = zset.slice(*zset.span_of_scores(ScoreRange(low, high, high_open=True)))
         ctx.examined += len(members) // 64  # with ANY, most of them are only copied
         for member, score in members:
             ctx.examined += 1
-            place = geohash.place_of(score)
-            distance = measure(place)
+            location = geohash.decode_score(score)
+            distance = measure(location)
             if distance is not None:
-                yield _Found(member, score, place, distance)
+                yield _Match(member, score, location, distance)
 
 
-def _answer(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
+def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
     """Run a search and return the matching members, or their count if they are stored."""
     if search.any and not search.count:
         raise CommandError("the ANY argument requires COUNT argument")
     if search.target is None:
         found = [] if zset is None else search.run(ctx, zset)
-        return [_described(one, search) for one in found] if search.told else [one.member for one in found]
+        return (
+            [_match_reply(match, search) for match in found]
+            if search.with_options
+            else [match.member for match in found]
+        )
     unit = search.area[0] if search.area else 1.0
     found = [] if zset is None else search.run(ctx, zset)
-    scores = ((one.member, one.distance / unit if search.stores_distance else one.score) for one in found)
+    scores = ((match.member, match.distance / unit if search.stores_distance else match.score) for match in found)
     ctx.db.store(search.target, ZSet(scores))
     return len(found)
 
 
-def _described(one: _Found, search: _Search) -> Reply:
+def _match_reply(hit: _Match, search: _Search) -> Reply:
     assert search.area is not None
-    told: list[Reply] = [one.member]
-    if b"WITHDIST" in search.told:
-        told.append(_distance(one.distance / search.area[0]))
-    if b"WITHHASH" in search.told:
-        told.append(int(one.score))
-    if b"WITHCOORD" in search.told:
-        told.append(list(map(Coordinate, one.place)))
-    return told
+    reply: list[Reply] = [hit.member]
+    if b"WITHDIST" in search.with_options:
+        reply.append(_format_distance(hit.distance / search.area[0]))
+    if b"WITHHASH" in search.with_options:
+        reply.append(int(hit.score))
+    if b"WITHCOORD" in search.with_options:
+        reply.append(list(map(Coordinate, hit.location)))
+    return reply
 
 
 # ------------------------------------------------------------------ GEOSEARCH
 def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
-    name, zset = shown(argv[0]), zset_at(ctx, argv[source])
+    name, zset = printable_arg(argv[0]), zset_at(ctx, argv[source])
     search = _Search(target=argv[1] if source == 2 else None)
     args, member, boxed = iter(argv[source + 1 :]), False, False
     for raw in args:
         word = raw.upper()
-        if search.take(word, args):
+        if search.parse_option(word, args):
             continue
         wanted = {b"FROMMEMBER": 1, b"FROMLONLAT": 2, b"BYRADIUS": 2, b"BYBOX": 3}.get(word, 0)
         given = list(islice(args, wanted))
         if len(given) < wanted:
             raise syntax_error()
-        if word == b"FROMMEMBER" and (member or search.place is None):
-            member, search.place = True, (0.0, 0.0) if zset is None else _place_of(zset, *given)
+        if word == b"FROMMEMBER" and (member or search.center is None):
+            member, search.center = True, (0.0, 0.0) if zset is None else _member_location(zset, *given)
         elif word == b"FROMLONLAT" and not member:
-            search.place = _place(*given)
+            search.center = _parse_location(*given)
         elif word == b"BYRADIUS" and not boxed:
-            search.area = _radius(*given)
+            search.area = _parse_radius(*given)
         elif word == b"BYBOX" and (boxed or search.area is None):
-            boxed, search.circle, search.area = True, False, _box(*given)
+            boxed, search.circle, search.area = True, False, _parse_box(*given)
         elif word == b"STOREDIST" and search.target is not None:
             search.stores_distance = True
         else:
             raise syntax_error()
     search.check("GEOSEARCHSTORE")
-    if search.place is None:
+    if search.center is None:
         raise CommandError(f"exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
     if search.area is None:
         raise CommandError(f"exactly one of BYRADIUS and BYBOX can be specified for {name}")
-    return _answer(ctx, search, zset)
+    return _search_reply(ctx, search, zset)
 
 
 @command(
@@ -293,11 +297,11 @@ def geosearchstore(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ GEORADIUS
-def keys_of_radius(argv: Argv) -> list[bytes]:
+def georadius_keys(argv: Argv) -> list[bytes]:
     """Return the source key of a GEORADIUS command, and its destination key if there is one."""
     start = 6 if argv[0].upper() == b"GEORADIUS" else 5
-    words = iter(argv[start:])  # consume the key with its option: the key itself may be named "store"
-    targets = [key for word in words if word.upper() in (b"STORE", b"STOREDIST") for key in islice(words, 1)]
+    args = iter(argv[start:])  # consume the key with its option: the key itself may be named "store"
+    targets = [key for word in args if word.upper() in (b"STORE", b"STOREDIST") for key in islice(args, 1)]
     return argv[1:2] + targets[-1:]
 
 
@@ -305,58 +309,58 @@ def _georadius(ctx: Context, argv: Argv, *, by_member: bool, may_store: bool) ->
     zset, start = zset_at(ctx, argv[1]), 5 if by_member else 6
     search = _Search()
     if not by_member:
-        search.place = _place(*argv[2:4])
+        search.center = _parse_location(*argv[2:4])
     elif zset is not None:
-        search.place = _place_of(zset, argv[2])
+        search.center = _member_location(zset, argv[2])
     if zset is not None or not by_member:
-        search.area = _radius(*argv[start - 2 : start])
+        search.area = _parse_radius(*argv[start - 2 : start])
     args = iter(argv[start:])
     for raw in args:
         word = raw.upper()
-        if search.take(word, args):
+        if search.parse_option(word, args):
             continue
         target = next(args, None)
         if word not in (b"STORE", b"STOREDIST") or target is None or not may_store:
             raise syntax_error()
         search.target, search.stores_distance = target, word == b"STOREDIST"
     search.check("STORE option in GEORADIUS")
-    return _answer(ctx, search, zset)
+    return _search_reply(ctx, search, zset)
 
 
 _STORE: Final = "[STORE key | STOREDIST key]"
 
 
-def _declare(name: str, words: str, arity: int, *, by_member: bool, instead: str) -> None:
+def _register_georadius(name: str, center_syntax: str, arity: int, *, by_member: bool, replacement: str) -> None:
     """Register a GEORADIUS command and its read-only ``_RO`` variant."""
-    summary = f"Older form of {instead}."
+    summary = f"Older form of {replacement}."
 
     @command(
-        name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=keys_of_radius, group="geo", since="3.2.0", version=2,
-        syntax=f"key {words} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}", complexity=_COMPLEXITY, summary=summary,
+        name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=georadius_keys, group="geo", since="3.2.0", version=2,
+        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}", complexity=_COMPLEXITY, summary=summary,
     )  # fmt: skip
     def radius(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=True)
 
     @command(
         f"{name}_RO", arity=arity, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.10", version=2,
-        syntax=f"key {words} {_WITH} [COUNT count [ANY]] [ASC | DESC]", complexity=_COMPLEXITY,
+        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC]", complexity=_COMPLEXITY,
         summary=f"Read-only variant of {name}, without STORE.",
     )  # fmt: skip
     def radius_ro(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=False)
 
 
-_declare(
+_register_georadius(
     "GEORADIUS",
     "longitude latitude radius (M | KM | FT | MI)",
     -6,
     by_member=False,
-    instead="GEOSEARCH with FROMLONLAT and BYRADIUS",
+    replacement="GEOSEARCH with FROMLONLAT and BYRADIUS",
 )
-_declare(
+_register_georadius(
     "GEORADIUSBYMEMBER",
     "member radius (M | KM | FT | MI)",
     -5,
     by_member=True,
-    instead="GEOSEARCH with FROMMEMBER and BYRADIUS",
+    replacement="GEOSEARCH with FROMMEMBER and BYRADIUS",
 )

@@ -72,7 +72,7 @@ def compile_glob(pattern: bytes, *, ignore_case: bool = False) -> Matcher:
     return matches
 
 
-def literal(pattern: bytes) -> bool:
+def is_literal(pattern: bytes) -> bool:
     """Return whether ``pattern`` has no special characters and so matches only itself."""
     return not any(special in pattern for special in (b"*", b"?", b"[", b"\\"))
 
@@ -122,9 +122,9 @@ def _parse_class(pattern: bytes, at: int) -> tuple[bytes, int]:
     return b"[" + (b"^" if negated else b"") + b"".join(members) + b"]", at
 
 
-def _parse_range(one: int, other: int) -> bytes:
+def _parse_range(first: int, second: int) -> bytes:
     """Translate a byte range given in either order. Bytes compare as signed C chars: 0x80 to 0xff sort before 0."""
-    low, high = sorted((one, other), key=lambda byte: byte ^ _SIGN_BIT)
+    low, high = sorted((first, second), key=lambda byte: byte ^ _SIGN_BIT)
     if low <= high:
         return _escaped(low) + b"-" + _escaped(high)
     return _escaped(low) + rb"-\xff\x00-" + _escaped(high)

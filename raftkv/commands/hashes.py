@@ -120,7 +120,7 @@ def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("value is NaN or Infinity")
     fields = _hash(ctx, key)
     old = b"0" if fields is None else fields.get(field, b"0")
-    total = longdouble.show(longdouble.add(longdouble.parse(old, "hash value is not a float"), increment))
+    total = longdouble.format_number(longdouble.add(longdouble.parse(old, "hash value is not a float"), increment))
     _put(ctx, key, fields, {field: total})
     return total
 

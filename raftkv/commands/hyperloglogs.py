@@ -13,9 +13,9 @@ from raftkv.protocol.replies import Reply
 from raftkv.store import hyperloglog
 from raftkv.store.hyperloglog import Sketch
 
-_TESTED: Final = 5000
+_SELFTEST_ELEMENTS: Final = 5000
 """The number of elements that PFSELFTEST counts."""
-_TESTED_ERROR_MAX: Final = 0.05
+_SELFTEST_ERROR_MAX: Final = 0.05
 """The largest relative error that PFSELFTEST accepts."""
 
 
@@ -72,8 +72,8 @@ def pfmerge(ctx: Context, argv: Argv) -> Reply:
     registers, dense = _merged(ctx, argv[1:])
     sketch = Sketch(_sketch(ctx, argv[1]))
     if dense:
-        sketch.become_dense()  # as Redis does, so that the stored bytes match
-    sketch.raise_all(registers)
+        sketch.convert_to_dense()  # as Redis does, so that the stored bytes match
+    sketch.merge_registers(registers)
     ctx.db.replace(argv[1], sketch.finish())
     return "OK"
 
@@ -108,7 +108,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
     registers, sparse = hyperloglog.registers_of(value), not hyperloglog.is_dense(value)
     if sparse:
         sketch = Sketch(value)
-        sketch.become_dense()
+        sketch.convert_to_dense()
         ctx.db.replace(key, sketch.value)
     return list(registers) if word == b"GETREG" else int(sparse)
 
@@ -119,11 +119,14 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
 )  # fmt: skip
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
     sparse, dense = Sketch(None), Sketch(None)
-    dense.become_dense()
-    for number in range(_TESTED):
+    dense.convert_to_dense()
+    for number in range(_SELFTEST_ELEMENTS):
         if sparse.add(b"%d" % number) != dense.add(b"%d" % number):
             raise CommandError(f"TESTFAILED the forms differ at element {number}")
     found = hyperloglog.count(dense.finish())
-    if hyperloglog.count(sparse.finish()) != found or abs(found - _TESTED) > _TESTED * _TESTED_ERROR_MAX:
-        raise CommandError(f"TESTFAILED {_TESTED} elements were counted as {found}")
+    if (
+        hyperloglog.count(sparse.finish()) != found
+        or abs(found - _SELFTEST_ELEMENTS) > _SELFTEST_ELEMENTS * _SELFTEST_ERROR_MAX
+    ):
+        raise CommandError(f"TESTFAILED {_SELFTEST_ELEMENTS} elements were counted as {found}")
     return "OK"

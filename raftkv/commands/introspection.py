@@ -18,7 +18,7 @@ from raftkv.documents.document import TYPE_NAME
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import type_name
-from raftkv.store.weights import DEADLINE_BYTES
+from raftkv.store.memory import DEADLINE_BYTES
 
 _EMBSTR_BYTES_MAX: Final = 44
 _LISTPACK_BYTES_MAX: Final = 64
@@ -27,7 +27,7 @@ _ZSET_LISTPACK_ENTRIES_MAX: Final = 128
 _INTSET_ENTRIES_MAX: Final = 512
 _SAMPLES_DEFAULT: Final = 100_000
 _SAMPLES_IN_THE_LOG: Final = 5
-_ADJUSTING: Final = (
+_POLICY_SWITCH_NOTE: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
 )
 
@@ -85,7 +85,7 @@ def object_idletime(ctx: Context, argv: Argv) -> Reply:
     if ledger is None or not ctx.keyspace.local:
         return 0
     if ledger.by_frequency:
-        raise CommandError(f"An LFU maxmemory policy is selected, idle time not tracked. {_ADJUSTING}")
+        raise CommandError(f"An LFU maxmemory policy is selected, idle time not tracked. {_POLICY_SWITCH_NOTE}")
     return ledger.row(argv[2])[1] // 1000
 
 
@@ -98,7 +98,9 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
         return None
     ledger = ctx.db.ledger
     if ledger is None or not ledger.by_frequency or not ctx.keyspace.local:
-        raise CommandError(f"An LFU maxmemory policy is not selected, access frequency not tracked. {_ADJUSTING}")
+        raise CommandError(
+            f"An LFU maxmemory policy is not selected, access frequency not tracked. {_POLICY_SWITCH_NOTE}"
+        )
     return ledger.row(argv[2])[2]
 
 
@@ -149,7 +151,7 @@ def _part_bytes(part: bytes | float) -> int:
     return _BYTES_OVERHEAD + len(part) if isinstance(part, bytes) else _FLOAT_BYTES
 
 
-def _memory(key: bytes, value: Any, samples: int) -> int:
+def _estimate_memory(key: bytes, value: Any, samples: int) -> int:
     """Estimate the size of a key and its value in bytes, measuring ``samples`` elements of a container (0 for all)."""
     kind = type_name(value)
     if kind == "string":
@@ -184,5 +186,5 @@ def memory_usage(ctx: Context, argv: Argv) -> Reply:
     if value is None:
         return None
     if not ctx.keyspace.local:
-        return _memory(key, value, samples)
+        return _estimate_memory(key, value, samples)
     return db.weigh(key, value, samples) + db.key_bytes + DEADLINE_BYTES * (key in db.expiries)

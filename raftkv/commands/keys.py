@@ -25,7 +25,7 @@ def _database_index(raw: bytes) -> int:
     return index
 
 
-def _same_object() -> CommandError:
+def _same_object_error() -> CommandError:
     return CommandError("source and destination objects are the same")
 
 
@@ -103,7 +103,7 @@ def _transfer(source: Database, key: bytes, target: Database, new_key: bytes) ->
         target.set_expiry(new_key, at_ms)
 
 
-def _existing_source(ctx: Context, key: bytes) -> None:
+def _require_source(ctx: Context, key: bytes) -> None:
     if key not in ctx.db:
         msg = "no such key"
         raise CommandError(msg)
@@ -114,7 +114,7 @@ def _existing_source(ctx: Context, key: bytes) -> None:
     summary="Rename a key, overwriting the destination.",
 )  # fmt: skip
 def rename(ctx: Context, argv: Argv) -> Reply:
-    _existing_source(ctx, argv[1])
+    _require_source(ctx, argv[1])
     if argv[1] != argv[2]:
         _transfer(ctx.db, argv[1], ctx.db, argv[2])
     return OK
@@ -125,7 +125,7 @@ def rename(ctx: Context, argv: Argv) -> Reply:
     summary="Rename a key only if the new name does not exist. Returns 1 if it was renamed.",
 )  # fmt: skip
 def renamenx(ctx: Context, argv: Argv) -> Reply:
-    _existing_source(ctx, argv[1])
+    _require_source(ctx, argv[1])
     if argv[2] in ctx.db:
         return 0
     _transfer(ctx.db, argv[1], ctx.db, argv[2])
@@ -153,7 +153,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
         at += 1
     key, new_key = argv[1], argv[2]
     if source is target and key == new_key:
-        raise _same_object()
+        raise _same_object_error()
     value = source.get(key)
     if value is None or (not replace and new_key in target):
         return 0
@@ -172,7 +172,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
 def move(ctx: Context, argv: Argv) -> Reply:
     key, target = argv[1], ctx.keyspace[_database_index(argv[2])]
     if target is ctx.db:
-        raise _same_object()
+        raise _same_object_error()
     if key not in ctx.db or key in target:
         return 0
     _transfer(ctx.db, key, target, key)

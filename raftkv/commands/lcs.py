@@ -67,7 +67,7 @@ def _length_before(row: int, columns: int) -> int:
     return columns - (row & ((1 << columns) - 1)).bit_count()
 
 
-def _path(a: bytes, b: bytes, rows: list[int], *, prefer_row: bool) -> list[tuple[int, int]]:
+def _traceback(a: bytes, b: bytes, rows: list[int], *, prefer_row: bool) -> list[tuple[int, int]]:
     """Trace back through the rows and return the matched positions, last first.
 
     ``a`` indexes the rows and ``b`` the columns. A tie decrements the row index if ``prefer_row`` is set, and otherwise
@@ -121,8 +121,8 @@ def _matches(a: bytes, b: bytes) -> list[tuple[int, int]]:
     integers.
     """
     if len(a) <= len(b):
-        return _path(a, b, _rows(a, b), prefer_row=False)
-    return [(i, j) for j, i in _path(b, a, _rows(b, a), prefer_row=True)]
+        return _traceback(a, b, _rows(a, b), prefer_row=False)
+    return [(i, j) for j, i in _traceback(b, a, _rows(b, a), prefer_row=True)]
 
 
 def _runs(matches: list[tuple[int, int]]) -> list[_Run]:
@@ -136,21 +136,21 @@ def _runs(matches: list[tuple[int, int]]) -> list[_Run]:
     return runs
 
 
-def _parse_options(words: list[bytes]) -> _Options:
+def _parse_options(args: list[bytes]) -> _Options:
     length_only = index = with_match_length = False
     match_length_min = 0
     at = 0
-    while at < len(words):
-        word = words[at].upper()
+    while at < len(args):
+        word = args[at].upper()
         if word == b"LEN":
             length_only = True
         elif word == b"IDX":
             index = True
         elif word == b"WITHMATCHLEN":
             with_match_length = True
-        elif word == b"MINMATCHLEN" and at + 1 < len(words):
+        elif word == b"MINMATCHLEN" and at + 1 < len(args):
             at += 1
-            match_length_min = max(parse_int(words[at], NOT_AN_INTEGER), 0)
+            match_length_min = max(parse_int(args[at], NOT_AN_INTEGER), 0)
         else:
             raise syntax_error()
         at += 1
@@ -189,11 +189,11 @@ def lcs(ctx: Context, argv: Argv) -> Reply:
     matches = _matches(a, b)
     if not options.index:
         return bytes(a[i] for i, _ in reversed(matches))
-    shown = [_shown(run, options) for run in _runs(matches) if run.length >= options.match_length_min]
-    return {b"matches": shown, b"len": len(matches)}
+    ranges = [_run_reply(run, options) for run in _runs(matches) if run.length >= options.match_length_min]
+    return {b"matches": ranges, b"len": len(matches)}
 
 
-def _shown(run: _Run, options: _Options) -> list[Reply]:
+def _run_reply(run: _Run, options: _Options) -> list[Reply]:
     reply: list[Reply] = [[run.a, run.a + run.length - 1], [run.b, run.b + run.length - 1]]
     if options.with_match_length:
         reply.append(run.length)

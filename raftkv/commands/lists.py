@@ -167,8 +167,8 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 
 def _take(items: Elements, count: int, *, left: bool) -> list[bytes]:
     """Remove at most ``count`` elements from one end, the outermost first."""
-    one = items.popleft if left else items.pop
-    return [one() for _ in range(min(count, len(items)))]
+    pop = items.popleft if left else items.pop
+    return [pop() for _ in range(min(count, len(items)))]
 
 
 @command(
@@ -520,15 +520,15 @@ def move(ctx: Context, source: bytes, target: bytes, *, from_left: bool, to_left
     items: Elements | None = db.typed(source, deque)
     if items is None:
         return None
-    others: Elements | None = db.typed(target, deque)
+    target_items: Elements | None = db.typed(target, deque)
     item = items.popleft() if from_left else items.pop()
-    if others is None:
+    if target_items is None:
         db.set(target, deque((item,)))
     else:
         if to_left:
-            others.appendleft(item)
+            target_items.appendleft(item)
         else:
-            others.append(item)
+            target_items.append(item)
         db.touch(target)
     # Source and target may be the same list, so whether it is empty is known only now.
     db.touch_or_drop(source, items)

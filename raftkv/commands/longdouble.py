@@ -145,7 +145,7 @@ def add(a: Number | None, b: Number | None) -> Number:
 
 
 # -------------------------------------------------------------------- number to text
-def show(number: Number) -> bytes:
+def format_number(number: Number) -> bytes:
     """Format a number like ``%.17Lf``, without trailing zeros."""
     significand, exponent = number
     if exponent >= 0:

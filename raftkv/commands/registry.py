@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
-from raftkv.commands.args import shown
-from raftkv.commands.instead import instead_of
+from raftkv.commands.args import printable_arg
+from raftkv.commands.unsupported import alternative_to
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.versions import LATEST, V1
@@ -25,7 +25,7 @@ Scope: TypeAlias = Literal["data", "server"]
 """Where a command runs: ``data`` on the keyspace (in apply or as a read), ``server`` on the node that received it."""
 
 
-class Gate(Protocol):
+class CommandRunner(Protocol):
     """Runs commands on behalf of a script, so that each command can be checked or observed first."""
 
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
@@ -36,7 +36,7 @@ class Gate(Protocol):
 class Caller(Protocol):
     """The ACL permissions of the user who runs a script, when that user is restricted."""
 
-    def may(self, called: Command, argv: Argv) -> bool:
+    def is_allowed(self, called: Command, argv: Argv) -> bool:
         """Return whether the script may call this command."""
         ...
 
@@ -58,7 +58,7 @@ class Monitor(Protocol):
         ...
 
 
-Refused: TypeAlias = Callable[[bytes, str, bytes], object]
+DenialCallback: TypeAlias = Callable[[bytes, str, bytes], object]
 """A callback for ACL denials in scripts. It receives the caller, the kind of object denied (command, key or channel)
 and the object's name.
 """
@@ -77,19 +77,19 @@ class Context:
     index: int = 0
     """Log index of the entry being applied (the applied index, for a read)."""
     _rng: Random | None = None
-    gate: Gate | None = None
+    runner: CommandRunner | None = None
     """Runs a script's commands when calling their handlers directly is not enough."""
     version: int = LATEST
     """The cluster version of the entry being applied (:mod:`raftkv.versions`)."""
 
     publish: Publish | None = None
     """Delivers the messages that a script publishes to subscribers."""
-    refused: Refused | None = None
+    on_denied: DenialCallback | None = None
     caller: Caller | None = None
-    full: bool = False
+    out_of_memory: bool = False
     """Whether the memory limit is reached, so that commands that may allocate are rejected."""
     native_locks: bool = False
-    """Whether EVALSHA supports only the native lock functions of version 1 (:mod:`raftkv.commands.lock_scripts`)."""
+    """Whether EVALSHA supports only the native lock functions of version 1 (:mod:`raftkv.commands.scripts.locks`)."""
     monitor: Monitor | None = None
     examined: int = 0
     """The number of elements that a command examined without returning them. Scripts are charged for this work."""
@@ -117,7 +117,7 @@ KeyFinder: TypeAlias = Callable[[Argv], list[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class Blocking:
-    """Describes how a blocking command waits for data (:mod:`raftkv.machine.waiting`).
+    """Describes how a blocking command waits for data (:mod:`raftkv.machine.blocked_clients`).
 
     The command's handler never blocks. It returns nil immediately, which is also the reply inside a transaction or
     script.
@@ -125,11 +125,11 @@ class Blocking:
 
     timeout_ms: Callable[[Argv], int | None]
     """Returns the timeout in milliseconds: 0 to block forever, None not to block. Raises CommandError."""
-    kind: str
+    value_type: str
     """The value type that the command waits for, as TYPE names it."""
     keys: KeyFinder
     """Returns the keys to block on."""
-    alone: Callable[[Argv, bytes], Argv]
+    for_key: Callable[[Argv, bytes], Argv]
     """Returns the command narrowed to one key that has become ready."""
     undo: Callable[[Argv, Reply], list[Argv]]
     """Given the command and a reply that was never delivered, returns commands that restore the removed elements (none
@@ -137,7 +137,7 @@ class Blocking:
     """
     resolve: Callable[[Context, Argv], Argv] | None = None
     """Pins arguments whose meaning changes over time, such as the ``$`` of XREAD, to their current values."""
-    in_vain: Callable[[Argv, Any], CommandError | None] | None = None
+    unblock_error: Callable[[Argv, Any], CommandError | None] | None = None
     """Given the command and the current value of one of its keys (None if missing), returns the error that should
     unblock the client, or None to keep waiting.
     """
@@ -278,17 +278,17 @@ def command(
 
     def declare(function: Callable[..., Any]) -> Callable[..., Any]:
         flag_set = frozenset(flags.split())
-        made = Command(
+        declared = Command(
             name=last, function=function, arity=arity, flags=flag_set, keys=keys, group=group, since=since,
             summary=summary, syntax=syntax, complexity=complexity, scope=scope, key_finder=key_finder,
             blocking=blocking, parent=parent, write=bool(flag_set & {"write", "logged"}), version=version,
         )  # fmt: skip
-        table = _container(parent, group, since, scope, version, write=made.write).subcommands if parent else TABLE
+        table = _container(parent, group, since, scope, version, write=declared.write).subcommands if parent else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
-            if spelling in table and table[spelling] is not made:
+            if spelling in table and table[spelling] is not declared:
                 msg = f"command {name} is declared twice"
                 raise ValueError(msg)
-            table[spelling] = made
+            table[spelling] = declared
         return function
 
     return declare
@@ -309,9 +309,9 @@ def _container(parent: str, group: str, since: str, scope: Scope, version: int, 
 
 
 def _no_subcommand(_context: object, argv: Argv) -> Reply:
-    instead = instead_of(argv[0], argv[1])
-    msg = f"unknown subcommand '{shown(argv[1])}'" + (
-        f": {instead}" if instead else f". Try {argv[0].decode().upper()} HELP."
+    alternative = alternative_to(argv[0], argv[1])
+    msg = f"unknown subcommand '{printable_arg(argv[1])}'" + (
+        f": {alternative}" if alternative else f". Try {argv[0].decode().upper()} HELP."
     )
     raise CommandError(msg)
 
@@ -325,7 +325,7 @@ def lookup(argv: Argv) -> Command:
     if found is None:
         found = TABLE.get(argv[0].upper())
         if found is None:
-            raise CommandError(_unknown(argv))
+            raise CommandError(_unknown_command_message(argv))
     if found.subcommands and len(argv) > 1:
         sub = found.subcommands.get(argv[1].upper())
         if sub is not None:
@@ -343,25 +343,30 @@ _UNKNOWN_BYTES_MAX: Final = 128
 """The most argument bytes that an unknown-command error quotes."""
 
 
-def _unknown(argv: Argv) -> str:
-    instead = instead_of(argv[0])
-    if instead is not None:
-        return f"unknown command '{shown(argv[0])}': {instead}"
-    words = b""
+def _unknown_command_message(argv: Argv) -> str:
+    alternative = alternative_to(argv[0])
+    if alternative is not None:
+        return f"unknown command '{printable_arg(argv[0])}': {alternative}"
+    quoted = b""
     for arg in argv[1:]:
-        left = _UNKNOWN_BYTES_MAX - len(words)
+        left = _UNKNOWN_BYTES_MAX - len(quoted)
         if left <= 0:
             break
-        words += b"'%b' " % arg[:left].partition(b"\0")[0]
-    beginning = words.decode("utf-8", "replace")
-    return f"unknown command '{shown(argv[0])}', with args beginning with: {beginning}"
+        quoted += b"'%b' " % arg[:left].partition(b"\0")[0]
+    beginning = quoted.decode("utf-8", "replace")
+    return f"unknown command '{printable_arg(argv[0])}', with args beginning with: {beginning}"
 
 
 def all_commands() -> list[Command]:
     """Return each top-level command once, sorted by name."""
-    return sorted({id(one): one for one in TABLE.values()}.values(), key=lambda one: one.name)
+    return sorted({id(command): command for command in TABLE.values()}.values(), key=lambda command: command.name)
 
 
 def all_categories() -> set[str]:
     """Return the ACL categories of all commands."""
-    return {name for one in all_commands() for found in (one, *one.subcommands.values()) for name in found.categories()}
+    return {
+        name
+        for command in all_commands()
+        for found in (command, *command.subcommands.values())
+        for name in found.categories()
+    }

@@ -14,7 +14,7 @@ from itertools import accumulate, islice
 from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
-from raftkv.commands.glob import Matcher, compile_glob, literal
+from raftkv.commands.glob import Matcher, compile_glob, is_literal
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
@@ -36,7 +36,7 @@ def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
     if pattern == b"*":
         return list(ctx.db.keys())
-    if literal(pattern):
+    if is_literal(pattern):
         return [pattern] if pattern in ctx.db else []
     return list(filter(compile_glob(pattern), ctx.db.keys()))
 
@@ -48,13 +48,13 @@ class _Options:
     type_name: str | None
 
 
-def _parse_options(words: list[bytes]) -> _Options:
+def _parse_options(args: list[bytes]) -> _Options:
     count, match, wanted = COUNT_DEFAULT, None, None
-    for at in range(0, len(words), 2):
-        name = words[at].upper()
-        if at + 1 == len(words):
+    for at in range(0, len(args), 2):
+        name = args[at].upper()
+        if at + 1 == len(args):
             raise syntax_error()
-        raw = words[at + 1]
+        raw = args[at + 1]
         if name == b"COUNT":
             count = parse_int(raw)
             if count < 1:
@@ -111,13 +111,13 @@ def randomkey(ctx: Context, _argv: Argv) -> Reply:
     buckets = list(map(db.bucket, db.used_slots()))
     ends = list(accumulate(map(len, buckets)))
     for _ in range(_DRAWS):
-        key = _key_number(buckets, ends, draw(ctx.rng, db.size))
+        key = _nth_key(buckets, ends, draw(ctx.rng, db.size))
         if key in db:
             return key
     return next(db.keys(), None)
 
 
-def _key_number(buckets: list[dict[bytes, Any]], ends: list[int], number: int) -> bytes:
+def _nth_key(buckets: list[dict[bytes, Any]], ends: list[int], number: int) -> bytes:
     """Return the key at position ``number`` across all buckets. ``ends`` holds the cumulative bucket sizes."""
     at = bisect_right(ends, number)
     return next(islice(buckets[at], number - ends[at] + len(buckets[at]), None))

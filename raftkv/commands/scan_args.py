@@ -44,13 +44,13 @@ def parse_cursor(raw: bytes) -> int:
     return value & CURSOR_MAX
 
 
-def parse_scan_options(words: list[bytes]) -> ScanOptions:
+def parse_scan_options(args: list[bytes]) -> ScanOptions:
     """Parse ``[MATCH pattern] [COUNT count]`` in any order. The last occurrence of an option wins.
 
     Raises CommandError for a syntax error or an invalid count.
     """
     count, match = COUNT_DEFAULT, None
-    for name, raw in zip(words[::2], words[1::2], strict=False):
+    for name, raw in zip(args[::2], args[1::2], strict=False):
         option = name.upper()
         if option == b"COUNT":
             count = parse_int(raw)
@@ -60,6 +60,6 @@ def parse_scan_options(words: list[bytes]) -> ScanOptions:
             match = None if raw == b"*" else compile_glob(raw)
         else:
             raise syntax_error()
-    if len(words) % 2:
+    if len(args) % 2:
         raise syntax_error()
     return ScanOptions(count, match)

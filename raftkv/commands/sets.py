@@ -17,8 +17,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
-from raftkv.steps import unique
 from raftkv.store.sets import IndexedSet
+from raftkv.util.chunking import unique
 
 
 # -------------------------------------------------------------------- members
@@ -147,16 +147,16 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     members: IndexedSet | None = db.typed(source, IndexedSet)
     if members is None:
         return 0
-    others: IndexedSet | None = db.typed(target, IndexedSet)
+    target_members: IndexedSet | None = db.typed(target, IndexedSet)
     if member not in members:
         return 0
-    if others is members:
+    if target_members is members:
         return 1
     members.discard(member)
     db.touch_or_drop(source, members)
-    if others is None:
+    if target_members is None:
         db.set(target, IndexedSet.from_members((member,)))
-    elif others.add(member):
+    elif target_members.add(member):
         db.touch(target)
     return 1
 
@@ -392,7 +392,7 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     count = parse_int(argv[1], "numkeys should be greater than 0", low=1)
     if count > len(argv) - 2:
         raise CommandError("Number of keys can't be greater than number of args")
-    limit = _limit(argv[2 + count :])
+    limit = _parse_limit(argv[2 + count :])
     sets = _operands(ctx, argv[2 : 2 + count])
     if not limit:
         return len(_intersection(sets))
@@ -402,13 +402,13 @@ def sintercard(ctx: Context, argv: Argv) -> Reply:
     return sum(islice(common, min(limit, len(smallest))))
 
 
-def _limit(words: list[bytes]) -> int:
+def _parse_limit(args: list[bytes]) -> int:
     """Parse ``[LIMIT limit]``, where 0 means no limit. The last occurrence wins."""
     limit = 0
-    for name, raw in zip(words[::2], words[1::2], strict=False):
+    for name, raw in zip(args[::2], args[1::2], strict=False):
         if name.upper() != b"LIMIT":
             raise syntax_error()
         limit = parse_int(raw, "LIMIT can't be negative", low=0)
-    if len(words) % 2:
+    if len(args) % 2:
         raise syntax_error()
     return limit

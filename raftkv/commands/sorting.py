@@ -18,13 +18,13 @@ from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, synta
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
-from raftkv.steps import in_order
 from raftkv.store.keyspace import Database, type_name
+from raftkv.util.chunking import sorted_in_chunks
 from raftkv.versions import V4
 
 LOOKUPS_MAX: Final = 1 << 23
 """The maximum of elements times GET patterns. With several patterns, a short command could otherwise exhaust memory."""
-_WORDS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+_ARG_COUNTS: Final = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 """The number of arguments that each option takes."""
 _ITSELF: Final = b"#"
 _NOT_A_NUMBER: Final = "One or more scores can't be converted into double"
@@ -41,7 +41,7 @@ class _Options:
     start: int = 0
     count: int = -1
     by: bytes | None = None
-    as_it_is: bool = False
+    unsorted: bool = False
     """Whether BY was given a pattern without ``*``, which disables sorting."""
     get: list[bytes] = field(default_factory=list)
     target: bytes | None = None
@@ -52,13 +52,13 @@ class _Options:
         return start, length if self.count < 0 else min(start + self.count, length)
 
 
-def _parse(words: Argv, *, may_store: bool) -> _Options:
+def _parse(tokens: Argv, *, may_store: bool) -> _Options:
     found = _Options()
     at = 0
-    while at < len(words):
-        word = words[at].upper()
-        args = words[at + 1 : at + 1 + _WORDS.get(word, 0)]
-        if word not in _WORDS or len(args) < _WORDS[word] or (word == b"STORE" and not may_store):
+    while at < len(tokens):
+        word = tokens[at].upper()
+        args = tokens[at + 1 : at + 1 + _ARG_COUNTS.get(word, 0)]
+        if word not in _ARG_COUNTS or len(args) < _ARG_COUNTS[word] or (word == b"STORE" and not may_store):
             raise syntax_error()
         at += 1 + len(args)
         if word == b"ALPHA":
@@ -67,7 +67,7 @@ def _parse(words: Argv, *, may_store: bool) -> _Options:
             found.start, found.count = map(parse_int, args)
         elif word == b"BY":
             found.by = args[0]
-            found.as_it_is |= b"*" not in args[0].partition(b"\0")[0]
+            found.unsorted |= b"*" not in args[0].partition(b"\0")[0]
         elif word == b"GET":
             found.get.append(args[0])
         elif word == b"STORE":
@@ -77,25 +77,25 @@ def _parse(words: Argv, *, may_store: bool) -> _Options:
     return found
 
 
-def keys_of_sort(argv: Argv) -> list[bytes]:
+def sort_keys(argv: Argv) -> list[bytes]:
     """Return the source key and the STORE destination. Keys read by BY and GET depend on the data and are not
     included.
     """
-    return argv[1:2] + [value for word, value in _given(argv) if word == b"STORE"][-1:]
+    return argv[1:2] + [value for word, value in _option_pairs(argv) if word == b"STORE"][-1:]
 
 
-def looks_at_other_keys(argv: Argv) -> bool:
+def reads_other_keys(argv: Argv) -> bool:
     """Return whether a BY or GET pattern derives key names from the elements."""
-    return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _given(argv))
+    return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _option_pairs(argv))
 
 
-def _given(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
+def _option_pairs(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
     """Yield each option together with the argument that follows it."""
     at = 2
     while at < len(argv) - 1:
         word = argv[at].upper()
         yield word, argv[at + 1]
-        at += 1 + _WORDS.get(word, 0)
+        at += 1 + _ARG_COUNTS.get(word, 0)
 
 
 def _lookup(db: Database, pattern: bytes) -> Lookup:
@@ -136,23 +136,27 @@ def _number(text: bytes) -> float:
     return number
 
 
-def _weighed(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> Iterator[tuple[Any, ...]]:
+def _sort_tuples(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> Iterator[tuple[Any, ...]]:
     """Return a sort tuple per element, ending in the element's position so that all tuples are distinct."""
     if alpha:
         if by is None:
             return zip(elements, count(), strict=False)
         # Elements without a BY value sort first.
-        return ((text is not None, text or b"", one, at) for at, one in enumerate(elements) for text in (by(one),))
+        return (
+            (text is not None, text or b"", element, at)
+            for at, element in enumerate(elements)
+            for text in (by(element),)
+        )
     if by is None:
-        return ((_number(one), one, at) for at, one in enumerate(elements))
-    return ((_number(by(one) or b""), one, at) for at, one in enumerate(elements))
+        return ((_number(element), element, at) for at, element in enumerate(elements))
+    return ((_number(by(element) or b""), element, at) for at, element in enumerate(elements))
 
 
 def _elements(db: Database, value: Any, options: _Options) -> Sequence[bytes]:
     """Return the elements that LIMIT selects, in sorted order."""
     kind, (start, stop) = type_name(value), options.span(len(value))
     by, alpha = options.by, options.alpha
-    if options.as_it_is:
+    if options.unsorted:
         if kind == "zset":
             span = (len(value) - stop, len(value) - start) if options.descending else (start, stop)
             return [member for member, _ in value.slice(*span, reverse=options.descending)]
@@ -160,11 +164,11 @@ def _elements(db: Database, value: Any, options: _Options) -> Sequence[bytes]:
             backwards = options.descending and kind == "list"
             return list(islice(reversed(value) if backwards else iter(value), start, stop))
         by, alpha = None, True  # like Redis, which sorts here because its sets have no replicated order
-    ordered = in_order(_weighed(value, None if by is None else _lookup(db, by), alpha=alpha))
+    ordered = sorted_in_chunks(_sort_tuples(value, None if by is None else _lookup(db, by), alpha=alpha))
     if options.descending:
         ordered.reverse()
-    place = 0 if alpha and by is None else -2
-    return [one[place] for one in islice(ordered, start, stop)]
+    column = 0 if alpha and by is None else -2
+    return [item[column] for item in islice(ordered, start, stop)]
 
 
 def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
@@ -183,12 +187,12 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
         return list(found)
     if is_bounded and sum(map(len, filter(None, found))) > STRING_BYTES_MAX:  # GET may find one value many times
         raise CommandError(f"SORT with GET would store more than {STRING_BYTES_MAX} bytes and was not run; use LIMIT")
-    ctx.db.store(options.target, deque(one or b"" for one in found))
+    ctx.db.store(options.target, deque(item or b"" for item in found))
     return len(found)
 
 
 @command(
-    "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="1.0.0", version=2,
+    "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=sort_keys, group="generic", since="1.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]",
     complexity="O(N log N) for N elements",
     summary="Sort a list, set or sorted set, optionally by the values of other keys. ALPHA compares bytewise. Without "
@@ -199,7 +203,7 @@ def sort(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=keys_of_sort, group="generic", since="7.0.0", version=2,
+    "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=sort_keys, group="generic", since="7.0.0", version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
     complexity="O(N log N) for N elements", summary="Read-only variant of SORT, without STORE.",
 )  # fmt: skip

@@ -44,38 +44,38 @@ class _Options:
     condition: bytes = b""
     """The condition: NX, XX or empty."""
     get: bool = False
-    time_word: bytes = b""
+    time_option: bytes = b""
     """The expiry option: EX, PX, EXAT, PXAT, KEEPTTL, PERSIST or empty."""
     time_raw: bytes | None = None
     """The unparsed argument of EX, PX, EXAT or PXAT."""
 
 
-def _parse_options(words: list[bytes], *, flag_words: frozenset[bytes]) -> _Options:
+def _parse_options(args: list[bytes], *, allowed_flags: frozenset[bytes]) -> _Options:
     """Parse the options of SET or GETEX. ``allowed_flags`` lists the command's options that take no argument."""
-    condition = time_word = b""
+    condition = time_option = b""
     time_raw: bytes | None = None
     get_old = False
     at = 0
-    while at < len(words):
-        word = words[at].upper()
-        if word in _TIME_OPTIONS and at + 1 < len(words) and time_word in (b"", word):
+    while at < len(args):
+        word = args[at].upper()
+        if word in _TIME_OPTIONS and at + 1 < len(args) and time_option in (b"", word):
             at += 1
-            time_word, time_raw = word, words[at]
-        elif word not in flag_words:
+            time_option, time_raw = word, args[at]
+        elif word not in allowed_flags:
             raise syntax_error()
         elif word == b"GET":
             get_old = True
         elif word in (b"NX", b"XX") and condition in (b"", word):
             condition = word
-        elif word in (b"KEEPTTL", b"PERSIST") and time_word in (b"", word):
-            time_word = word
+        elif word in (b"KEEPTTL", b"PERSIST") and time_option in (b"", word):
+            time_option = word
         else:
             raise syntax_error()
         at += 1
-    return _Options(condition, get_old, time_word, time_raw)
+    return _Options(condition, get_old, time_option, time_raw)
 
 
-_SET_FLAG_WORDS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
+_SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 
 
 @command(
@@ -90,15 +90,15 @@ def set_(ctx: Context, argv: Argv) -> Reply:
 
 
 def _set_with_options(ctx: Context, argv: Argv) -> Reply:
-    options = _parse_options(argv[3:], flag_words=_SET_FLAG_WORDS)
+    options = _parse_options(argv[3:], allowed_flags=_SET_FLAGS)
     at_ms = None
     if options.time_raw is not None:
-        at_ms = parse_expiry(options.time_raw, options.time_word, ctx.now_ms, "set")
+        at_ms = parse_expiry(options.time_raw, options.time_option, ctx.now_ms, "set")
     db, key = ctx.db, argv[1]
     old = db.typed(key, bytes) if options.get else db.get(key)
     if options.condition and (options.condition == b"NX") is (old is not None):
         return old if options.get else None
-    if options.time_word == b"KEEPTTL":
+    if options.time_option == b"KEEPTTL":
         db.replace(key, argv[2])
     else:
         db.set(key, argv[2])
@@ -167,14 +167,14 @@ def getdel(ctx: Context, argv: Argv) -> Reply:
     summary="Get the string at a key and optionally set or remove its TTL.",
 )  # fmt: skip
 def getex(ctx: Context, argv: Argv) -> Reply:
-    options = _parse_options(argv[2:], flag_words=frozenset((b"PERSIST",)))
+    options = _parse_options(argv[2:], allowed_flags=frozenset((b"PERSIST",)))
     db, key = ctx.db, argv[1]
     value = db.typed(key, bytes)
     if value is None:
         return None
     if options.time_raw is not None:
-        db.set_expiry(key, parse_expiry(options.time_raw, options.time_word, ctx.now_ms, "getex"))
-    elif options.time_word == b"PERSIST":
+        db.set_expiry(key, parse_expiry(options.time_raw, options.time_option, ctx.now_ms, "getex"))
+    elif options.time_option == b"PERSIST":
         db.persist(key)
     return value
 

@@ -4,20 +4,20 @@ An unknown setting or invalid value aborts startup with a :class:`~raftkv.errors
 its source, its value (unless secret) and the allowed values.
 """
 
-from raftkv.config.declared import CLUSTER_WIDE, SETTINGS, Setting
-from raftkv.config.other_names import FLAGS as OTHER_FLAGS
-from raftkv.config.redis_names import WITHOUT_EFFECT
+from raftkv.config.aliases import FLAGS as OTHER_FLAGS
+from raftkv.config.redis_compat import IGNORED_REDIS_SETTINGS
+from raftkv.config.schema import CLUSTER_WIDE, SETTINGS, Setting
 from raftkv.config.settings import PEER_PORT_OFFSET, Settings, change, change_all, settings_table, view
 from raftkv.config.sources import load
-from raftkv.config_values import Secret
 from raftkv.errors import ConfigError
+from raftkv.util.setting_types import Secret
 
 __all__ = [
     "CLUSTER_WIDE",
+    "IGNORED_REDIS_SETTINGS",
     "OTHER_FLAGS",
     "PEER_PORT_OFFSET",
     "SETTINGS",
-    "WITHOUT_EFFECT",
     "ConfigError",
     "Secret",
     "Setting",

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftkv.config.declared import Declared
-from raftkv.config_values import is_loopback, is_wildcard, split_address
+from raftkv.config.schema import SettingsSchema
+from raftkv.util.setting_types import is_loopback, is_wildcard, split_address
 
 HEARTBEATS_PER_ELECTION: Final = 3
 """Heartbeats that must be lost in a row before a follower suspects its leader."""
 
 
-def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
+def conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield the setting names and an error message, including the fix, for each conflict."""
     yield from _address_conflicts(settings)
     yield from _tls_conflicts(settings)
@@ -76,7 +76,7 @@ def conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         )
 
 
-def _tls_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
+def _tls_conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]:
     def is_on(name: str) -> bool:
         return getattr(settings, name) not in (None, "no", "off")
 
@@ -103,17 +103,17 @@ def _tls_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
         )
 
 
-def _listening(settings: Declared) -> list[str]:
+def _listening(settings: SettingsSchema) -> list[str]:
     return [name for name in ("listen", "peer_listen", "http_listen", "api_listen") if getattr(settings, name)]
 
 
-def _is_in_use(place: Path, data: Path) -> bool:
+def _is_in_use(path: Path, data: Path) -> bool:
     """Return whether ``path`` is the data directory, or inside a subdirectory that the node creates and empties."""
-    first = next(iter(Path(os.path.relpath(place.absolute(), data.absolute())).parts), "")
+    first = next(iter(Path(os.path.relpath(path.absolute(), data.absolute())).parts), "")
     return first in ("", "log", "snapshots") or first.startswith("damaged-")
 
 
-def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], str]]:
+def _address_conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], str]]:
     if settings.join and not settings.cluster_id:
         yield (
             ("join", "cluster_id"),
@@ -137,7 +137,10 @@ def _address_conflicts(settings: Declared) -> Iterator[tuple[tuple[str, ...], st
         owners: dict[str, str] = {}
         for node_id, address in getattr(settings, name).items():
             if is_wildcard(split_address(address)[0]):
-                yield (name,), f"{name}: no node can connect to {address} of '{node_id}'; use an address that peers can reach"
+                yield (
+                    (name,),
+                    f"{name}: no node can connect to {address} of '{node_id}'; use an address that peers can reach",
+                )
             if address in owners:
                 yield (name,), f"{name}: '{owners[address]}' and '{node_id}' have the same address {address}"
             owners[address] = node_id

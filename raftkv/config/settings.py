@@ -8,29 +8,29 @@ from hashlib import sha256
 from typing import Any, Final
 
 from raftkv.config.conflicts import conflicts
-from raftkv.config.declared import GROUPS, SETTINGS, Declared, Setting
-from raftkv.config.redis_names import WITHOUT_EFFECT
-from raftkv.config_values import PORT_MAX, is_loopback, is_wildcard, join_address, split_address
+from raftkv.config.redis_compat import IGNORED_REDIS_SETTINGS
+from raftkv.config.schema import GROUPS, SETTINGS, Setting, SettingsSchema
 from raftkv.errors import ConfigError
+from raftkv.util.setting_types import PORT_MAX, is_loopback, is_wildcard, join_address, split_address
 
 PEER_PORT_OFFSET: Final = 10_000
 HTTP_PORT_OFFSET: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Settings(Declared):
+class Settings(SettingsSchema):
     """A node's validated settings. Construction raises ConfigError, so every instance is valid.
 
     Empty addresses, peers and cluster id are filled in as described by each setting's ``derived``.
     """
 
     def __post_init__(self) -> None:
-        for one in SETTINGS.values():
+        for setting in SETTINGS.values():
             try:
-                value = one.kind.read(getattr(self, one.name))
+                value = setting.kind.read(getattr(self, setting.name))
             except ValueError as error:
-                raise refusal(one, getattr(self, one.name), "", error) from None
-            object.__setattr__(self, one.name, value)
+                raise invalid_value_error(setting, getattr(self, setting.name), "", error) from None
+            object.__setattr__(self, setting.name, value)
         _derive(self)
         for names, message in conflicts(self):
             raise ConflictError(names, message)
@@ -75,7 +75,7 @@ def _derive(settings: Settings) -> None:
         fill("cluster_id", "c-" + sha256(ids.encode()).hexdigest()[:16])
 
 
-def refusal(setting: Setting, value: object, source: str, error: ValueError) -> ConfigError:
+def invalid_value_error(setting: Setting, value: object, source: str, error: ValueError) -> ConfigError:
     """Build the error for a setting that has an invalid value."""
     shown = "***" if setting.secret else repr(str(value))
     where = f" ({source})" if source else ""
@@ -95,33 +95,33 @@ def change_all(settings: Settings, pairs: Sequence[tuple[str, str]]) -> Settings
     changes: dict[str, Any] = {}
     written: dict[str, str] = {}
     for name, value in pairs:
-        if name.lower() in WITHOUT_EFFECT:
+        if name.lower() in IGNORED_REDIS_SETTINGS:
             try:
-                WITHOUT_EFFECT[name.lower()][0].read(value)
+                IGNORED_REDIS_SETTINGS[name.lower()][0].read(value)
             except ValueError as error:
-                raise _not_set(name, str(error)) from None
+                raise _config_set_error(name, str(error)) from None
             continue
         setting = SETTINGS.get(name.lower().replace("-", "_"))
         if setting is None:
             msg = f"Unknown option or number of arguments for CONFIG SET - '{name}'"
             raise ConfigError(msg)
         if not setting.runtime:
-            raise _not_set(name, "can't set immutable config")
+            raise _config_set_error(name, "can't set immutable config")
         if setting.name in changes:
-            raise _not_set(name, "duplicate parameter")
+            raise _config_set_error(name, "duplicate parameter")
         try:
             changes[setting.name] = setting.kind.read(value)
         except ValueError as error:
-            raise _not_set(name, str(error)) from None
+            raise _config_set_error(name, str(error)) from None
         written[setting.name] = name
     try:
         return replace(settings, **changes)
     except ConflictError as error:
         blamed = next((written[name] for name in error.names if name in written), pairs[0][0])
-        raise _not_set(blamed, error.message) from None
+        raise _config_set_error(blamed, error.message) from None
 
 
-def _not_set(name: str, why: str) -> ConfigError:
+def _config_set_error(name: str, why: str) -> ConfigError:
     return ConfigError(f"CONFIG SET failed (possibly related to argument '{name}') - {why}")
 
 
@@ -130,12 +130,12 @@ def view(settings: Settings) -> dict[str, str]:
 
     The result includes Redis settings that are fixed in raftkv, because redis-benchmark and RedisInsight request them.
     """
-    shown = {one.config_name: one.kind.show(getattr(settings, one.name)) for one in SETTINGS.values()}
+    shown = {setting.config_name: setting.kind.show(getattr(settings, setting.name)) for setting in SETTINGS.values()}
     shown["appendonly"] = "yes"
     shown["appendfsync"] = settings.fsync
     shown["save"] = ""
     shown["databases"] = "16"
-    return shown | {name: default for name, (_, default) in WITHOUT_EFFECT.items()}
+    return shown | {name: default for name, (_, default) in IGNORED_REDIS_SETTINGS.items()}
 
 
 def settings_table() -> str:
@@ -143,13 +143,13 @@ def settings_table() -> str:
     lines: list[str] = []
     for group in GROUPS:
         lines += [f"### {group}", "", "| setting | meaning | allowed | default | CONFIG SET |", "|---|---|---|---|---|"]
-        for one in SETTINGS.values():
-            if one.group == group:
-                unit = f" ({one.unit})" if one.unit else ""
-                names = f"`{one.name}`<br>`{one.flag}`<br>`{one.env}`"
-                change_text = "yes" if one.runtime else "no"
+        for setting in SETTINGS.values():
+            if setting.group == group:
+                unit = f" ({setting.unit})" if setting.unit else ""
+                names = f"`{setting.name}`<br>`{setting.flag}`<br>`{setting.env}`"
+                change_text = "yes" if setting.runtime else "no"
                 lines.append(
-                    f"| {names} | {one.meaning} | {one.kind.allowed}{unit} | {one.default_text} | {change_text} |"
+                    f"| {names} | {setting.meaning} | {setting.kind.allowed}{unit} | {setting.default_text} | {change_text} |"
                 )
         lines.append("")
     return "\n".join(lines)

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from raftkv.config.declared import ENVIRONMENT_PREFIX, SETTINGS
-from raftkv.config.other_names import FLAGS, NAMES, TABLES, Given, give, keys_of, translate
-from raftkv.config.settings import ConflictError, Settings, refusal
+from raftkv.config.aliases import FLAGS, NAMES, TABLES, RawSetting, add_value, table_keys, translate
+from raftkv.config.schema import ENVIRONMENT_PREFIX, SETTINGS
+from raftkv.config.settings import ConflictError, Settings, invalid_value_error
 from raftkv.errors import ConfigError
-from raftkv.saved_text import read_text
+from raftkv.util.text_encoding import read_text
 
 _NOT_SETTINGS: Final = re.compile(
     r"RAFTKV_((CONFIG|FAST_PATH|HOST|PORT|USER|PASSWORD)=|(\w+_)?(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_[0-9]+_\w+=|PORT=(tcp|udp|sctp)://))"
@@ -31,7 +31,7 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object])
 
     Raises ConfigError that names the setting, its source, its value (unless secret) and the allowed values.
     """
-    given: dict[str, Given] = {}
+    given: dict[str, RawSetting] = {}
     if file is not None:
         given |= _from_file(file)
     given |= _from_environment(env)
@@ -39,12 +39,12 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object])
     given = translate(given)
     _read_secret_files(given)
     values = {}
-    for name, one in given.items():
+    for name, raw_setting in given.items():
         setting = SETTINGS[name]
         try:
-            values[name] = setting.kind.read(one.value)
+            values[name] = setting.kind.read(raw_setting.value)
         except ValueError as error:
-            raise refusal(setting, one.value, one.source, error) from None
+            raise invalid_value_error(setting, raw_setting.value, raw_setting.source, error) from None
     try:
         return Settings(**values)
     except ConflictError as error:
@@ -53,7 +53,7 @@ def load(file: Path | None, env: Mapping[str, str], flags: Mapping[str, object])
         raise ConfigError(msg) from None
 
 
-def _from_file(file: Path) -> dict[str, Given]:
+def _from_file(file: Path) -> dict[str, RawSetting]:
     try:
         text = read_text(file)
         content = tomllib.loads(text)
@@ -63,22 +63,22 @@ def _from_file(file: Path) -> dict[str, Given]:
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         msg = f"{file} is not valid TOML: {error}"
         raise ConfigError(msg) from None
-    given: dict[str, Given] = {}
+    given: dict[str, RawSetting] = {}
     for name, value in content.items():
         line = _line_of(text, name)
         if name in SETTINGS or name in NAMES:
-            give(given, name, Given(value, f"{file}:{line}", 0))
+            add_value(given, name, RawSetting(value, f"{file}:{line}", 0))
         elif not isinstance(value, dict):
             raise _unknown(name, f"{file}:{line}", list(SETTINGS))
         elif name not in TABLES:
             raise ConfigError(f"unknown table [{name}] in {file}:{line}; settings may appear in: {', '.join(TABLES)}")
         else:
-            known = keys_of(name)
+            known = table_keys(name)
             for key, inner in value.items():
                 source = f"{file}:{_line_of(text, key, line)}"
                 if key not in known:
                     raise _unknown(key, f"[{name}] of {source}", sorted(known))
-                give(given, known[key], Given(inner, source, 0))
+                add_value(given, known[key], RawSetting(inner, source, 0))
     return given
 
 
@@ -89,31 +89,31 @@ def _line_of(text: str, name: str, first: int = 1) -> int:
     return next((number for number, line in enumerate(lines, first) if pattern.match(line)), first)
 
 
-def _from_environment(env: Mapping[str, str]) -> dict[str, Given]:
+def _from_environment(env: Mapping[str, str]) -> dict[str, RawSetting]:
     by_env = {ENVIRONMENT_PREFIX + name.upper(): name for name in (*SETTINGS, *NAMES)}
     given = {}
     for variable in sorted(env):
         if not variable.startswith(ENVIRONMENT_PREFIX) or _NOT_SETTINGS.match(f"{variable}={env[variable]}"):
             continue
         if variable not in by_env:
-            raise _unknown(variable, "the environment", [one.env for one in SETTINGS.values()])
-        given[by_env[variable]] = Given(env[variable], f"environment variable {variable}", 1)
+            raise _unknown(variable, "the environment", [setting.env for setting in SETTINGS.values()])
+        given[by_env[variable]] = RawSetting(env[variable], f"environment variable {variable}", 1)
     return given
 
 
-def _from_flags(flags: Mapping[str, object]) -> dict[str, Given]:
+def _from_flags(flags: Mapping[str, object]) -> dict[str, RawSetting]:
     given = {}
     for name, value in flags.items():
         if name not in SETTINGS and name not in FLAGS:
             raise _unknown(name, "the command line", list(SETTINGS))
         if value is not None:
-            given[name] = Given(value, f"flag {FLAGS[name][0] if name in FLAGS else SETTINGS[name].flag}", 2)
+            given[name] = RawSetting(value, f"flag {FLAGS[name][0] if name in FLAGS else SETTINGS[name].flag}", 2)
     return given
 
 
-def _read_secret_files(given: dict[str, Given]) -> None:
+def _read_secret_files(given: dict[str, RawSetting]) -> None:
     """Read each secret from its ``..._file``, unless a higher-precedence source sets the secret directly."""
-    for name in [one.name for one in SETTINGS.values() if one.secret]:
+    for name in [setting.name for setting in SETTINGS.values() if setting.secret]:
         reference, direct = given.get(f"{name}_file"), given.get(name)
         if reference is None or reference.value == "":
             continue
@@ -129,7 +129,7 @@ def _read_secret_files(given: dict[str, Given]) -> None:
             msg = f"{name}_file: cannot read {reference.value} ({reference.source}): {why}"
             raise ConfigError(msg) from None
         source = f"file {reference.value}, named by {reference.source}"
-        given[name] = Given(text.removesuffix("\n").removesuffix("\r"), source, reference.rank)
+        given[name] = RawSetting(text.removesuffix("\n").removesuffix("\r"), source, reference.rank)
         if not given[name].value:
             msg = f"{name}_file: {reference.value} ({reference.source}) is empty"
             raise ConfigError(msg)

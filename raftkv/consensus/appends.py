@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 from raftkv.consensus.core import Core
 from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.messages import AppendEntries, AppendReply, Entry, Heartbeat, TermNotice
+from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Entry, Heartbeat, TermNotice
 
 if TYPE_CHECKING:
-    from raftkv.consensus.engine import Deliver
+    from raftkv.consensus.engine import EngineMessage
 
 
 class AppendGuard:
@@ -32,9 +32,9 @@ class AppendGuard:
         self._core = core
         self._election = election
         self._durability = durability
-        self._answering: tuple[int, int] | None = None
-        self._answering_prev = 0
-        self._heard = ("", -1, 0)
+        self._replying_to: tuple[int, int] | None = None
+        self._replying_prev_index = 0
+        self._last_accepted = ("", -1, 0)
         """The leader, term and sequence number of the last accepted message."""
 
     def accept_leader(self, peer: str, term: int) -> bool:
@@ -48,7 +48,7 @@ class AppendGuard:
         if term == core.term and core.engine.is_leader:
             core.halt(f"two leaders in term {term}: this node and {peer}")
             return False
-        self._election.heard_leader()
+        self._election.on_leader_contact()
         return True
 
     def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
@@ -59,30 +59,30 @@ class AppendGuard:
         """
         core = self._core
         if self.accept_leader(peer, message.term):
-            self._heard = (peer, message.term, message.sequence)
+            self._last_accepted = (peer, message.term, message.sequence)
             self.follow(peer, message.term, max(core.committed, min(message.commit, core.log.last_index)))
-            core.wire.send(peer, self._sign_of_life(message.term, message.sequence))
+            core.wire.send(peer, self._heartbeat_reply(message.term, message.sequence))
 
-    def _sign_of_life(self, term: int, sequence: int) -> AppendReply:
+    def _heartbeat_reply(self, term: int, sequence: int) -> AppendReply:
         return AppendReply(term, sequence, self._core.committed + 1, reset=False, success=False)
 
-    def last_answer(self) -> tuple[tuple[str, AppendReply], ...]:
+    def repeatable_reply(self) -> tuple[tuple[str, AppendReply], ...]:
         """Return the heartbeat reply that may be resent to the leader, or nothing if leader contact has been lost."""
-        peer, term, sequence = self._heard
-        hears = term == self._core.term and self._election.hears_leader
-        return ((peer, self._sign_of_life(term, sequence)),) if hears else ()
+        peer, term, sequence = self._last_accepted
+        has_leader = term == self._core.term and self._election.has_leader_contact
+        return ((peer, self._heartbeat_reply(term, sequence)),) if has_leader else ()
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
         """Check the append against the local log, keep matching entries, and pass only new entries to the engine."""
         if not self.accept_leader(peer, message.term):
             return
-        self._answering = (message.term, message.sequence)
-        self._heard = (peer, message.term, message.sequence)
-        self._answering_prev = message.prev_index
+        self._replying_to = (message.term, message.sequence)
+        self._last_accepted = (peer, message.term, message.sequence)
+        self._replying_prev_index = message.prev_index
         try:
             self._compare(peer, message)
         finally:
-            self._answering = None
+            self._replying_to = None
 
     def _compare(self, peer: str, message: AppendEntries) -> None:
         core, log = self._core, self._core.log
@@ -90,7 +90,7 @@ class AppendGuard:
         entries: list[Entry] = list(message.entries)
         committed = core.committed
         if prev + len(entries) <= committed:
-            self._agree(peer, message, committed)
+            self._acknowledge(peer, message, committed)
             return
         if prev < committed:
             entries = entries[committed - prev :]
@@ -105,7 +105,7 @@ class AppendGuard:
                 core.halt(f"entry {prev} of term {prev_term} differs from the leader's: log matching is broken")
                 return
         if not entries:
-            self._agree(peer, message, prev)
+            self._acknowledge(peer, message, prev)
             return
         if prev < committed:
             core.halt(f"leader {peer} of term {message.term} conflicts below commit index {committed}")
@@ -115,11 +115,11 @@ class AppendGuard:
         elif message.term == core.term:  # the entries extend the log without a conflict
             for payload, index, term in entries:
                 core.journal.add(payload, index, term)
-            self._agree(peer, message, entries[-1][1])
+            self._acknowledge(peer, message, entries[-1][1])
             return
         self._to_engine(peer, message, prev, prev_term, entries, min(message.commit, entries[-1][1]))
 
-    def _agree(self, peer: str, message: AppendEntries, verified: int) -> None:
+    def _acknowledge(self, peer: str, message: AppendEntries, verified: int) -> None:
         """Follow the leader, advance the commit index up to ``verified``, and acknowledge the entries up to it."""
         self.follow(peer, message.term, min(message.commit, verified))
         self.send(peer, verified + 1, reset=False, success=True)
@@ -131,7 +131,7 @@ class AppendGuard:
     def _to_engine(
         self, peer: str, message: AppendEntries, prev: int, prev_term: int, entries: list[Entry], commit: int
     ) -> None:
-        delivered: Deliver = {
+        delivered: EngineMessage = {
             "type": "append_entries",
             "term": message.term,
             "commit_index": commit,
@@ -143,16 +143,16 @@ class AppendGuard:
 
     def send(self, peer: str, next_index: int, *, reset: bool, success: bool) -> bool:
         """Reply to the AppendEntries being handled. The reply is held until the log is durable."""
-        if self._answering is None:
+        if self._replying_to is None:
             return False
-        term, sequence = self._answering
+        term, sequence = self._replying_to
         if reset and not success:
             next_index = self._skip_conflicting_term(next_index)
         return self._durability.reply(peer, AppendReply(term, sequence, next_index, reset, success))
 
     def _skip_conflicting_term(self, next_index: int) -> int:
         log = self._core.log
-        if next_index != self._answering_prev:
+        if next_index != self._replying_prev_index:
             return next_index
         term, committed = log.term_at(next_index), self._core.committed
         while next_index - 1 > committed and log.term_at(next_index - 1) == term:

@@ -8,10 +8,10 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from raftkv.consensus.configuration import Configuration
-    from raftkv.consensus.engine import Deliver, Engine, EngineTransport
+    from raftkv.consensus.engine import Engine, EngineMessage, EngineTransport
     from raftkv.consensus.journal import JournalAdapter, WriteAheadLog
-    from raftkv.consensus.messages import Message
+    from raftkv.consensus.membership.configuration import Configuration
+    from raftkv.consensus.transport.messages import Message
 
 
 class Wire(Protocol):
@@ -34,7 +34,7 @@ class Timing:
     stall_s: float = 2.0
     """A leader whose log sync has been stalled for this long transfers leadership. 0 disables the check."""
     read_lease: bool = False
-    """Whether a leader may serve reads under a lease, without a quorum round (:mod:`raftkv.consensus.lease`)."""
+    """Whether a leader may serve reads under a lease, without a quorum round (:mod:`raftkv.consensus.reads.lease`)."""
 
 
 @dataclass(slots=True)
@@ -55,11 +55,11 @@ class Core:
     transport: EngineTransport = field(init=False)
     learners: tuple[str, ...] = ()
     """The other non-voting members, sorted."""
-    votes: bool = True
+    is_voter: bool = True
     """Whether this node is a voter."""
     disk: str = ""
     """The id of this node's data directory; empty where disk ids are not checked."""
-    former: tuple[str, ...] = ()
+    former_disks: tuple[str, ...] = ()
     """The disk ids that the data directory had before it was corrupted."""
     halted: str = ""
     apply_paused: str = ""
@@ -86,41 +86,41 @@ class Core:
         """Increment the guard counter ``what``."""
         self.counters[what] = self.counters.get(what, 0) + 1
 
-    def deliver(self, peer: str, message: Deliver) -> None:
+    def deliver(self, peer: str, message: EngineMessage) -> None:
         """Deliver a message from ``peer`` to the engine."""
         self.transport.deliver(self.engine.nodes[peer], message)
 
-    def use(self, configuration: Configuration) -> bool:
+    def use_configuration(self, configuration: Configuration) -> bool:
         """Switch to ``configuration``. Return True if the set of other voters changed."""
         own = configuration.get(self.node_id)
-        others = [one for one in configuration.members if one is not own]
-        self.votes = own is not None and own.voter and self.is_own(own.disk)
-        self.learners = tuple(one.node_id for one in others if not one.voter)
-        peers = tuple(one.node_id for one in others if one.voter)
+        others = [member for member in configuration.members if member is not own]
+        self.is_voter = own is not None and own.voter and self.is_own_disk(own.disk)
+        self.learners = tuple(member.node_id for member in others if not member.voter)
+        peers = tuple(member.node_id for member in others if member.voter)
         changed = peers != self.peers
         self.peers = peers
         return changed
 
-    def is_own(self, disk: str) -> bool:
+    def is_own_disk(self, disk: str) -> bool:
         """Return whether a member with this disk id is this node, rather than its incarnation before disk
         corruption.
         """
-        return disk == self.disk or not self.disk or (not disk and not self.former)
+        return disk == self.disk or not self.disk or (not disk and not self.former_disks)
 
     @property
     def voters(self) -> tuple[str, ...]:
         """All voters, sorted."""
-        return tuple(sorted((*self.peers, self.node_id))) if self.votes else self.peers
+        return tuple(sorted((*self.peers, self.node_id))) if self.is_voter else self.peers
 
     @property
-    def others(self) -> tuple[str, ...]:
+    def other_members(self) -> tuple[str, ...]:
         """All other members."""
         return self.peers + self.learners
 
     @property
-    def alone(self) -> bool:
+    def is_sole_voter(self) -> bool:
         """Whether this node is the only voter, in which case locally durable entries are committed."""
-        return self.votes and not self.peers
+        return self.is_voter and not self.peers
 
     @property
     def term(self) -> int:

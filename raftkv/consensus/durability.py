@@ -14,7 +14,7 @@ from collections.abc import Callable
 from threading import Lock
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import AppendReply
+from raftkv.consensus.transport.messages import AppendReply
 
 
 class DurabilityGuard:
@@ -23,7 +23,7 @@ class DurabilityGuard:
     def __init__(self, core: Core) -> None:
         self._core = core
         self._held: deque[tuple[int, str, AppendReply]] = deque()
-        self._letting_go = Lock()
+        self._release_lock = Lock()
         self._acked: dict[str, int] = {}
         self._term = -1
 
@@ -38,17 +38,17 @@ class DurabilityGuard:
 
     def on_durable(self) -> None:
         """Release the replies and acknowledgements that were waiting for the log to become durable."""
-        self.let_go(self._send)
-        self.pass_on_all()
+        self.release_replies(self._send)
+        self.update_match_indexes()
 
-    def let_go(self, send: Callable[[str, AppendReply], bool]) -> bool:
+    def release_replies(self, send: Callable[[str, AppendReply], bool]) -> bool:
         """Send the held replies that are now durable, in order. Return False if ``send`` refused one, which stays held.
 
         The log's sync thread calls this after each sync, with a thread-safe ``send``, because the leader is waiting for
         the reply. The term may change concurrently, which is no different from a change while the reply is in flight.
         """
         core, held = self._core, self._held
-        with self._letting_go:
+        with self._release_lock:
             durable = core.log.durable_sequence
             while held and held[0][0] <= durable:
                 _, peer, message = held[0]
@@ -67,15 +67,15 @@ class DurabilityGuard:
         durable = self._core.log.durable_index
         return any(acked > durable for acked in self._acked.values())
 
-    def elected(self) -> None:
+    def on_elected(self) -> None:
         """Sync a new leader's first entry if it is the sole voter, because the engine commits that entry
         immediately.
         """
-        if self._core.alone:
+        if self._core.is_sole_voter:
             self._core.log.sync()
             self._core.engine.commit()
 
-    def acknowledged(self, peer: str, match_index: int) -> None:
+    def on_acknowledged(self, peer: str, match_index: int) -> None:
         """Record that ``peer`` durably holds the log up to ``match_index``, and update the engine's match index."""
         core = self._core
         if self._term != core.term:
@@ -83,30 +83,30 @@ class DurabilityGuard:
             self._acked.clear()
         self._acked[peer] = max(match_index, self._acked.get(peer, 0))
         if peer in core.peers:  # a learner's acknowledgements count once it is promoted
-            self._pass_on(peer)
+            self._update_match_index(peer)
 
     def forget(self, peer: str) -> None:
         """Discard the acknowledgements of a removed member, which are meaningless if it rejoins."""
         self._acked.pop(peer, None)
 
-    def pass_on_all(self) -> None:
+    def update_match_indexes(self) -> None:
         """Update the engine's match index for every voter, after the durable index or the voter set has changed."""
         core = self._core
         # Acknowledgements from an earlier term of this leader do not count.
         if core.is_leader and self._term == core.term:
             for peer in core.peers:
                 if peer in self._acked:
-                    self._pass_on(peer)
+                    self._update_match_index(peer)
 
-    def _pass_on(self, peer: str) -> None:
+    def _update_match_index(self, peer: str) -> None:
         core = self._core
         acked = self._acked[peer]
         counted = min(acked, core.log.durable_index)
         if counted < acked:
             core.awaits_disk = True
             counted = min(acked, core.log.durable_index)  # a sync may have finished before the flag was set
-        if counted < core.engine.first_own:
+        if counted < core.engine.noop_index:
             return  # commits nothing yet, and the engine would scan every entry up to it to find that out
         if counted > core.engine.raftCommitIndex:
             core.may_commit = True
-        core.engine.holds(peer, counted)
+        core.engine.advance_match_index(peer, counted)

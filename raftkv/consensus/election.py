@@ -17,7 +17,7 @@ The guard works around these pysyncobj defects (consensus.md 4, 7d, 9):
 from __future__ import annotations
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import PreVote, PreVoteGranted, RequestVote, TermNotice, TimeoutNow, Vote
+from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, TermNotice, TimeoutNow, Vote
 
 
 class ElectionGuard:
@@ -25,30 +25,30 @@ class ElectionGuard:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._contact = self._missed_from = core.monotonic() if core.log.last_index else -1e9
+        self._contact = self._silent_since = core.monotonic() if core.log.last_index else -1e9
         self._deadline: float | None = None
         self._pre_vote_term = 0
         self._pre_votes: set[str] = set()
         self._votes: set[tuple[int, str]] = set()
         self._transfer_term = -1
         """The term in which this node campaigns because of a leadership transfer."""
-        self.misses_leader = False
+        self.leader_timed_out = False
         """Whether the last message from the leader is older than the maximum election timeout."""
         self.elections = 0
 
     # ------------------------------------------------------------ time
-    def heard_leader(self) -> None:
+    def on_leader_contact(self) -> None:
         """Record a valid message from the current term's leader."""
-        self._contact = self._missed_from = self._core.monotonic()
-        self.misses_leader = False
+        self._contact = self._silent_since = self._core.monotonic()
+        self.leader_timed_out = False
         self._pre_vote_term = 0
         self.restart_timer()
 
-    def forgive(self, seconds: float, now: float) -> None:
+    def discount_pause(self, seconds: float, now: float) -> None:
         """Extend the election timers by ``seconds``, during which this node was paused and could not receive
         messages.
         """
-        self._missed_from = min(now, self._missed_from + seconds)
+        self._silent_since = min(now, self._silent_since + seconds)
         if self._deadline is not None:
             self._deadline = min(now + self._core.timing.election_max_s, self._deadline + seconds)
 
@@ -59,7 +59,7 @@ class ElectionGuard:
         self._deadline = self._core.monotonic() + timing.election_min_s + span * self._core.rng.random()
 
     @property
-    def hears_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Whether the leader sent a message within the minimum election timeout. If so, other candidates get
         no vote.
         """
@@ -68,9 +68,9 @@ class ElectionGuard:
     def tick(self) -> None:
         """Start a pre-vote when the election timer expires."""
         now = self._core.monotonic()
-        if now - self._missed_from >= self._core.timing.election_max_s:
-            self.misses_leader = True
-        if self._deadline is None or self._core.engine.is_leader or not self._core.votes:
+        if now - self._silent_since >= self._core.timing.election_max_s:
+            self.leader_timed_out = True
+        if self._deadline is None or self._core.engine.is_leader or not self._core.is_voter:
             self.restart_timer()
         elif now >= self._deadline:
             self.restart_timer()
@@ -82,9 +82,9 @@ class ElectionGuard:
         self._pre_vote_term = core.term + 1
         self._pre_votes = set()
         core.count("pre_votes")
-        question = PreVote(self._pre_vote_term, core.log.last_index, core.log.last_term)
+        request = PreVote(self._pre_vote_term, core.log.last_index, core.log.last_term)
         for peer in core.peers:
-            core.wire.send(peer, question)
+            core.wire.send(peer, request)
         self._campaign_if_granted()
 
     def on_pre_vote(self, peer: str, message: PreVote) -> None:
@@ -93,7 +93,7 @@ class ElectionGuard:
         if message.term <= core.term:
             core.wire.send(peer, TermNotice(core.term))
             return
-        if core.engine.is_leader or self.hears_leader:
+        if core.engine.is_leader or self.has_leader_contact:
             core.count("pre_vote_refused")
             return
         if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
@@ -108,7 +108,7 @@ class ElectionGuard:
         core = self._core
         wanted = self._pre_vote_term
         granted = self._pre_votes.intersection(core.peers)
-        if wanted == core.term + 1 and core.votes and not core.engine.is_leader and core.is_majority(len(granted)):
+        if wanted == core.term + 1 and core.is_voter and not core.engine.is_leader and core.is_majority(len(granted)):
             self._pre_vote_term = 0
             self._campaign()
 
@@ -131,7 +131,7 @@ class ElectionGuard:
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
         """Pass the request to the engine, unless this node leads or has leader contact and it is not a transfer."""
         core = self._core
-        if not message.transfer and (core.engine.is_leader or self.hears_leader):
+        if not message.transfer and (core.engine.is_leader or self.has_leader_contact):
             core.count("sticky")
             return
         core.deliver(
@@ -148,7 +148,7 @@ class ElectionGuard:
         """Pass a vote to the engine, at most once per voter and term, so that duplicates are not counted."""
         vote = (message.term, peer)
         if peer in self._core.peers and vote not in self._votes:
-            self._votes = {one for one in self._votes if one[0] >= message.term} | {vote}
+            self._votes = {vote for vote in self._votes if vote[0] >= message.term} | {vote}
             self._core.deliver(peer, {"type": "response_vote", "term": message.term})
 
     # ------------------------------------------------------------ terms
@@ -164,7 +164,7 @@ class ElectionGuard:
     def on_timeout_now(self, peer: str, message: TimeoutNow) -> None:
         """Campaign immediately, because the leader is transferring leadership to this node."""
         core = self._core
-        if message.term >= core.term and peer == core.engine.leader_id and core.votes:
+        if message.term >= core.term and peer == core.engine.leader_id and core.is_voter:
             self._transfer_term = message.term + 1
             self.elections += 1
             core.deliver(peer, {"type": "timeout_now", "term": message.term})

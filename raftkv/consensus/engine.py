@@ -30,13 +30,13 @@ _ROLES: Final[tuple[Role, ...]] = ("follower", "candidate", "leader")
 """Roles, indexed by the engine's state number."""
 _LEADER: Final = _ROLES.index("leader")
 
-Deliver = dict[str, Any]
+EngineMessage = dict[str, Any]
 
 
 class EngineTransport(Transport):
     """The engine's messages leave through ``outgoing`` and enter through :meth:`deliver`."""
 
-    def __init__(self, outgoing: Callable[[str, Deliver], bool]) -> None:
+    def __init__(self, outgoing: Callable[[str, EngineMessage], bool]) -> None:
         super().__init__(None, None, None)
         self._outgoing = outgoing
 
@@ -44,10 +44,10 @@ class EngineTransport(Transport):
     def ready(self) -> bool:
         return True
 
-    def send(self, node: Node, message: Deliver) -> bool:
+    def send(self, node: Node, message: EngineMessage) -> bool:
         return self._outgoing(node.id, message)
 
-    def deliver(self, node: Node | None, message: Deliver) -> None:
+    def deliver(self, node: Node | None, message: EngineMessage) -> None:
         """Deliver a message to the engine as if ``node`` had sent it."""
         self._onMessageReceived(node, message)
 
@@ -88,8 +88,8 @@ class _Nodes(dict[str, Node]):
     """Maps node ids to the engine's Node objects, creating each on first use."""
 
     def __missing__(self, peer: str) -> Node:
-        made = self[peer] = Node(peer)
-        return made
+        node = self[peer] = Node(peer)
+        return node
 
 
 class Engine(SyncObj):
@@ -182,23 +182,23 @@ class Engine(SyncObj):
         return "" if leader is None else str(leader.id)
 
     @property
-    def first_own(self) -> int:
+    def noop_index(self) -> int:
         """The index of the no-op entry of the last term in which this node was leader, or 0 if it never was."""
         return int(self._SyncObj__noopIDx or 0)
 
-    def heard(self, peer: str, now: float) -> None:
+    def record_contact(self, peer: str, now: float) -> None:
         """Record a reply from the voter ``peer`` for check-quorum."""
         self._SyncObj__lastResponseTime[self.nodes[peer]] = now
 
-    def forgive(self, seconds: float, now: float) -> None:
+    def discount_pause(self, seconds: float, now: float) -> None:
         """Extend the check-quorum timers by ``seconds``, during which this node was paused and could not receive
         replies.
         """
-        answered = self._SyncObj__lastResponseTime
-        for node, when in answered.items():
-            answered[node] = min(now, when + seconds)
+        last_response = self._SyncObj__lastResponseTime
+        for node, when in last_response.items():
+            last_response[node] = min(now, when + seconds)
 
-    def holds(self, peer: str, index: int) -> None:
+    def advance_match_index(self, peer: str, index: int) -> None:
         """Raise the match index of the voter ``peer`` to ``index``."""
         node, matches = self.nodes[peer], self._SyncObj__raftMatchIndex
         matches[node] = max(matches[node], index)
@@ -220,7 +220,7 @@ class Engine(SyncObj):
         applied, commit = self.raftLastApplied, self.raftCommitIndex
         if commit > applied and self.may_apply():
             self.applying = (self.raftCurrentTerm, commit)
-            for payload, index, _ in self._journal.following(applied, commit - applied):
+            for payload, index, _ in self._journal.entries_after(applied, commit - applied):
                 if not self._apply_entry(index, payload):
                     return
                 self._SyncObj__raftLastApplied = index

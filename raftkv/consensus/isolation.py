@@ -11,35 +11,35 @@ from typing import Final
 from raftkv.consensus.core import Core
 from raftkv.consensus.replication import Replication
 
-PATIENCE_S: Final = 1.0
+ISOLATION_TIMEOUT_S: Final = 1.0
 """How long a node must lack a majority to count as isolated. A longer election timeout takes precedence."""
 
 
-class Isolation:
+class IsolationDetector:
     """Tracks whether this node is isolated. :meth:`update` is called on every tick."""
 
     def __init__(self, core: Core, replication: Replication) -> None:
         self._core = core
         self._replication = replication
-        self._met = False
+        self._had_leader = False
         """Whether this node has ever known a leader."""
         self._since: float | None = None
-        self.hopeless = False
+        self.is_isolated = False
 
-    def look(self, leader: str) -> bool:
+    def update(self, leader: str) -> bool:
         """Update the state, given the current leader (empty if unknown). Return True if this node just became
         isolated.
         """
-        core, before = self._core, self.hopeless
-        if leader or not self._met:
-            self._met = self._met or bool(leader)
-            self._since, self.hopeless = None, False
+        core, before = self._core, self.is_isolated
+        if leader or not self._had_leader:
+            self._had_leader = self._had_leader or bool(leader)
+            self._since, self.is_isolated = None, False
             return False
-        heard = 1 + sum(map(self._replication.is_alive, core.peers))
-        if 2 * heard > len(core.peers) + 1:
-            self._since, self.hopeless = None, False
+        reachable = 1 + sum(map(self._replication.is_alive, core.peers))
+        if 2 * reachable > len(core.peers) + 1:
+            self._since, self.is_isolated = None, False
             return False
         now = core.monotonic()
         self._since = now if self._since is None else self._since
-        self.hopeless = now - self._since >= max(PATIENCE_S, core.timing.election_max_s)
-        return self.hopeless and not before
+        self.is_isolated = now - self._since >= max(ISOLATION_TIMEOUT_S, core.timing.election_max_s)
+        return self.is_isolated and not before

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol, overload
 
 from pysyncobj.journal import Journal
 
-from raftkv.consensus.messages import Entry
+from raftkv.consensus.transport.messages import Entry
 from raftkv.errors import InvariantError
 
 SLICE_ENTRIES_MAX = 64
@@ -97,7 +97,7 @@ class JournalAdapter(Journal):
         self.log = log
         self.view_first = log.first_index
         self.first_kept: Callable[[], int] = lambda: NOTHING_KEPT
-        """Returns the first index that compaction must retain (:mod:`raftkv.consensus.compaction`)."""
+        """Returns the first index that compaction must retain (:mod:`raftkv.consensus.snapshots.compaction`)."""
         self._first: Entry = (b"", -1, -1)
         self._commit_at_start = max(snapshot_index, 1)
         self.on_control_entry: Callable[[int, bytes], None] = _ignore
@@ -127,7 +127,7 @@ class JournalAdapter(Journal):
             return log.entry(log.last_index + 1 + item)
         return self._first_entry() if item == 0 else log.entry(self.view_first + item)
 
-    def following(self, index: int, count: int) -> list[Entry]:
+    def entries_after(self, index: int, count: int) -> list[Entry]:
         """Return up to ``count`` entries after ``index``, limited to one slice."""
         if count == 1:
             return [self.log.entry(index + 1)]

@@ -11,17 +11,17 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import TimeoutNow
+from raftkv.consensus.transport.messages import TimeoutNow
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.consensus.lease import Lease
+    from raftkv.consensus.reads.lease import Lease
     from raftkv.consensus.replication import Replication
 
 Done = Callable[[RaftKVError | None], None]
 
 
-class Transfer:
+class LeadershipTransfer:
     """Runs leadership transfers, one at a time."""
 
     def __init__(self, core: Core, replication: Replication, lease: Lease) -> None:
@@ -30,9 +30,9 @@ class Transfer:
         self._lease = lease
         self.target = ""
         """The intended new leader; empty when no transfer is in progress."""
-        self._committed = True
+        self._wait_for_commit = True
         self._deadline = 0.0
-        self._asked = -1e9
+        self._timeout_now_sent_at = -1e9
         self._waiting: list[Done] = []
 
     def best_successor(self) -> str:
@@ -64,11 +64,11 @@ class Transfer:
             self._waiting.append(done)
             if not self.target:
                 self.target = target
-                self._committed = committed
+                self._wait_for_commit = committed
                 # A leader with a stalled disk cannot learn of its successor, so it holds back writes until check-quorum
                 # makes it step down.
                 self._deadline = core.monotonic() + core.timing.election_max_s * (1 if committed else 2)
-                self._asked = -1e9
+                self._timeout_now_sent_at = -1e9
             core.changed = True
 
     def tick(self) -> None:
@@ -81,18 +81,20 @@ class Transfer:
         core = self._core
         now = core.monotonic()
         if core.halted:
-            self._end(NodeStoppedError(core.halted))
+            self._finish(NodeStoppedError(core.halted))
         elif not core.is_leader:
             # After stepping down, the engine learns of the new leader a moment later.
             if core.engine.leader_id:
-                self._end(None)
+                self._finish(None)
             elif now > self._deadline:
-                self._end(NoLeaderError("this node has stepped down, and knows no other leader yet"))
+                self._finish(NoLeaderError("this node has stepped down, and knows no other leader yet"))
         elif now > self._deadline:
-            self._end(NoLeaderError(f"{self.target} did not take over in time; this node remains the leader", code="ERR"))
-        elif now - self._asked >= core.timing.heartbeat_s and self._is_ready():
-            self._asked = now
-            self._lease.give_up()
+            self._finish(
+                NoLeaderError(f"{self.target} did not take over in time; this node remains the leader", code="ERR")
+            )
+        elif now - self._timeout_now_sent_at >= core.timing.heartbeat_s and self._is_ready():
+            self._timeout_now_sent_at = now
+            self._lease.revoke_for_term()
             core.wire.send(self.target, TimeoutNow(core.term))
 
     def _is_ready(self) -> bool:
@@ -100,9 +102,9 @@ class Transfer:
         progress = self._replication.progress.get(self.target)
         last = core.log.last_index
         holds_all = progress is not None and progress.match_index == last
-        return holds_all and (last == core.committed or not self._committed)
+        return holds_all and (last == core.committed or not self._wait_for_commit)
 
-    def _end(self, error: RaftKVError | None) -> None:
+    def _finish(self, error: RaftKVError | None) -> None:
         self.target = ""
         waiting, self._waiting = self._waiting, []
         for done in waiting:

@@ -12,19 +12,18 @@ from threading import Event, Thread
 from typing import Final, Protocol
 
 from persistence.apply_progress import ApplyProgress
-from raftkv.clock import Clock
-from raftkv.consensus.aside import on_a_thread
-from raftkv.consensus.compaction import Compaction
-from raftkv.consensus.configuration import Configuration, Member
+from raftkv.consensus.background import run_in_background
 from raftkv.consensus.core import Timing
 from raftkv.consensus.journal import WriteAheadLog
-from raftkv.consensus.links import Introduction, Links, PeerInfo
-from raftkv.consensus.messages import Application, Message
+from raftkv.consensus.membership.configuration import Configuration, Member
 from raftkv.consensus.outcomes import Cause
-from raftkv.consensus.rebuild import Machine
+from raftkv.consensus.repair.rebuild import Machine
 from raftkv.consensus.replica import Replica
-from raftkv.consensus.snapshot_sender import Info
-from raftkv.consensus.snapshots import Store, Writer
+from raftkv.consensus.snapshots.compaction import CompactionPolicy
+from raftkv.consensus.snapshots.manager import Store, Writer
+from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
+from raftkv.consensus.transport.messages import Application, Message
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
@@ -37,11 +36,12 @@ from raftkv.replicator import (
     ReplicationStatus,
     Report,
 )
+from raftkv.util.clock import Clock
 
 TICKS_PER_HEARTBEAT: Final = 5
 COMMIT_NOTICE_S: Final = 0.002
 """The delay before the leader announces a new commit index that no append has carried to the followers."""
-NOT_MET: Final = PeerInfo()
+UNKNOWN_PEER: Final = PeerInfo()
 
 
 class CommittedLog(WriteAheadLog, Protocol):
@@ -62,14 +62,14 @@ class RaftNode:
     """The write failure of another log on this node, if that caused the halt."""
     on_log_failed: Callable[[Exception], None] | None = None
     """Called once, after the replica has stopped because its log cannot be written."""
-    _told_commit = 0
+    _announced_commit = 0
     """The commit index that has been announced to every reachable follower."""
-    _told_attempt = 0.0
+    _reported_attempt = 0.0
     _tick_scheduled = _reads_scheduled = _stopped = False
 
     def __init__(
         self,
-        me: Introduction,
+        me: NodeIdentity,
         first: Configuration,
         *,
         known: dict[str, str],
@@ -83,7 +83,7 @@ class RaftNode:
         loaded: Info | None,
         clock: Clock,
         timing: Timing,
-        compaction: Compaction,
+        compaction: CompactionPolicy,
         snapshot_file: str,
         report: Report,
         progress: ApplyProgress | None = None,
@@ -118,7 +118,7 @@ class RaftNode:
             timing=timing,
             compaction=compaction,
             snapshot_file=snapshot_file,
-            aside=on_a_thread,
+            background=run_in_background,
             progress=progress,
         )
         self._connect()
@@ -133,19 +133,19 @@ class RaftNode:
         self._commit_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._snapshot_waiters: deque[Callable[[int, RaftKVError | None], None]] = deque()
-        self._reported_halt = self._snapshot_trouble = ""
-        self._pulse_ends = Event()
+        self._reported_halt = self._snapshot_error = ""
+        self._stop_heartbeats = Event()
 
     def _connect(self) -> None:
         """Connect the callbacks of the links, the replica and this node."""
-        self.links.gate = membership = self.replica.membership
+        self.links.admission = membership = self.replica.membership
         self.links.on_message = self._on_message
         self.links.on_link = self._on_link
-        self.links.on_inbound = self._tell_of_link
+        self.links.on_inbound = self._notify_link
         self.links.on_bytes = self._on_bytes
         membership.on_change = self._on_configuration
-        membership.on_stranger = self.links.drop
-        membership.on_hindrance = self._on_hindrance
+        membership.on_peer_rejected = self.links.drop
+        membership.on_readmission_blocked = self._on_readmission_blocked
         self.replica.replication.on_left = self._set_members
         self._set_members()
         self.replica.on_leader_change = self._on_leader_change
@@ -156,7 +156,7 @@ class RaftNode:
         self.replica.state_repair.on_repaired.append(self._on_repaired)
 
     # ------------------------------------------------------------ lifecycle
-    async def start(self, worked_s: Callable[[], float]) -> None:
+    async def start(self, cpu_time: Callable[[], float]) -> None:
         """Run the first tick, which adopts the snapshot, then listen and dial. Raises OSError if the address is in use.
 
         ``cpu_time`` returns the event loop thread's CPU time, and is called from the heartbeat thread.
@@ -168,7 +168,7 @@ class RaftNode:
         def durable(_sequence: int) -> None:
             # The event loop rarely needs waking: a follower replies from this thread, and a leader's sync usually
             # finishes before its followers reply.
-            if not durability.let_go(self.links.send_beside) or core.awaits_disk:
+            if not durability.release_replies(self.links.send_threadsafe) or core.awaits_disk:
                 loop.call_soon_threadsafe(self._on_durable)
 
         def failed(_error: Exception) -> None:
@@ -178,18 +178,18 @@ class RaftNode:
         self.replica.tick()
         await self.links.start(*self._listen)
         self._on_timer()
-        Thread(target=self._keep_pulse, args=(worked_s,), name="pulse", daemon=True).start()
+        Thread(target=self._run_heartbeats, args=(cpu_time,), name="pulse", daemon=True).start()
 
-    def _keep_pulse(self, worked_s: Callable[[], float]) -> None:
-        while not self._pulse_ends.wait(self._timing.heartbeat_s):
-            self.replica.pulse.beat(worked_s(), self.links.send_beside)
+    def _run_heartbeats(self, cpu_time: Callable[[], float]) -> None:
+        while not self._stop_heartbeats.wait(self._timing.heartbeat_s):
+            self.replica.heartbeat.beat(cpu_time(), self.links.send_threadsafe)
 
     async def stop(self) -> None:
         """Close the links and the log. Call :meth:`transfer_leadership` first, or the peers wait for an election
         timeout.
         """
         self._stopped = True
-        self._pulse_ends.set()
+        self._stop_heartbeats.set()
         for timer in (self._timer, self._commit_timer):
             if timer is not None:
                 timer.cancel()
@@ -207,9 +207,9 @@ class RaftNode:
     def _schedule_tick(self) -> None:
         if not self._tick_scheduled and self._loop is not None:
             self._tick_scheduled = True
-            self._loop.call_soon(self._take_turn)
+            self._loop.call_soon(self._process_batch)
 
-    def _take_turn(self) -> None:
+    def _process_batch(self) -> None:
         """Process the messages of one event loop iteration. Usually they only advance the commit index.
 
         Requests that clients send after their replies are read before the next entry is built, so they join that entry.
@@ -242,21 +242,28 @@ class RaftNode:
             if core.halted != self._reported_halt:
                 self._reported_halt = core.halted
                 self._report.error("node stopped serving", reason=core.halted)
-            self._tell_snapshot_waiters(0, NodeStoppedError(core.halted))  # no further tick will see the snapshot finish
+            self._notify_snapshot_waiters(
+                0, NodeStoppedError(core.halted)
+            )  # no further tick will see the snapshot finish
             failure = core.log.failed or self._log_failure
             if failure is not None and self.on_log_failed is not None:
-                tell, self.on_log_failed = self.on_log_failed, None
-                tell(failure)
+                notify, self.on_log_failed = self.on_log_failed, None
+                notify(failure)
             return
         if replica.has_more_to_do:
             self._schedule_tick()  # a long replay proceeds in slices, so that other work can run
-        self._plan_notice()
+        self._schedule_commit_notice()
 
-    def _plan_notice(self) -> None:
+    def _schedule_commit_notice(self) -> None:
         """Schedule an announcement of a new commit index, which followers need before they can serve the entries."""
         core = self.replica.core
         commit = core.committed
-        if commit != self._told_commit and self._commit_timer is None and core.is_leader and self._loop is not None:
+        if (
+            commit != self._announced_commit
+            and self._commit_timer is None
+            and core.is_leader
+            and self._loop is not None
+        ):
             self._commit_timer = self._loop.call_later(COMMIT_NOTICE_S, self._announce_commit, commit)
 
     def _announce_commit(self, commit: int) -> None:
@@ -264,31 +271,31 @@ class RaftNode:
         self._commit_timer = None
         replication = self.replica.replication
         if self.replica.core.is_leader:
-            if not replication.has_told(commit):
+            if not replication.has_announced(commit):
                 replication.announce_commit()
-            if replication.has_told(commit):
-                self._told_commit = commit
-            self._plan_notice()
+            if replication.has_announced(commit):
+                self._announced_commit = commit
+            self._schedule_commit_notice()
 
     def _on_message(self, peer: str, message: Message) -> None:
         self.replica.receive(peer, message)
         if self.replica.core.wants_tick:
             self._schedule_tick()
-        self._plan_notice()
+        self._schedule_commit_notice()
 
     def _on_bytes(self, peer: str) -> None:
         """Treat any data from ``peer`` as evidence that it is alive."""
-        self.replica.replication.heard_from(peer)
+        self.replica.replication.record_contact(peer)
 
     def _on_link(self, peer: str, up: bool) -> None:
         if up:
             self.replica.replication.link_up(peer)
         else:
             self.replica.replication.link_down(peer)
-        self._tell_of_link(peer, up)
+        self._notify_link(peer, up)
         self._schedule_tick()
 
-    def _tell_of_link(self, peer: str, up: bool) -> None:
+    def _notify_link(self, peer: str, up: bool) -> None:
         for listener in self.on_link:
             listener(peer, up)
 
@@ -297,23 +304,27 @@ class RaftNode:
             self.replica.on_durable()
             if self.replica.core.wants_tick:
                 self._schedule_tick()
-            self._plan_notice()
+            self._schedule_commit_notice()
 
-    def _on_hindrance(self, reason: str) -> None:
+    def _on_readmission_blocked(self, reason: str) -> None:
         self._report.warning("a damaged member cannot be readmitted", reason=reason)
 
     def _on_configuration(self, configuration: Configuration) -> None:
-        self._report.info("members", members=configuration.listed(), index=configuration.index)
+        self._report.info("members", members=configuration.describe_members(), index=configuration.index)
         self._set_members()
 
     def _set_members(self) -> None:
         """Maintain links to all other members, and to removed members that have not yet learned of their removal."""
         me = self.me.node_id
-        members = {one.node_id: one.address for one in self.replica.membership.latest.members if one.node_id != me}
+        members = {
+            member.node_id: member.address for member in self.replica.membership.latest.members if member.node_id != me
+        }
         for peer in self.replica.replication.leaving:
             members.setdefault(peer, "")
         if self.me.former and not members:
-            members = self._known  # the member list was lost with the log, and the peers may not know this node's address
+            members = (
+                self._known
+            )  # the member list was lost with the log, and the peers may not know this node's address
         self.links.set_members(members)
 
     def _on_leader_change(self, leader: str) -> None:
@@ -323,19 +334,21 @@ class RaftNode:
 
     def _on_snapshot(self, index: int, success: bool) -> None:
         snapshots = self.replica.snapshots
-        if snapshots.started != self._told_attempt:  # otherwise nothing was applied since the last snapshot, so none was written
-            self._told_attempt = snapshots.started
+        if (
+            snapshots.started != self._reported_attempt
+        ):  # otherwise nothing was applied since the last snapshot, so none was written
+            self._reported_attempt = snapshots.started
             size = snapshots.newest.size_bytes if success and snapshots.newest is not None else 0
             for listener in self.on_snapshot:
                 listener(index, size, self._clock.monotonic() - snapshots.started)
         reason = "" if success else snapshots.failure
         error = None if success else NoLeaderError(f"the snapshot could not be written: {reason}", code="ERR")
-        if reason not in {"", self._snapshot_trouble}:  # retries with the same error are not logged
+        if reason not in {"", self._snapshot_error}:  # retries with the same error are not logged
             self._report.warning("snapshot failed, and will be tried again", index=index, reason=reason)
-        self._snapshot_trouble = reason
-        self._tell_snapshot_waiters(index if success else 0, error)
+        self._snapshot_error = reason
+        self._notify_snapshot_waiters(index if success else 0, error)
 
-    def _tell_snapshot_waiters(self, index: int, error: RaftKVError | None) -> None:
+    def _notify_snapshot_waiters(self, index: int, error: RaftKVError | None) -> None:
         waiters, self._snapshot_waiters = self._snapshot_waiters, deque()
         for waiter in waiters:
             waiter(index, error)
@@ -379,7 +392,7 @@ class RaftNode:
             return None
         if self.replica.membership.latest.get(self.me.node_id) is None:
             return NoLeaderError(halted or "this node is no member of the cluster yet; nothing was done")
-        if self.replica.isolation.hopeless and not halted:
+        if self.replica.isolation.is_isolated and not halted:
             return Cause.WAIT_HOPELESS.error()
         return NodeStoppedError(halted) if halted else None
 
@@ -413,7 +426,7 @@ class RaftNode:
 
         def cut() -> None:
             before = log.bytes_on_disk
-            self.replica.cut_log()
+            self.replica.compact_log()
             self.replica.syncing.wait(0, lambda failed: synced(before, failed))
 
         def synced(before: int, error: RaftKVError | None) -> None:
@@ -431,7 +444,7 @@ class RaftNode:
         self._log_failure = self._log_failure or log_failure
         self._schedule_tick()
 
-    def hears(self, peer: str) -> bool:
+    def is_alive(self, peer: str) -> bool:
         """Return whether ``peer`` has sent anything recently."""
         return self.replica.replication.is_alive(peer)
 
@@ -469,8 +482,8 @@ class RaftNode:
             failed_index=replica.apply_recovery.paused_at,
             waiting_for=tuple(replica.apply_recovery.waiting_for),
             leader_changes=replica.leader_changes,
-            voter=core.votes,
-            is_member=own is not None and core.is_own(own.disk),
+            voter=core.is_voter,
+            is_member=own is not None and core.is_own_disk(own.disk),
             disk=self.me.disk,
             promote=own is not None and own.promote,
             replaces="" if own is None else own.replaces,
@@ -478,7 +491,7 @@ class RaftNode:
             repairing="" if core.halted else replica.membership.repairing,
             configuration_index=configuration.index,
             changing=replica.membership.busy,
-            peers={one.node_id: self._peer_status(one) for one in configuration.members if one is not own},
+            peers={member.node_id: self._peer_status(member) for member in configuration.members if member is not own},
         )
 
     def _saving_s(self) -> float:
@@ -500,7 +513,7 @@ class RaftNode:
 
     def _peer_status(self, member: Member) -> PeerStatus:
         peer = member.node_id
-        replica, info = self.replica, self.links.info.get(peer, NOT_MET)
+        replica, info = self.replica, self.links.info.get(peer, UNKNOWN_PEER)
         progress = replica.replication.progress.get(peer) if replica.core.is_leader else None
         contact = replica.replication.contact.get(peer)
         return PeerStatus(

@@ -19,20 +19,32 @@ from typing import Any, Final
 from persistence.apply_progress import ApplyProgress
 from persistence.errors import LogFailedError
 from raftkv.consensus import seams
-from raftkv.consensus.aborts import ABORT
 from raftkv.consensus.appends import AppendGuard
-from raftkv.consensus.apply_recovery import ApplyPausedError, ApplyRecovery
-from raftkv.consensus.compaction import Compaction, Retention
-from raftkv.consensus.configuration import CONFIGURATION, Configuration, unwrap
 from raftkv.consensus.core import Core, Timing, Wire
 from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.engine import Deliver, Engine, EngineTransport, configuration
-from raftkv.consensus.isolation import Isolation
+from raftkv.consensus.engine import Engine, EngineMessage, EngineTransport, configuration
+from raftkv.consensus.heartbeat import HeartbeatThread
+from raftkv.consensus.isolation import IsolationDetector
 from raftkv.consensus.journal import REGULAR, JournalAdapter, WriteAheadLog
-from raftkv.consensus.leadership import Transfer
-from raftkv.consensus.membership import Membership
-from raftkv.consensus.messages import (
+from raftkv.consensus.leadership import LeadershipTransfer
+from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
+from raftkv.consensus.membership.manager import Membership
+from raftkv.consensus.outcomes import Cause
+from raftkv.consensus.reads.read_index import ReadIndex
+from raftkv.consensus.repair.aborts import ABORT
+from raftkv.consensus.repair.apply_recovery import ApplyPausedError, ApplyRecovery
+from raftkv.consensus.repair.rebuild import Machine
+from raftkv.consensus.repair.state_repair import StateRepair
+from raftkv.consensus.repair.verification import DigestVerifier
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshots.compaction import CompactionPolicy, Retention
+from raftkv.consensus.snapshots.manager import Snapshots, Store, Writer, describe_log_gap
+from raftkv.consensus.snapshots.receiver import BackgroundRunner, run_inline
+from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.stall import StallGuard
+from raftkv.consensus.syncing import SyncWaiters
+from raftkv.consensus.transport.messages import (
     REPAIR_TERM,
     AppendEntries,
     AppendReply,
@@ -56,18 +68,6 @@ from raftkv.consensus.messages import (
     TimeoutNow,
     Vote,
 )
-from raftkv.consensus.outcomes import Cause
-from raftkv.consensus.pulse import Pulse
-from raftkv.consensus.reads import ReadIndex
-from raftkv.consensus.rebuild import Machine
-from raftkv.consensus.replication import Replication
-from raftkv.consensus.snapshot_receiver import Aside, at_once
-from raftkv.consensus.snapshot_sender import Info
-from raftkv.consensus.snapshots import Snapshots, Store, Writer, begins_late
-from raftkv.consensus.stall import StallGuard
-from raftkv.consensus.state_repair import StateRepair
-from raftkv.consensus.syncing import Syncing
-from raftkv.consensus.verification import DigestVerifier
 from raftkv.errors import RaftKVError
 
 Applied = Callable[[object, RaftKVError | None], None]
@@ -120,16 +120,16 @@ class Replica:
         wall_ms: Callable[[], int],
         rng: Random,
         timing: Timing,
-        compaction: Compaction,
+        compaction: CompactionPolicy,
         snapshot_file: str,
-        aside: Aside = at_once,
+        background: BackgroundRunner = run_inline,
         progress: ApplyProgress | None = None,
     ) -> None:
         """``first`` is the bootstrap configuration, used until the log or a snapshot provides another.
 
-        ``disk`` and ``address`` are this node's disk id and peer address (see :mod:`raftkv.consensus.configuration`). A
+        ``disk`` and ``address`` are this node's disk id and peer address (see :mod:`raftkv.consensus.membership.configuration`). A
         node that ``waits_to_join`` has an empty ``first`` and is idle until a leader contacts it. So is a node with
-        ``former`` disk ids (:mod:`raftkv.consensus.readmission`).
+        ``former`` disk ids (:mod:`raftkv.consensus.membership.readmission`).
 
         ``machine`` either holds the snapshot ``loaded``, or is empty and gets the newest snapshot on the first tick.
 
@@ -152,21 +152,21 @@ class Replica:
         self.membership.start((newest and unwrap(newest.meta.extra)[0]) or first, log, covered)
         self.appends = AppendGuard(core, self.election, self.durability)
         self.reads = ReadIndex(core)
-        self.syncing = Syncing(core, self.reads)
-        self.snapshots = Snapshots(core, self.replication, self.membership, store, writer, machine, loaded, aside)
+        self.syncing = SyncWaiters(core, self.reads)
+        self.snapshots = Snapshots(core, self.replication, self.membership, store, writer, machine, loaded, background)
         self.retention = Retention(core, compaction, self.snapshots, self.replication)
-        self.transfer = Transfer(core, self.replication, self.reads.lease)
+        self.transfer = LeadershipTransfer(core, self.replication, self.reads.lease)
         self.stall = StallGuard(core, self.replication, self.transfer)
-        self.pulse = Pulse(core, self.election, self.replication, self.appends)
-        self.isolation = Isolation(core, self.replication)
+        self.heartbeat = HeartbeatThread(core, self.election, self.replication, self.appends)
+        self.isolation = IsolationDetector(core, self.replication)
         self._make_recovery(progress or ApplyProgress())
-        if late := begins_late(log, covered):
+        if late := describe_log_gap(log, covered):
             core.halt(late)
         self._make_engine(journal, snapshot_file if newest else None)
         self._pending: deque[_Pending] = deque()
         self._finished: list[tuple[Applied, object, RaftKVError | None]] = []
         self._compact_due, self._sync_requested = 0.0, 0
-        self._leader = self._told_leader = ""
+        self._leader = self._reported_leader = ""
         self._was_leader = False
         self._started = False
         self.leader_changes = 0
@@ -205,16 +205,16 @@ class Replica:
         journal.first_kept = self.retention.first_kept
         self.state_repair.on_repaired.append(self._fail_covered)
         membership.propose = self.propose
-        membership.hand_over = lambda: self.transfer.start("", _forget)
+        membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
         membership.on_voters = self.reads.voters_changed
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:
         if payload[0] == CONFIGURATION:
-            self.membership.appended(index, payload)
+            self.membership.on_appended(index, payload)
         self.apply_recovery.aborts.add(index, payload)
 
     def _on_truncated(self, first: int) -> None:
-        self.membership.truncated(first)
+        self.membership.on_truncated(first)
         self.apply_recovery.aborts.truncate(first)
 
     def _make_handlers(self) -> dict[type[Any], Callable[[str, Any], object]]:
@@ -251,11 +251,11 @@ class Replica:
         core = self.core
         if core.halted or not self._started:
             return
-        if peer in self.membership.strangers:
+        if peer in self.membership.rejected_peers:
             core.count("strangers_ignored")
             return
-        self.replication.heard_from(peer)
-        if self.stall.stalled and self.stall.refuses(message):
+        self.replication.record_contact(peer)
+        if self.stall.stalled and self.stall.must_drop(message):
             core.count("stalled_ignored")
             return
         handler = self._handlers.get(type(message))
@@ -278,7 +278,7 @@ class Replica:
     def tick(self) -> None:
         """Run a full step after a timer or a message: elections, commit, apply, sending and callbacks."""
         core = self.core
-        self.pulse.turn()
+        self.heartbeat.on_tick()
         core.changed = core.may_commit = False
         if core.log.failed is not None:
             core.halt(_log_failed(core.log.failed))
@@ -316,22 +316,22 @@ class Replica:
         (:meth:`DurabilityGuard.release_replies`).
         """
         if self.stall.waits_s:
-            self.stall.look()
+            self.stall.update()
         self.durability.on_durable()
         self.syncing.on_durable()
         # Clear the flag only after reading the log's state, so that a concurrent sync still sends its notification.
-        self.core.awaits_disk = self.core.alone or self.durability.awaits_disk or self.syncing.awaits_disk
-        if self.core.may_commit or self.core.alone:
+        self.core.awaits_disk = self.core.is_sole_voter or self.durability.awaits_disk or self.syncing.awaits_disk
+        if self.core.may_commit or self.core.is_sole_voter:
             self.advance()
 
     def _tick(self) -> None:
         core = self.core
-        self.stall.look()
+        self.stall.update()
         if self.stall.stalled:
             self.election.restart_timer()  # a candidate syncs its own vote, which would block the event loop
         elif self._started:
             self.election.tick()
-        if not core.alone or core.log.durable_sequence >= core.log.sequence or not self._started:
+        if not core.is_sole_voter or core.log.durable_sequence >= core.log.sequence or not self._started:
             # A sole voter's engine would commit entries that are not durable yet, so it ticks only after the log syncs.
             core.engine.commit()
             core.engine.doTick(0.0)
@@ -339,7 +339,7 @@ class Replica:
         self._started = True
         if core.journal.view_first != core.log.first_index:
             core.journal.view_first = core.log.first_index
-        self._note_leader()
+        self._track_leader()
         self.membership.tick()
         self.stall.tick()
         self.transfer.tick()
@@ -350,9 +350,9 @@ class Replica:
         self.snapshots.sender.send()
         self.snapshots.receiver.tick()
         self._expire_pending()
-        if self.isolation.look(self.leader_id):
+        if self.isolation.update(self.leader_id):
             self._fail_pending(Cause.CUT_OFF)
-            self.reads.give_up(Cause.WAIT_HOPELESS.error())
+            self.reads.fail_all(Cause.WAIT_HOPELESS.error())
         if core.monotonic() >= self._compact_due:
             self._compact_due = core.monotonic() + COMPACT_CHECK_S
             self.retention.tick()
@@ -378,7 +378,7 @@ class Replica:
             self.core.halt(f"{type(error).__name__}: {error} (at {where}, applied index {self.core.applied})")
 
     # ------------------------------------------------------------ the engine's messages
-    def _outgoing(self, peer: str, message: Deliver) -> bool:
+    def _outgoing(self, peer: str, message: EngineMessage) -> bool:
         kind = message["type"]
         if kind == "next_node_idx":
             return self.appends.send(peer, message["next_node_idx"], reset=message["reset"], success=message["success"])
@@ -432,7 +432,7 @@ class Replica:
                 return
             deadline = core.monotonic() + core.timing.request_s
             self._pending.append(_Pending(index, core.term, deadline, done))
-            core.awaits_disk |= core.alone
+            core.awaits_disk |= core.is_sole_voter
             self._guarded(self.replication.send_all)  # may read older entries from the disk
             self._request_sync()
 
@@ -501,12 +501,12 @@ class Replica:
         The engine keeps its leader until a new term begins, which never happens without a majority.
         """
         engine = self.core.engine
-        return self._known(engine.leader_id, leads=engine.is_leader)
+        return self._effective_leader(engine.leader_id, leads=engine.is_leader)
 
-    def _known(self, leader: str, *, leads: bool) -> str:
-        return "" if self.election.misses_leader and not leads else leader
+    def _effective_leader(self, leader: str, *, leads: bool) -> str:
+        return "" if self.election.leader_timed_out and not leads else leader
 
-    def _note_leader(self) -> None:
+    def _track_leader(self) -> None:
         core = self.core
         leader, leads = core.engine.leader_id, core.engine.is_leader
         if leads != self._was_leader:
@@ -517,18 +517,18 @@ class Replica:
             self.reads.leadership_changed()
             if leader:
                 self.leader_changes += 1
-        known = self._known(leader, leads=leads)
-        if known != self._told_leader:
-            self._told_leader = known
+        known = self._effective_leader(leader, leads=leads)
+        if known != self._reported_leader:
+            self._reported_leader = known
             if self.on_leader_change is not None:
-                self.on_leader_change(self._told_leader)
+                self.on_leader_change(self._reported_leader)
 
     # ------------------------------------------------------------ snapshots
     def take_snapshot(self) -> None:
         """Start a snapshot of the current state, unless one is already being written."""
         self.snapshots.request()
 
-    def cut_log(self) -> None:
+    def compact_log(self) -> None:
         """Delete the entries that the newest snapshot covers and no hold needs (:meth:`Retention.first_needed`).
 
         Like every method of this class, this must not be called from inside another call.
@@ -542,7 +542,7 @@ class Replica:
             core.log.request_sync()
 
 
-def _forget(_error: RaftKVError | None) -> None:
+def _ignore_error(_error: RaftKVError | None) -> None:
     return None
 
 
@@ -552,9 +552,9 @@ def _log_failed(error: Exception) -> str:
 
 def _where(error: BaseException) -> str:
     trace = error.__traceback__
-    place = "?"
+    location = "?"
     while trace is not None:
         code = trace.tb_frame.f_code
-        place = f"{code.co_filename.rpartition('/')[2]}:{trace.tb_lineno} {code.co_name}"
+        location = f"{code.co_filename.rpartition('/')[2]}:{trace.tb_lineno} {code.co_name}"
         trace = trace.tb_next
-    return place
+    return location

@@ -22,7 +22,7 @@ from typing import Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.durability import DurabilityGuard
-from raftkv.consensus.messages import AppendEntries, AppendReply, Heartbeat
+from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Heartbeat
 
 WINDOW_BYTES: Final = 16 * 1024 * 1024
 """The limit on bytes in flight to one follower. While its window is full, the follower gets only heartbeats."""
@@ -44,15 +44,15 @@ class Progress:
     match_index: int = 0
     probing: bool = True
     probe_sent: float = -1e9
-    floor: int = 0
+    reset_sequence: int = 0
     """Rejections of appends up to this sequence number predate the last reset and are ignored."""
-    began: int = 0
+    joined_sequence: int = 0
     """Replies to appends up to this sequence number are from the follower's previous membership and are ignored."""
-    leaves_at: int = 0
+    removed_at: int = 0
     """The index of the configuration that removes this follower, or 0. Replication continues until it sees
     that commit.
     """
-    told_at: int = 0
+    notified_sequence: int = 0
     """The sequence number of the first append that tells the follower that its removal is committed."""
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     """(last index, bytes) of each unacknowledged append."""
@@ -71,7 +71,7 @@ class Progress:
         self.in_flight_bytes = 0
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None
 
 
@@ -88,7 +88,7 @@ class Replication:
         self._down: set[str] = set()
         self.leaving: tuple[str, ...] = ()
         """Removed members that have not yet learned of their removal."""
-        self.on_left: Callable[[], None] = _nothing
+        self.on_left: Callable[[], None] = _noop
 
     # ------------------------------------------------------------ links
     def link_up(self, peer: str) -> None:
@@ -103,7 +103,7 @@ class Replication:
     def link_down(self, peer: str) -> None:
         self._down.add(peer)
 
-    def heard_from(self, peer: str) -> None:
+    def record_contact(self, peer: str) -> None:
         """Record that something arrived from ``peer``."""
         self.contact[peer] = self._core.monotonic()
 
@@ -117,15 +117,15 @@ class Replication:
             self._term = core.term
             start = core.log.last_index + 1
             now = core.monotonic()
-            self.progress = {peer: Progress(start, last_progress=now) for peer in core.others}
+            self.progress = {peer: Progress(start, last_progress=now) for peer in core.other_members}
             self.leaving = ()
-            self._durability.elected()
+            self._durability.on_elected()
         for peer, progress in self.progress.items():
             self._send(peer, progress)
         if self.leaving:
-            self._let_go()
+            self._drop_removed()
 
-    def begin_anew(self, peer: str) -> None:
+    def reset_progress(self, peer: str) -> None:
         """Discard the progress of ``peer``, because its id now belongs to a new incarnation."""
         self.progress.pop(peer, None)
 
@@ -134,33 +134,33 @@ class Replication:
         core = self._core
         if not core.is_leader or self._term != core.term:
             return
-        for peer in core.others:
+        for peer in core.other_members:
             progress = self.progress.get(peer)
-            if progress is None or progress.leaves_at:
+            if progress is None or progress.removed_at:
                 self._durability.forget(peer)
                 start = core.log.last_index + 1
-                self.progress[peer] = Progress(start, last_progress=core.monotonic(), began=self._sequence)
-        self.leaving = tuple(peer for peer in self.progress if peer not in core.others)
+                self.progress[peer] = Progress(start, last_progress=core.monotonic(), joined_sequence=self._sequence)
+        self.leaving = tuple(peer for peer in self.progress if peer not in core.other_members)
         for peer in self.leaving:
-            self.progress[peer].leaves_at = self.progress[peer].leaves_at or index
-        self._durability.pass_on_all()
+            self.progress[peer].removed_at = self.progress[peer].removed_at or index
+        self._durability.update_match_indexes()
 
-    def _let_go(self) -> None:
+    def _drop_removed(self) -> None:
         """Stop tracking removed members that are unreachable, once their removal is committed."""
         for peer in self.leaving:
-            if self._core.committed >= self.progress[peer].leaves_at and not self.is_alive(peer):
+            if self._core.committed >= self.progress[peer].removed_at and not self.is_alive(peer):
                 self._forget(peer)
 
     def _forget(self, peer: str) -> None:
         del self.progress[peer]
         self._durability.forget(peer)
-        self.leaving = tuple(one for one in self.leaving if one != peer)
+        self.leaving = tuple(item for item in self.leaving if item != peer)
         self.on_left()
 
     def is_alive(self, peer: str) -> bool:
         """Return whether ``peer`` has sent something recently and its outbound link is up."""
-        heard = self._core.monotonic() - self.contact.get(peer, -1e9) < self._core.timing.election_min_s
-        return heard and peer not in self._down
+        is_recent = self._core.monotonic() - self.contact.get(peer, -1e9) < self._core.timing.election_min_s
+        return is_recent and peer not in self._down
 
     def _send(self, peer: str, progress: Progress) -> None:
         core, log = self._core, self._core.log
@@ -168,7 +168,7 @@ class Replication:
         due = now - progress.last_sent >= core.timing.heartbeat_s
         if peer in self._down and not due:
             return
-        if progress.in_flight and now - progress.last_progress > self.patience_s(progress.in_flight_bytes):
+        if progress.in_flight and now - progress.last_progress > self.retransmit_timeout_s(progress.in_flight_bytes):
             progress.restart(
                 progress.match_index + 1
             )  # an append or reply was lost: go back to the match index, which may have been compacted
@@ -184,7 +184,7 @@ class Replication:
                 self._append(peer, progress, [], now)
             return
         while progress.next_index <= log.last_index and progress.in_flight_bytes < WINDOW_BYTES:
-            entries = self._take(progress.next_index)
+            entries = self._next_batch(progress.next_index)
             if not self._append(peer, progress, entries, now):
                 return
             due = False
@@ -193,7 +193,7 @@ class Replication:
         elif due:
             self._append(peer, progress, [], now)
 
-    def patience_s(self, size: int) -> float:
+    def retransmit_timeout_s(self, size: int) -> float:
         """Return how long ``size`` bytes may stay unacknowledged before they are resent."""
         return self._core.timing.election_max_s + size / SLOWEST_LINK_BYTES_S
 
@@ -212,7 +212,7 @@ class Replication:
         followers = tuple(self.progress.items()) if core.is_leader and self._term == core.term else ()
         return Heartbeat(self._term, self._sequence, 0), followers
 
-    def _take(self, next_index: int) -> list[tuple[bytes, int, int]]:
+    def _next_batch(self, next_index: int) -> list[tuple[bytes, int, int]]:
         log = self._core.log
         if next_index == log.last_index:
             return [log.entry(next_index)]
@@ -239,8 +239,12 @@ class Replication:
         if not sent:
             return False
         progress.sent_commit = commit
-        if progress.leaves_at and not progress.told_at and min(commit, prev + len(entries)) >= progress.leaves_at:
-            progress.told_at = self._sequence
+        if (
+            progress.removed_at
+            and not progress.notified_sequence
+            and min(commit, prev + len(entries)) >= progress.removed_at
+        ):
+            progress.notified_sequence = self._sequence
         if entries:
             if not progress.in_flight:
                 progress.last_progress = now
@@ -255,18 +259,18 @@ class Replication:
         core = self._core
         commit = int(core.engine.raftCommitIndex)
         now = core.monotonic()
-        told = False
+        sent = False
         for peer, progress in self.progress.items():
             idle = not (progress.probing or progress.needs_snapshot or progress.in_flight or peer in self._down)
             if idle and progress.sent_commit < commit and progress.next_index > core.log.first_index:
-                told |= self._append(peer, progress, [], now)
-        return told
+                sent |= self._append(peer, progress, [], now)
+        return sent
 
-    def has_told(self, commit: int) -> bool:
+    def has_announced(self, commit: int) -> bool:
         """Return whether ``commit`` has been sent to every follower that is currently accepting entries."""
         return all(
-            one.sent_commit >= commit or one.probing or one.needs_snapshot or peer in self._down
-            for peer, one in self.progress.items()
+            progress.sent_commit >= commit or progress.probing or progress.needs_snapshot or peer in self._down
+            for peer, progress in self.progress.items()
         )
 
     # ------------------------------------------------------------ replies
@@ -277,14 +281,14 @@ class Replication:
         if message.term != core.term or not core.is_leader or progress is None or self._term != core.term:
             core.count("stale_replies")
             return
-        if message.sequence <= progress.began:
+        if message.sequence <= progress.joined_sequence:
             core.count("stale_replies")
             return
-        if progress.told_at and message.sequence >= progress.told_at and message.success:
+        if progress.notified_sequence and message.sequence >= progress.notified_sequence and message.success:
             self._forget(peer)
             return
         if peer in core.peers:
-            core.engine.heard(peer, core.monotonic())
+            core.engine.record_contact(peer, core.monotonic())
         if message.reset and not message.success:
             self._reset(progress, message)
         elif message.success:
@@ -292,10 +296,10 @@ class Replication:
 
     def _reset(self, progress: Progress, message: AppendReply) -> None:
         self._core.changed = True
-        if message.sequence <= progress.floor:
+        if message.sequence <= progress.reset_sequence:
             self._core.count("stale_resets")
             return
-        progress.floor = self._sequence
+        progress.reset_sequence = self._sequence
         if message.next_index <= progress.match_index:
             # The follower reports less than it acknowledged: a wiped or corrupted disk under the same identity. This
             # leader keeps probing at the acknowledged index and is rejected. The next leader starts afresh and backs
@@ -321,4 +325,4 @@ class Replication:
         flight = progress.in_flight
         while flight and flight[0][0] <= acked:
             progress.in_flight_bytes -= flight.popleft()[1]
-        self._durability.acknowledged(peer, acked)
+        self._durability.on_acknowledged(peer, acked)

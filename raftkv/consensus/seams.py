@@ -53,7 +53,7 @@ READ: Final = {
 }
 """Engine attributes that this package reads."""
 
-OF_THE_TRANSPORT: Final = {
+TRANSPORT_METHODS: Final = {
     "_onMessageReceived": "a message for the engine",
     "_onNodeConnected": "a member can be reached",
 }
@@ -76,7 +76,7 @@ def check() -> None:
     missing = [name for name in (*OVERRIDDEN, *CALLED) if not hasattr(SyncObj, name)]
     attributes = SyncObj.__init__.__code__.co_names  # assigned in __init__, so no instance is needed
     missing += {name for name in (*REPLACED, *READ) if name not in attributes}
-    missing += [name for name in OF_THE_TRANSPORT if not hasattr(Transport, name)]
+    missing += [name for name in TRANSPORT_METHODS if not hasattr(Transport, name)]
     missing += [name for name in GLOBALS if not hasattr(syncobj, name)]
     if missing:
         msg = f"pysyncobj {VERSION} at {pysyncobj.__file__} lacks {', '.join(sorted(missing))}"

@@ -18,25 +18,25 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.consensus.core import Core
-from raftkv.consensus.messages import PreVote, PreVoteGranted, RequestVote, SnapshotChunk, TimeoutNow, Vote
+from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, SnapshotChunk, TimeoutNow, Vote
 
 if TYPE_CHECKING:
-    from raftkv.consensus.leadership import Transfer
+    from raftkv.consensus.leadership import LeadershipTransfer
     from raftkv.consensus.replication import Replication
     from raftkv.errors import RaftKVError
 
-LOOK_S_MAX: Final = 0.2
+CHECK_GAP_S_MAX: Final = 0.2
 """The most time between two checks that counts as waiting for the disk, in case this process was itself paused."""
-REST_S: Final = 5.0
+COOLDOWN_S: Final = 5.0
 """The cooldown after an election or a transfer attempt, so that leadership does not bounce between two slow disks."""
-NEED_THE_DISK: Final = frozenset({RequestVote, Vote, PreVote, PreVoteGranted, TimeoutNow, SnapshotChunk})
+BLOCKING_MESSAGES: Final = frozenset({RequestVote, Vote, PreVote, PreVoteGranted, TimeoutNow, SnapshotChunk})
 """Messages that cause a synchronous write, or could make this node the leader."""
 
 
 class StallGuard:
     """Detects a stalled log, transfers leadership, and drops messages whose handling would block on the disk."""
 
-    def __init__(self, core: Core, replication: Replication, transfer: Transfer) -> None:
+    def __init__(self, core: Core, replication: Replication, transfer: LeadershipTransfer) -> None:
         self._core = core
         self._replication = replication
         self._transfer = transfer
@@ -44,46 +44,46 @@ class StallGuard:
         self.waits_s = 0.0
         """How long the tracked write has been observed waiting to become durable."""
         self._waits_for = 0
-        self._holds = 0
-        self._looked = core.monotonic()
-        self._led = False
+        self._stalled_index = 0
+        self._checked_at = core.monotonic()
+        self._was_leader = False
         self._not_before = 0.0
 
-    def look(self) -> None:
+    def update(self) -> None:
         """Update the stall timer, after a tick or a log sync."""
         core, log = self._core, self._core.log
         now = core.monotonic()
-        passed, self._looked = min(now - self._looked, LOOK_S_MAX), now
+        passed, self._checked_at = min(now - self._checked_at, CHECK_GAP_S_MAX), now
         if log.durable_sequence < self._waits_for:
             self.waits_s += passed
         else:
             self.waits_s = 0.0
             self._waits_for = log.sequence if log.sequence > log.durable_sequence else 0
-            self._holds = log.last_index
+            self._stalled_index = log.last_index
         self.stalled = 0.0 < core.timing.stall_s <= self.waits_s
 
     def tick(self) -> None:
         """On a stalled leader, transfer leadership to a voter that holds the stalled entries, unless in cooldown."""
         core = self._core
         now, leads = core.monotonic(), core.is_leader
-        if leads and not self._led:
-            self._not_before = now + REST_S
-        self._led = leads
+        if leads and not self._was_leader:
+            self._not_before = now + COOLDOWN_S
+        self._was_leader = leads
         if not (self.stalled and leads) or self._transfer.target or now < self._not_before:
             return
-        self._not_before = now + REST_S
+        self._not_before = now + COOLDOWN_S
         progress = self._replication.progress
         successor = self._transfer.best_successor()
-        if not successor or progress[successor].match_index < self._holds:
+        if not successor or progress[successor].match_index < self._stalled_index:
             core.count("stalled_without_successor")
             return
         core.count("stalled_hand_overs")
-        self._transfer.start(successor, _forget, committed=False)
+        self._transfer.start(successor, _ignore_error, committed=False)
 
-    def refuses(self, message: Any) -> bool:
+    def must_drop(self, message: Any) -> bool:
         """Return whether ``message`` must be dropped while the disk is stalled."""
-        return type(message) in NEED_THE_DISK or getattr(message, "term", 0) > self._core.term
+        return type(message) in BLOCKING_MESSAGES or getattr(message, "term", 0) > self._core.term
 
 
-def _forget(_error: RaftKVError | None) -> None:
+def _ignore_error(_error: RaftKVError | None) -> None:
     return None

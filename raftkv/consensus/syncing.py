@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.outcomes import Cause
-from raftkv.consensus.reads import ReadIndex
+from raftkv.consensus.reads.read_index import ReadIndex
 from raftkv.errors import RaftKVError
 
 WAITING_MAX: Final = 10_000
@@ -22,7 +22,7 @@ WAITING_MAX: Final = 10_000
 Synced = Callable[[RaftKVError | None], None]
 
 
-class Syncing:
+class SyncWaiters:
     """The queue of requests waiting for an fsync, oldest first."""
 
     def __init__(self, core: Core, reads: ReadIndex) -> None:

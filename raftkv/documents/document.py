@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftkv.documents import text
-from raftkv.documents.sizes import block, own_bytes
+from raftkv.documents.sizes import block, shallow_size
 from raftkv.errors import CommandError
 
 TYPE_NAME: Final = "ReJSON-RL"
 """The type name that TYPE returns and that RDB files use for the RedisJSON module type."""
 SHORT_BYTES_MAX: Final = 1024
-GONE: Final = object()
+ABSENT: Final = object()
 """A sentinel for a value that does not exist or is to be deleted."""
 
 _TEXT, _TREE = b"t", b"T"
@@ -33,101 +33,101 @@ class Edit:
     list.
     """
 
-    holder: Any
+    container: Any
     step: str | int | slice
     value: Any
     depth: int
     """The number of arrays and objects that enclose the value."""
 
-    def turn(self) -> tuple[int, int]:
+    def sort_key(self) -> tuple[int, int]:
         """Order edits deepest first and arrays from the end, so that no edit shifts or removes the target of a later
         edit.
         """
         return -self.depth, -self.step if isinstance(self.step, int) else 0
 
-    def present(self) -> Any:
+    def current_value(self) -> Any:
         """Return the value currently at the target, or ABSENT."""
-        return self.holder.get(self.step, GONE) if type(self.step) is str else self.holder[self.step]
+        return self.container.get(self.step, ABSENT) if type(self.step) is str else self.container[self.step]
 
     def put(self, value: Any) -> None:
         """Store ``value`` at the target, or delete the target if ``value`` is ABSENT."""
-        if value is GONE:
-            del self.holder[self.step]
+        if value is ABSENT:
+            del self.container[self.step]
         else:
-            self.holder[self.step] = value
+            self.container[self.step] = value
 
 
 class _Tree:
     """A parsed document that tracks its own memory use. Member names are interned and shared between objects."""
 
-    __slots__ = ("_bytes", "_names", "_strings", "_uses", "box")
+    __slots__ = ("_bytes", "_names", "_refcounts", "_strings", "box")
 
     def __init__(self, root: Any) -> None:
         self._bytes = _TREE_BYTES
         self._strings = 0
         self._names: dict[str, str] = {}
-        self._uses: dict[str, int] = {}
+        self._refcounts: dict[str, int] = {}
         self.box = [self._adopt(root)]
 
     @property
     def memory(self) -> int:
-        return self._bytes + 2 * own_bytes(self._names)
+        return self._bytes + 2 * shallow_size(self._names)
 
     @property
     def strings(self) -> int:
         return self._strings + len(self._names)
 
     def apply(self, edit: Edit) -> None:
-        old, before = edit.present(), own_bytes(edit.holder)
+        old, before = edit.current_value(), shallow_size(edit.container)
         if type(edit.step) is slice:
-            edit.put([self._adopt(one) for one in edit.value])
-            for one in old:
-                self._release(one)
+            edit.put([self._adopt(item) for item in edit.value])
+            for item in old:
+                self._release(item)
         else:
-            if type(edit.step) is str and old is GONE:
-                edit.step = self._use(edit.step)
-            elif type(edit.step) is str and edit.value is GONE:
-                self._forget(edit.step)
+            if type(edit.step) is str and old is ABSENT:
+                edit.step = self._intern_name(edit.step)
+            elif type(edit.step) is str and edit.value is ABSENT:
+                self._release_name(edit.step)
             edit.put(self._adopt(edit.value))
             self._release(old)
-        self._bytes += own_bytes(edit.holder) - before
+        self._bytes += shallow_size(edit.container) - before
 
     def _adopt(self, value: Any) -> Any:
         """Return a deep copy of ``value`` and add its size to the total."""
-        self._bytes += own_bytes(value)
+        self._bytes += shallow_size(value)
         if type(value) is dict:
-            return {self._use(name): self._adopt(one) for name, one in value.items()}
+            return {self._intern_name(name): self._adopt(item) for name, item in value.items()}
         if type(value) is list:
-            return [self._adopt(one) for one in value].copy()  # copy() drops the list's spare capacity
+            return [self._adopt(item) for item in value].copy()  # copy() drops the list's spare capacity
         if type(value) is str and len(value) > 1:
             self._strings += 1
         return value
 
     def _release(self, value: Any) -> None:
-        self._bytes -= own_bytes(value)
+        self._bytes -= shallow_size(value)
         if type(value) is dict:
-            for name, one in value.items():
-                self._forget(name)
-                self._release(one)
+            for name, item in value.items():
+                self._release_name(name)
+                self._release(item)
         elif type(value) is list:
-            for one in value:
-                self._release(one)
+            for item in value:
+                self._release(item)
         elif type(value) is str and len(value) > 1:
             self._strings -= 1
 
-    def _use(self, name: str) -> str:
-        if name in self._uses:
-            self._uses[name] += 1
+    def _intern_name(self, name: str) -> str:
+        if name in self._refcounts:
+            self._refcounts[name] += 1
             return self._names[name]
-        self._names[name], self._uses[name] = name, 1
-        self._bytes += own_bytes(name)
+        self._names[name], self._refcounts[name] = name, 1
+        self._bytes += shallow_size(name)
         return name
 
-    def _forget(self, name: str) -> None:
-        self._uses[name] -= 1
-        if not self._uses[name]:
-            del self._names[name], self._uses[name]
-            self._bytes -= own_bytes(name)
+    def _release_name(self, name: str) -> None:
+        self._refcounts[name] -= 1
+        if not self._refcounts[name]:
+            del self._names[name], self._refcounts[name]
+            self._bytes -= shallow_size(name)
 
 
 def _form_of(root: Any) -> bytes | _Tree:
@@ -179,7 +179,7 @@ class Document:
     def apply(self, box: list[Any], edits: Sequence[Edit]) -> None:
         """Apply edits that were computed against ``box``. Each edit must have a distinct target."""
         if len(edits) > 1:
-            edits = sorted(edits, key=Edit.turn)
+            edits = sorted(edits, key=Edit.sort_key)
         if isinstance(self._form, bytes):
             for edit in edits:
                 edit.put(edit.value)

@@ -11,11 +11,11 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Document
-from raftkv.documents.paths import Path, path_of
-from raftkv.documents.sizes import own_bytes
-from raftkv.documents.walk import Segments, is_definite
-from raftkv.documents.work import Work
+from raftkv.documents.evaluator import Segments, is_definite
+from raftkv.documents.paths import Path, parse_path
+from raftkv.documents.sizes import shallow_size
 from raftkv.errors import CommandError
 
 INDEXES_MAX: Final = 64
@@ -48,7 +48,7 @@ def _sorted_list() -> Any:
 
 
 def _entries_bytes(entries: tuple[Entry, ...]) -> int:
-    return _INDEXED_BYTES + sum([_ENTRY_BYTES + own_bytes(value) for _, value, _ in entries]) if entries else 0
+    return _INDEXED_BYTES + sum([_ENTRY_BYTES + shallow_size(value) for _, value, _ in entries]) if entries else 0
 
 
 def _entry(value: Any, key: bytes) -> Entry:
@@ -66,10 +66,10 @@ class Index:
         self.by_key: dict[bytes, tuple[Entry, ...]] = {}
         self.memory = 0
 
-    def note(self, key: bytes, box: list[Any] | None) -> None:
+    def update_key(self, key: bytes, box: list[Any] | None) -> None:
         """Update the entries for ``key`` from its current document. ``box`` is None if the document was removed."""
-        places = () if box is None else self.path.find(box, Work(math.inf))
-        new = dict.fromkeys([_entry(one.value, key) for one in places if type(one.value) in RANKS])
+        locations = () if box is None else self.path.find(box, WorkBudget(math.inf))
+        new = dict.fromkeys([_entry(location.value, key) for location in locations if type(location.value) in RANKS])
         old = self.by_key.get(key, ())
         kept = []
         for entry in old:
@@ -101,13 +101,13 @@ class Collection:
     @property
     def memory(self) -> int:
         """The approximate size of the collection and its indexes in bytes, excluding the documents."""
-        return _MEMBER_BYTES * len(self._members) + sum([one.memory for one in self.indexes])
+        return _MEMBER_BYTES * len(self._members) + sum([index.memory for index in self.indexes])
 
     def index_on(self, segments: Segments) -> Index | None:
         """Return the index on a parsed path, regardless of how the path was spelled, or None."""
-        return next((one for one in self.indexes if one.path.segments == segments), None)
+        return next((index for index in self.indexes if index.path.segments == segments), None)
 
-    def note(self, key: bytes, value: Any) -> None:
+    def update_key(self, key: bytes, value: Any) -> None:
         """Update the collection with the current value of ``key``, which may have any type or be None if deleted."""
         box = None
         if type(value) is Document:
@@ -119,7 +119,7 @@ class Collection:
         else:
             self.keys.remove(key)
         for index in self.indexes:
-            index.note(key, box)
+            index.update_key(key, box)
 
 
 class Collections:
@@ -135,33 +135,33 @@ class Collections:
         """The approximate size of all collections in bytes, excluding the documents. It is the same on every
         replica.
         """
-        return sum([one.memory for one in self.by_name.values()])
+        return sum([collection.memory for collection in self.by_name.values()])
 
-    def note_each(self, keys: Iterable[bytes], value_at: Callable[[bytes], Any]) -> None:
+    def update_keys(self, keys: Iterable[bytes], value_at: Callable[[bytes], Any]) -> None:
         """Update the indexes for keys that were modified or deleted."""
         for key in keys:
             if key.startswith(self._prefixes):
-                for one in self.by_name.values():
-                    if key.startswith(one.prefix):
-                        one.note(key, value_at(key))
+                for collection in self.by_name.values():
+                    if key.startswith(collection.prefix):
+                        collection.update_key(key, value_at(key))
 
-    def empty(self) -> None:
+    def clear_entries(self) -> None:
         """Remove all index entries after a flush, keeping the definitions."""
-        for name, one in self.by_name.items():
-            self.by_name[name] = Collection(one.prefix, [index.path for index in one.indexes])
+        for name, collection in self.by_name.items():
+            self.by_name[name] = Collection(collection.prefix, [index.path for index in collection.indexes])
 
-    def add(self, wanted: Definition, items: Iterable[tuple[bytes, Any]]) -> bool:
+    def add(self, definition: Definition, items: Iterable[tuple[bytes, Any]]) -> bool:
         """Build an index from all keys and values of the database. Return False if it already exists. Raises
         CommandError.
         """
-        path = path_of(wanted.path)
+        path = parse_path(definition.path)
         for selectors, descends in path.segments:
             if descends or len(selectors) > 1 or not isinstance(selectors[0], str | int | None):
                 raise CommandError("the path of an index has only names, positions and *, as in $.orders[*].total")
-        if max(len(wanted.collection), len(wanted.prefix)) > NAME_BYTES_MAX:
+        if max(len(definition.collection), len(definition.prefix)) > NAME_BYTES_MAX:
             raise CommandError(f"the name and the prefix of a collection have at most {NAME_BYTES_MAX} bytes")
-        collection = self.by_name.get(wanted.collection) or Collection(wanted.prefix)
-        if collection.prefix != wanted.prefix:
+        collection = self.by_name.get(definition.collection) or Collection(definition.prefix)
+        if collection.prefix != definition.prefix:
             raise CommandError(
                 f"this collection has the prefix '{collection.prefix.decode(errors='replace')}'; use another name, or "
                 "remove it with JSON.INDEX DEL"
@@ -172,11 +172,11 @@ class Collections:
             raise CommandError(f"a database has at most {INDEXES_MAX} indexes; remove one with JSON.INDEX DEL")
         others, collection.indexes = collection.indexes, [Index(path)]
         for key, value in items:
-            if key.startswith(wanted.prefix):
-                collection.note(key, value)
+            if key.startswith(definition.prefix):
+                collection.update_key(key, value)
         collection.indexes[:0] = others
-        self.by_name[wanted.collection] = collection
-        self._prefixes = tuple(one.prefix for one in self.by_name.values())
+        self.by_name[definition.collection] = collection
+        self._prefixes = tuple(collection.prefix for collection in self.by_name.values())
         return True
 
     def remove(self, name: bytes, path: Path | None) -> int:
@@ -185,17 +185,17 @@ class Collections:
         if collection is None:
             return 0
         before = collection.indexes
-        collection.indexes = [one for one in before if path is not None and one.path.segments != path.segments]
+        collection.indexes = [index for index in before if path is not None and index.path.segments != path.segments]
         if not collection.indexes:
             del self.by_name[name]
-            self._prefixes = tuple(one.prefix for one in self.by_name.values())
+            self._prefixes = tuple(collection.prefix for collection in self.by_name.values())
         return len(before) - len(collection.indexes)
 
 
 def definitions_of(collections: Collections | None) -> list[Definition]:
     """Return all index definitions of a database, in an order in which they can be added again."""
     return [
-        Definition(name, one.prefix, index.path.given.encode())
-        for name, one in (() if collections is None else collections.by_name.items())
-        for index in one.indexes
+        Definition(name, collection.prefix, index.path.given.encode())
+        for name, collection in (() if collections is None else collections.by_name.items())
+        for index in collection.indexes
     ]

@@ -6,13 +6,13 @@ import re
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from raftkv.documents.budget import WorkBudget
+from raftkv.documents.evaluator import Expression, Location, Operation, PathEvaluator, Query, Segment, Segments
 from raftkv.documents.patterns import COMPILE_STEPS
-from raftkv.documents.walk import Expression, Operation, Place, Query, Segment, Segments, Walk
-from raftkv.documents.work import Work
 from raftkv.errors import CommandError
 
 PATH_BYTES_MAX: Final = 4096
-_REMEMBERED_BYTES_MAX: Final = 256
+_CACHED_BYTES_MAX: Final = 256
 _STEP: Final = re.compile(r"\.([A-Za-z0-9_-]+)|\[(0|-?[1-9][0-9]{0,9})\]")
 _SIMPLE: Final = re.compile(rf"\$(?:{_STEP.pattern})*")
 """Matches plain name and index paths, which skip the full parser. Most paths are such, and many (``$.items[1234]``)
@@ -34,9 +34,9 @@ class Path(NamedTuple):
     steps: int
     """The work charged for parsing the path."""
 
-    def find(self, box: list[Any], work: Work) -> list[Place]:
+    def find(self, box: list[Any], work: WorkBudget) -> list[Location]:
         """Return the locations that the path matches. Raises CommandError if the work budget runs out."""
-        return Walk(box, work).find(self.segments)
+        return PathEvaluator(box, work).find(self.segments)
 
 
 def _decoded(raw: bytes) -> str:
@@ -66,25 +66,25 @@ def _path(raw: bytes) -> Path:
     return Path(given, text, legacy, _parse(text, given), 4 * len(text) + COMPILE_STEPS * expressions)
 
 
-_remembered: Final = lru_cache(maxsize=1024)(_path)
+_cached_path: Final = lru_cache(maxsize=1024)(_path)
 
 
-def path_of(raw: bytes) -> Path:
+def parse_path(raw: bytes) -> Path:
     """Parse a path argument, caching short paths. Raises CommandError."""
-    return _remembered(raw) if len(raw) <= _REMEMBERED_BYTES_MAX else _path(raw)
+    return _cached_path(raw) if len(raw) <= _CACHED_BYTES_MAX else _path(raw)
 
 
-def paths_of(words: list[bytes], work: Work) -> list[Path]:
+def parse_paths(args: list[bytes], work: WorkBudget) -> list[Path]:
     """Parse several paths and charge the parsing to ``work``. Raises CommandError."""
     paths = []
-    for word in words:
-        paths.append(path_of(word))
+    for word in args:
+        paths.append(parse_path(word))
         work.spend(paths[-1].steps)
     return paths
 
 
 @lru_cache(maxsize=128)
-def condition_of(raw: bytes) -> Expression:
+def parse_condition(raw: bytes) -> Expression:
     """Parse a JSONPath filter expression that is tested against a whole document. Raises CommandError."""
     given = _decoded(raw)
     match _parse(f"$[?{given}]", given):

@@ -7,21 +7,21 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any, Final
 
-from raftkv.documents.work import STEPS_MAX, Work
+from raftkv.documents.budget import STEPS_MAX, WorkBudget
 
-LETTERS_MAX: Final = 512
+PATTERN_CHARS_MAX: Final = 512
 INSTRUCTIONS_MAX: Final = 5000
 _MEMORY_BYTES: Final = 512 * 1024
 """RE2's memory limit. It is far above what INSTRUCTIONS_MAX needs on any platform, so only the instruction count
 rejects a pattern.
 """
 COMPILE_STEPS: Final = 20_000
-_MOVES_A_STEP: Final = 64
+_TRANSITIONS_PER_STEP: Final = 64
 
 
-def compiled(pattern: str) -> Any:
+def try_compile(pattern: str) -> Any:
     """Compile a pattern. Return None if it is invalid or too large."""
-    return _compile(pattern) if len(pattern) <= LETTERS_MAX else None
+    return _compile(pattern) if len(pattern) <= PATTERN_CHARS_MAX else None
 
 
 @lru_cache(maxsize=STEPS_MAX // COMPILE_STEPS)  # as many as one command's budget can compile
@@ -37,12 +37,12 @@ def _compile(pattern: str) -> Any:
     return program if program.programsize <= INSTRUCTIONS_MAX else None
 
 
-def matches(value: Any, pattern: Any, work: Work, *, whole: bool) -> bool:
+def matches(value: Any, pattern: Any, work: WorkBudget, *, whole: bool) -> bool:
     """Return whether ``value`` matches ``pattern``, or False unless both are strings.
 
     Raises CommandError if the worst-case cost exceeds the work budget.
     """
-    if type(value) is not str or type(pattern) is not str or len(pattern) > LETTERS_MAX:
+    if type(value) is not str or type(pattern) is not str or len(pattern) > PATTERN_CHARS_MAX:
         return False
     if pattern not in work.patterns:
         work.spend(COMPILE_STEPS)
@@ -51,5 +51,5 @@ def matches(value: Any, pattern: Any, work: Work, *, whole: bool) -> bool:
     if program is None:
         return False
     subject = value.encode()
-    work.spend(4 + len(subject) * program.programsize // _MOVES_A_STEP)
+    work.spend(4 + len(subject) * program.programsize // _TRANSITIONS_PER_STEP)
     return (program.fullmatch if whole else program.search)(subject) is not None

@@ -14,7 +14,7 @@ def block(size: int) -> int:
     return (size + 15) & ~15
 
 
-def own_bytes(value: Any) -> int:
+def shallow_size(value: Any) -> int:
     """Return the size of a value excluding its children. Small integers, single characters, booleans and null are
     shared and free.
     """

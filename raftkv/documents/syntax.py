@@ -1,4 +1,4 @@
-"""Parses JSONPath with python-jsonpath and converts the result to the syntax tree of :mod:`raftkv.documents.walk`.
+"""Parses JSONPath with python-jsonpath and converts the result to the syntax tree of :mod:`raftkv.documents.evaluator`.
 
 The library's evaluator is not used, because it bounds neither the number of values visited nor regular expression
 backtracking. Tests compare our evaluator with it. The library's parser is recursive, so tokens are counted first:
@@ -18,7 +18,7 @@ from jsonpath.stream import TokenStream
 from jsonpath.unescape import unescape_string
 
 from raftkv.documents import patterns, text
-from raftkv.documents.walk import COMPARISONS, Expression, Literals, Operation, Query, Segment, Segments, Selector
+from raftkv.documents.evaluator import COMPARISONS, Expression, Literals, Operation, Query, Segment, Segments, Selector
 from raftkv.errors import CommandError
 
 FILTERS_MAX: Final = 8
@@ -34,7 +34,7 @@ _PIECES: Final = re.compile(
 )
 
 
-class _UnfitError(Exception):
+class _UnsupportedSyntaxError(Exception):
     """Syntax that python-jsonpath accepts or ignores, but that RedisJSON and RFC 9535 do not allow."""
 
 
@@ -44,7 +44,7 @@ class _Parser(Parser):
         return nodes.FilterExpressionLiteral(value=text.parse(stream.next().value.encode()))
 
     def parse_singular_query_selector(self, stream: TokenStream) -> NoReturn:  # noqa: ARG002 -- overrides a base method
-        raise _UnfitError("a path cannot stand in brackets")
+        raise _UnsupportedSyntaxError("a path cannot stand in brackets")
 
     def _decode_string_literal(self, found: token.Token) -> str:
         """Decode a string literal according to the RFC, which forbids lone surrogates."""
@@ -76,7 +76,7 @@ def parse(path: str, given: str) -> Segments:
     try:
         _check(list(_LIBRARY.lexer.tokenize(path)))
         return _segments(_LIBRARY.compile(path))
-    except _UnfitError as error:
+    except _UnsupportedSyntaxError as error:
         reason = str(error)
     except JSONPathSyntaxError as error:
         reason = f"unexpected '{error.token.value[:32]}'" if error.token and error.token.value else "it ends too early"
@@ -86,20 +86,24 @@ def parse(path: str, given: str) -> Segments:
 
 
 def _check(tokens: list[token.Token]) -> None:
-    for one in tokens:
-        if one.kind in _REFUSED:
-            raise _UnfitError(f"unexpected '{one.value[:32]}'; paths begin with $ or @, strings stand in quotes")
-    counts = Counter(one.kind for one in tokens)
+    for item in tokens:
+        if item.kind in _REFUSED:
+            raise _UnsupportedSyntaxError(
+                f"unexpected '{item.value[:32]}'; paths begin with $ or @, strings stand in quotes"
+            )
+    counts = Counter(token.kind for token in tokens)
     if counts[token.TOKEN_FILTER] > FILTERS_MAX or sum(counts[kind] for kind in _OPERATORS) > OPERATORS_MAX:
-        raise _UnfitError(f"{FILTERS_MAX} filters and {OPERATORS_MAX} operators and parentheses are the most")
+        raise _UnsupportedSyntaxError(
+            f"{FILTERS_MAX} filters and {OPERATORS_MAX} operators and parentheses are the most"
+        )
 
 
 def _segments(path: object) -> Segments:
     if not isinstance(path, JSONPath):
-        raise _UnfitError("paths cannot be joined with | or &")
+        raise _UnsupportedSyntaxError("paths cannot be joined with | or &")
     return tuple(
-        Segment(tuple(map(_selector, one.selectors)), isinstance(one, JSONPathRecursiveDescentSegment))
-        for one in path.segments
+        Segment(tuple(map(_selector, segment.selectors)), isinstance(segment, JSONPathRecursiveDescentSegment))
+        for segment in path.segments
     )
 
 
@@ -115,7 +119,7 @@ def _selector(node: object) -> Selector:
             return None
         case selectors.Filter():
             return _test(node.expression.expression)
-    raise _UnfitError("expected a name, an index, a slice, * or a filter")
+    raise _UnsupportedSyntaxError("expected a name, an index, a slice, * or a filter")
 
 
 def _test(node: object) -> Expression:
@@ -136,13 +140,13 @@ def _test(node: object) -> Expression:
             return _matching(node.name, *node.args)
         case nodes.FilterQuery():
             return _operand(node)
-    raise _UnfitError("expected a path, or a comparison with == != < <= > >= =~ or in [...]")
+    raise _UnsupportedSyntaxError("expected a path, or a comparison with == != < <= > >= =~ or in [...]")
 
 
 def _matching(name: str, subject: object, pattern: object) -> Operation:
-    if isinstance(pattern, nodes.StringLiteral) and patterns.compiled(pattern.value) is None:
-        raise _UnfitError(
-            f"expected a regular expression in RE2's syntax, of at most {patterns.LETTERS_MAX} characters and "
+    if isinstance(pattern, nodes.StringLiteral) and patterns.try_compile(pattern.value) is None:
+        raise _UnsupportedSyntaxError(
+            f"expected a regular expression in RE2's syntax, of at most {patterns.PATTERN_CHARS_MAX} characters and "
             f"{patterns.INSTRUCTIONS_MAX} instructions"
         )
     return Operation(name, (_operand(subject), _operand(pattern)))
@@ -164,5 +168,5 @@ def _literal(node: object) -> Any:
         case nodes.FilterExpressionLiteral():
             return node.value
         case nodes.ListLiteral():
-            return [_literal(one) for one in node.items]
-    raise _UnfitError("expected a path, a literal, length(), count() or value()")
+            return [_literal(item) for item in node.items]
+    raise _UnsupportedSyntaxError("expected a path, a literal, length(), count() or value()")

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from raftkv.documents.work import BYTES_A_STEP, Work
+from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.errors import CommandError
 
 DEPTH_MAX: Final = 128
@@ -24,7 +24,7 @@ TYPE_NAMES: Final[dict[type, str]] = {
     dict: "object", list: "array", str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null",
 }  # fmt: skip
 
-_UP_AND_DOWN: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_DEPTH_DELTAS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')
 
 
@@ -49,7 +49,7 @@ def check_depth(text: bytes, inside: int = 0) -> None:
     """Raise CommandError if this JSON text, placed ``inside`` levels deep, would exceed the nesting limit."""
     if inside + text.count(b"[") + text.count(b"{") <= DEPTH_MAX:
         return
-    marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_UP_AND_DOWN, _NO_STRUCTURE)
+    marks = text.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_DEPTH_DELTAS, _NO_STRUCTURE)
     outside_strings = b"".join(marks.split(b'"')[::2])
     if max(accumulate(array("b", outside_strings), initial=inside)) > DEPTH_MAX:
         raise CommandError(f"recursion limit exceeded: a document nests at most {DEPTH_MAX} arrays and objects")
@@ -87,21 +87,21 @@ class Layout(NamedTuple):
     newline: bytes = b""
     space: bytes = b""
 
-    def write(self, value: Any, work: Work) -> bytes:
+    def write(self, value: Any, work: WorkBudget) -> bytes:
         """Serialize a value with this layout. Raises CommandError if the work budget runs out."""
         return b"".join(self._pieces(value, self.newline, work))
 
-    def _pieces(self, value: Any, margin: bytes, work: Work) -> Iterator[bytes]:
+    def _pieces(self, value: Any, margin: bytes, work: WorkBudget) -> Iterator[bytes]:
         if type(value) not in (dict, list) or not value:
             text = write(value)
-            work.spend(1 + len(text) // BYTES_A_STEP)
+            work.spend(1 + len(text) // BYTES_PER_STEP)
             yield text
             return
         inner, is_object = margin + self.indent, type(value) is dict
         yield b"{" if is_object else b"["
-        for at, one in enumerate(value):
-            head = (b"," if at else b"") + inner + (write(one) + b":" + self.space if is_object else b"")
-            work.spend(1 + len(head) // BYTES_A_STEP)
+        for at, item in enumerate(value):
+            head = (b"," if at else b"") + inner + (write(item) + b":" + self.space if is_object else b"")
+            work.spend(1 + len(head) // BYTES_PER_STEP)
             yield head
-            yield from self._pieces(value[one] if is_object else one, inner, work)
+            yield from self._pieces(value[item] if is_object else item, inner, work)
         yield margin + (b"}" if is_object else b"]")

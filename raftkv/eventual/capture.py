@@ -5,9 +5,9 @@ from __future__ import annotations
 from itertools import chain, islice
 from typing import Any, Final
 
-from raftkv.eventual import figures
+from raftkv.eventual import exact_numbers
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import LARGE, PLAIN, TEXT, Content, made_of
+from raftkv.eventual.contents import LARGE, PLAIN_TYPES, TEXT, CrdtValue, from_plain
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import (
     BIRTH,
@@ -16,13 +16,13 @@ from raftkv.eventual.operations import (
     WHOLE_KEY,
     Anchor,
     Change,
-    Life,
     Operation,
     Part,
     Payload,
+    TtlChange,
 )
-from raftkv.eventual.stamps import Stamp, Vector
-from raftkv.eventual.view import View
+from raftkv.eventual.timestamps import Timestamp, VersionVector
+from raftkv.eventual.view import EventualDatabase
 
 ANCHORS: Final = 3
 """The number of elements to which a container's expiry time is attached in format 1."""
@@ -37,12 +37,20 @@ class Capture:
     """
 
     def __init__(
-        self, view: View, key: bytes, entry: Entry, form: int, *, written: bool, sums: bool, before: bytes | None
+        self,
+        view: EventualDatabase,
+        key: bytes,
+        entry: Entry,
+        format_version: int,
+        *,
+        written: bool,
+        sums: bool,
+        before: bytes | None,
     ) -> None:
         self.view = view
         self.key = key
         self.entry = entry
-        self.form = form
+        self.format_version = format_version
         """The format of the operation."""
         self.value: Any = view.raw(key)
         self.sums = sums
@@ -54,10 +62,10 @@ class Capture:
         """Whether a new container replaces a large one of the same type, whose writes are removed by version vector."""
         self.content = self._content()
         self.created = self.content is not None and self.content is not entry.contents.get(self.content.kind)
-        self.emptied = not written and any(one.touched and not one.alive for one in entry.contents.values())
+        self.emptied = not written and any(content.touched and not content.alive for content in entry.contents.values())
         """Whether the container's last element was removed, as opposed to the key being deleted."""
         text = entry.contents.get(TEXT)
-        several = form < KEY_TTLS and text is not None and len(text.cell(b"").writes) > 1
+        several = format_version < KEY_TTLS and text is not None and len(text.cell(b"").writes) > 1
         self.written = (written or several) and not (sums and before is not None)
         """Whether the key got a new value. In format 1 a TTL belongs to a single write, so a string with concurrent
         writes is rewritten with its visible value.
@@ -68,20 +76,20 @@ class Capture:
         value, contents = self.value, self.entry.contents
         if value is None or type(value) is bytes:
             return None
-        if type(value) in PLAIN and contents.get(value.kind) is value:
+        if type(value) in PLAIN_TYPES and contents.get(value.kind) is value:
             return value
-        made = made_of(value, self.view.home, self.key)
-        former = contents.get(made.kind)
+        created = from_plain(value, self.view.home, self.key)
+        former = contents.get(created.kind)
         if former is not None:
             self.replaces_large = len(former.marks) >= LARGE
             for element, cell in former.counted_cells() if self.replaces_large else former.cells():
-                made.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.replaces_large else cell)
-                made.touched.setdefault(element, None)
+                created.set_mark(element, Cell({}, cell.sums, queued=cell.queued) if self.replaces_large else cell)
+                created.touched.setdefault(element, None)
             if self.replaces_large:
                 self.view.home.garbage.add(former.drained())
-        return made
+        return created
 
-    def commit(self, number: int, stamp: Stamp, seen: Vector) -> Operation | None:
+    def commit(self, number: int, stamp: Timestamp, seen: VersionVector) -> Operation | None:
         """Apply the changes to the entry and return them as an operation, or None if nothing changed.
 
         ``seen`` is the version vector of the key's shard.
@@ -92,53 +100,53 @@ class Capture:
         if self.content is not None:
             self.entry.contents[self.content.kind] = self.content
         self.entry.apply(operation, self.view.home)
-        operation.life = self._life(operation)
-        if operation.life is not None:
-            self.entry.live(operation.life, stamp)
-        return operation if parts or operation.life is not None else None
+        operation.ttl = self._ttl_change(operation)
+        if operation.ttl is not None:
+            self.entry.apply_ttl(operation.ttl, stamp)
+        return operation if parts or operation.ttl is not None else None
 
-    def _parts(self, stamp: Stamp) -> list[Part]:
-        stays = TEXT if type(self.value) is bytes else None if self.content is None else self.content.kind
-        parts = [_gone(kind, one) for kind, one in self.entry.contents.items() if kind != stays]
+    def _parts(self, stamp: Timestamp) -> list[Part]:
+        kept_kind = TEXT if type(self.value) is bytes else None if self.content is None else self.content.kind
+        parts = [_removal_of(kind, content) for kind, content in self.entry.contents.items() if kind != kept_kind]
         if type(self.value) is bytes:
             parts.append(Part(TEXT, self._text(stamp)))
         elif self.content is not None:
             touched = self.content.touched.items()
-            changes = [self._change(self.content, one, old, stamp) for one, old in touched]
+            changes = [self._change(self.content, item, old, stamp) for item, old in touched]
             parts.append(Part(self.content.kind, changes, wiped=self.replaces_large))
-        if self.form >= KEY_TTLS and (self.created or self.content is None):
+        if self.format_version >= KEY_TTLS and (self.created or self.content is None):
             parts.append(Part(BIRTH, [Change(b"", b"" if self.created else None, list(self.entry.births))]))
         for part in parts:
-            part.changes = [one for one in part.changes if _says_something(one)]
+            part.changes = [change for change in part.changes if _has_effect(change)]
         return [part for part in parts if part.changes or part.wiped]
 
-    def _text(self, stamp: Stamp) -> list[Change]:
-        text: Content = self.entry.content(TEXT, self.view.home, self.key)
+    def _text(self, stamp: Timestamp) -> list[Change]:
+        text: CrdtValue = self.entry.content(TEXT, self.view.home, self.key)
         cell = text.cell(b"")
         if self.sums:
             return [self._sum(text, b"", self.before, self.value, stamp)]
         return [cell.overwrite(b"", self.value)] if self.written else []
 
-    def _change(self, content: Content, element: bytes, old: Payload | None, stamp: Stamp) -> Change:
+    def _change(self, content: CrdtValue, element: bytes, old: Payload | None, stamp: Timestamp) -> Change:
         value = content.shown(element)
         if self.sums and value is not None:
             return self._sum(content, element, old, value, stamp)
         return content.cell(element).overwrite(element, value)
 
-    def _sum(self, content: Content, element: bytes, old: Payload | None, value: Payload, stamp: Stamp) -> Change:
+    def _sum(self, content: CrdtValue, element: bytes, old: Payload | None, value: Payload, stamp: Timestamp) -> Change:
         cell, total = content.cell(element), content.numbers.read(value)
         base = 0 if old is None else content.numbers.read(old)
-        if total is None or base is None or not figures.can_pack(total):
+        if total is None or base is None or not exact_numbers.can_pack(total):
             return cell.overwrite(element, value)  # an infinite score, or a number with thousands of digits
         if not total and repr(value) == "-0.0":
             return cell.overwrite(element, value)  # a sum has no negative zero
         if old is not None:
             return cell.add(element, stamp, total - base) or cell.overwrite(element, value)
-        begun = cell.overwrite(element, None)
-        begun.total = (stamp, figures.packed(total))
-        return begun
+        change = cell.overwrite(element, None)
+        change.total = (stamp, exact_numbers.packed(total))
+        return change
 
-    def _life(self, operation: Operation) -> Life | None:
+    def _ttl_change(self, operation: Operation) -> TtlChange | None:
         """Return the TTL change that gives the entry the expiry time that commands left in the view, or None.
 
         The operation's parts must already have been applied to the entry.
@@ -151,49 +159,58 @@ class Capture:
         gone = list(entry.deadlines)
         if self.value is None:
             # An element that another node adds to an emptied container still expires with it.
-            return None if self.emptied or not gone else Life(gone)
+            return None if self.emptied or not gone else TtlChange(gone)
         rewritten = self.content is None and stamp in entry.contents[TEXT].cell(b"").writes
         if self.created or self.written or rewritten:
             if not at_ms:
-                return Life(gone)
+                return TtlChange(gone)
             if rewritten:
-                return Life(gone, at_ms, [(b"", stamp)])
+                return TtlChange(gone, at_ms, [(b"", stamp)])
         else:
-            entry.tidy()
+            entry.prune()
             anchored = self.content is not None and any(WHOLE_KEY not in over for _, over in entry.deadlines.values())
-            if entry.deadlines and self.at_ms == entry.at_ms == at_ms and not (anchored and self.form >= KEY_TTLS):
+            if (
+                entry.deadlines
+                and self.at_ms == entry.at_ms == at_ms
+                and not (anchored and self.format_version >= KEY_TTLS)
+            ):
                 return None
-        if self.form >= KEY_TTLS:
-            return Life(gone, at_ms or FOREVER, [WHOLE_KEY, *((b"", one) for one in entry.identity)])
-        return Life(gone, at_ms or FOREVER, self._anchors(operation))
+        if self.format_version >= KEY_TTLS:
+            return TtlChange(gone, at_ms or FOREVER, [WHOLE_KEY, *((b"", item) for item in entry.identity)])
+        return TtlChange(gone, at_ms or FOREVER, self._anchors(operation))
 
     def _anchors(self, operation: Operation) -> list[Anchor]:
         """Return the writes that a TTL is attached to in format 1.
 
         These are all writes of a string, or a few elements of a container, changed elements first.
         """
-        content: Content = self.entry.contents[TEXT] if self.content is None else self.content
+        content: CrdtValue = self.entry.contents[TEXT] if self.content is None else self.content
         if self.content is None:
-            found = [(b"", one) for one in content.cell(b"").held]
+            found = [(b"", item) for item in content.cell(b"").held]
         else:
-            elements = chain(content.touched, (one for one in content.marks if one not in content.touched))
-            found = list(islice(((one, held) for one in elements for held in _held(content, one)[:1]), ANCHORS))
+            elements = chain(content.touched, (mark for mark in content.marks if mark not in content.touched))
+            found = list(
+                islice(
+                    ((element, held) for element in elements for held in _live_timestamps(content, element)[:1]),
+                    ANCHORS,
+                )
+            )
         if found:
             return found
         # Only increments that survived a concurrent delete are left. They cannot be anchors, but a new sum of 0 can.
-        element = next(one for one in content.marks if content.shown(one) is not None)
-        part = Part(content.kind, [Change(element, total=(operation.stamp, figures.packed(0)))])
+        element = next(mark for mark in content.marks if content.shown(mark) is not None)
+        part = Part(content.kind, [Change(element, total=(operation.stamp, exact_numbers.packed(0)))])
         operation.parts.append(part)
-        self.entry.join(part, operation.stamp, {})
+        self.entry.apply_part(part, operation.stamp, {})
         return [(element, operation.stamp)]
 
 
-def _held(content: Content, element: bytes) -> list[Stamp]:
+def _live_timestamps(content: CrdtValue, element: bytes) -> list[Timestamp]:
     mark = content.marks.get(element)
     return [] if mark is None else mark.held if isinstance(mark, Cell) else [mark]
 
 
-def _gone(kind: int, content: Content) -> Part:
+def _removal_of(kind: int, content: CrdtValue) -> Part:
     """Return the part of an operation that removes all of ``content``."""
     for element in content.touched:
         content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
@@ -202,5 +219,5 @@ def _gone(kind: int, content: Content) -> Part:
     return Part(kind, [cell.overwrite(element, None) for element, cell in content.counted_cells()], wiped=True)
 
 
-def _says_something(change: Change) -> bool:
+def _has_effect(change: Change) -> bool:
     return change.value is not None or bool(change.gone or change.cuts) or change.total is not None

@@ -16,21 +16,21 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.eventual import figures
-from raftkv.eventual.figures import Figure
+from raftkv.eventual import exact_numbers
+from raftkv.eventual.exact_numbers import ExactNumber
 from raftkv.eventual.operations import CellRow, Change, Cut, Payload, SumRow
-from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
+from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import murmur
 
 
 class Sum(msgspec.Struct, gc=False, frozen=True):
     """One replica's running total of increments, counted from the last time its contribution was fully reset."""
 
-    stamp: Stamp
+    stamp: Timestamp
     """The timestamp of the latest increment."""
-    total: Figure
-    cut_stamp: Stamp = b""
-    cut_total: Figure = 0
+    total: ExactNumber
+    cut_stamp: Timestamp = b""
+    cut_total: ExactNumber = 0
     """The total that the latest overwrite or delete observed, which no longer counts."""
 
     @property
@@ -45,19 +45,21 @@ class Cell(msgspec.Struct, gc=False, eq=False):
     Cells and sums are hidden from Python's cycle collector, whose pauses would grow with their number.
     """
 
-    writes: dict[Stamp, Payload]
-    sums: dict[Stamp, Sum]
+    writes: dict[Timestamp, Payload]
+    sums: dict[Timestamp, Sum]
     digest: int = 0
     """The cell's share of a digest when it was last stored. It is changed in place before it is stored again."""
-    queued: frozenset[tuple[Stamp, Stamp]] = frozenset()
+    queued: frozenset[tuple[Timestamp, Timestamp]] = frozenset()
     """Epoch and cut of the dead sums that are already queued for collection."""
 
     @classmethod
-    def of(cls, row: CellRow) -> Cell:
+    def from_row(cls, row: CellRow) -> Cell:
         """Build a cell from its serialized form."""
         sums = {
-            one.epoch: Sum(one.stamp, figures.unpacked(one.total), one.cut_stamp, figures.unpacked(one.cut_total))
-            for one in row.sums
+            row.epoch: Sum(
+                row.stamp, exact_numbers.unpacked(row.total), row.cut_stamp, exact_numbers.unpacked(row.cut_total)
+            )
+            for row in row.sums
         }
         return cls(dict(row.writes), sums)
 
@@ -66,16 +68,22 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         total = 0
         for stamp in self.writes:
             total ^= murmur(element + stamp, 0)
-        for epoch, one in self.sums.items():
-            if one.stamp > one.cut_stamp:
-                total ^= murmur(element + epoch + one.stamp + one.cut_stamp, 1)
+        for epoch, item in self.sums.items():
+            if item.stamp > item.cut_stamp:
+                total ^= murmur(element + epoch + item.stamp + item.cut_stamp, 1)
         return total
 
     def row(self, element: bytes) -> CellRow:
         """Return the serialized form of the cell, for a full sync or a snapshot."""
         sums = [
-            SumRow(epoch, one.stamp, figures.packed(one.total), one.cut_stamp, figures.packed(one.cut_total))
-            for epoch, one in self.sums.items()
+            SumRow(
+                epoch,
+                item.stamp,
+                exact_numbers.packed(item.total),
+                item.cut_stamp,
+                exact_numbers.packed(item.cut_total),
+            )
+            for epoch, item in self.sums.items()
         ]
         return CellRow(element, list(self.writes.items()), sums)
 
@@ -83,65 +91,67 @@ class Cell(msgspec.Struct, gc=False, eq=False):
     @property
     def alive(self) -> bool:
         """Whether the cell has a visible value."""
-        return bool(self.writes) or any(one.alive for one in self.sums.values())
+        return bool(self.writes) or any(item.alive for item in self.sums.values())
 
     @property
-    def newest(self) -> Stamp:
+    def newest(self) -> Timestamp:
         """The newest timestamp among the cell's writes and live sums."""
-        return max([*self.writes, *(one.stamp for one in self.sums.values() if one.alive)], default=b"")
+        return max([*self.writes, *(item.stamp for item in self.sums.values() if item.alive)], default=b"")
 
     @property
     def counted(self) -> bool:
         """Whether the cell has any sums, live or cut."""
         return bool(self.sums)
 
-    def holds(self, stamp: Stamp) -> bool:
+    def holds(self, stamp: Timestamp) -> bool:
         """Return whether ``stamp`` identifies a surviving write or a sum that has never been cut."""
         return stamp in self.writes or (stamp in self.sums and not self.sums[stamp].cut_stamp)
 
     @property
-    def held(self) -> list[Stamp]:
+    def held(self) -> list[Timestamp]:
         """The timestamps for which :meth:`holds` is true."""
-        return [*self.writes, *(epoch for epoch, one in self.sums.items() if not one.cut_stamp)]
+        return [*self.writes, *(epoch for epoch, item in self.sums.items() if not item.cut_stamp)]
 
     # ------------------------------------------------------------ preparing local changes
     def overwrite(self, element: bytes, value: Payload | None) -> Change:
         """Return the change that supersedes the cell's whole state with ``value``. None deletes the cell."""
-        cuts = [Cut(epoch, one.stamp, figures.packed(one.total)) for epoch, one in self.sums.items() if one.alive]
+        cuts = [
+            Cut(epoch, item.stamp, exact_numbers.packed(item.total)) for epoch, item in self.sums.items() if item.alive
+        ]
         return Change(element, value, list(self.writes), cuts)
 
-    def add(self, element: bytes, stamp: Stamp, amount: Figure) -> Change | None:
+    def add(self, element: bytes, stamp: Timestamp, amount: ExactNumber) -> Change | None:
         """Return the change that adds ``amount`` to the sum of the replica that issued ``stamp``.
 
         Return None if the new total would have too many digits to encode.
         """
         epoch, total = stamp, amount
-        for begun, one in self.sums.items():
-            if one.alive and replica_of(begun) == replica_of(stamp):
-                epoch, total = begun, one.total + amount
+        for started, item in self.sums.items():
+            if item.alive and replica_of(started) == replica_of(stamp):
+                epoch, total = started, item.total + amount
                 break
-        return Change(element, total=(epoch, figures.packed(total))) if figures.can_pack(total) else None
+        return Change(element, total=(epoch, exact_numbers.packed(total))) if exact_numbers.can_pack(total) else None
 
     # ------------------------------------------------------------ applying and merging
-    def apply(self, change: Change, stamp: Stamp) -> None:
+    def apply(self, change: Change, stamp: Timestamp) -> None:
         """Apply a change from the local or remote operation with timestamp ``stamp``."""
         for gone in change.gone:
             self.writes.pop(gone, None)
         for cut in change.cuts:
             one = self.sums.get(cut.epoch)
             if one is not None and one.cut_stamp < cut.stamp:
-                self.sums[cut.epoch] = Sum(one.stamp, one.total, cut.stamp, figures.unpacked(cut.total))
+                self.sums[cut.epoch] = Sum(one.stamp, one.total, cut.stamp, exact_numbers.unpacked(cut.total))
         if change.value is not None:
             self.writes[stamp] = change.value
         if change.total is not None:
             epoch, total = change.total
             if epoch == stamp:
-                self.sums[epoch] = Sum(stamp, figures.unpacked(total))
+                self.sums[epoch] = Sum(stamp, exact_numbers.unpacked(total))
             elif epoch in self.sums:  # otherwise the sum was cut and its tombstone was collected
                 one = self.sums[epoch]
-                self.sums[epoch] = Sum(stamp, figures.unpacked(total), one.cut_stamp, one.cut_total)
+                self.sums[epoch] = Sum(stamp, exact_numbers.unpacked(total), one.cut_stamp, one.cut_total)
 
-    def merge(self, other: Cell, mine: Vector, theirs: Vector) -> None:
+    def merge(self, other: Cell, mine: VersionVector, theirs: VersionVector) -> None:
         """Merge another replica's cell into this cell, given the local and the remote version vector.
 
         If one side lacks a write that its version vector covers, that side has removed the write.
@@ -149,7 +159,7 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         ours, seen = self.writes, other.writes
         self.writes = {stamp: value for stamp, value in ours.items() if stamp in seen or not covers(theirs, stamp)}
         self.writes |= {stamp: value for stamp, value in seen.items() if stamp not in ours and not covers(mine, stamp)}
-        sums = {epoch: one for epoch, one in self.sums.items() if epoch in other.sums or not covers(theirs, epoch)}
+        sums = {epoch: item for epoch, item in self.sums.items() if epoch in other.sums or not covers(theirs, epoch)}
         for epoch, one in other.sums.items():
             known = sums.get(epoch)
             if known is not None:
@@ -159,26 +169,26 @@ class Cell(msgspec.Struct, gc=False, eq=False):
                 sums[epoch] = one
         self.sums = sums
 
-    def wipe(self, context: Vector) -> None:
+    def wipe(self, context: VersionVector) -> None:
         """Remove the writes that the version vector ``context`` covers."""
         self.writes = {stamp: value for stamp, value in self.writes.items() if not covers(context, stamp)}
 
 
-class Numbers(NamedTuple):
+class NumberCodec(NamedTuple):
     """Converts between the stored values of one type and exact numbers."""
 
-    read: Callable[..., Figure | None]
-    show: Callable[[Figure], Payload]
+    read: Callable[..., ExactNumber | None]
+    show: Callable[[ExactNumber], Payload]
 
 
-TEXTS: Final = Numbers(figures.of_text, figures.to_text)
-SCORES: Final = Numbers(figures.of_score, figures.to_score)
+STRING_CODEC: Final = NumberCodec(exact_numbers.from_text, exact_numbers.to_text)
+SCORE_CODEC: Final = NumberCodec(exact_numbers.from_score, exact_numbers.to_score)
 
 
-def shown(cell: Cell, numbers: Numbers) -> Payload | None:
+def visible_value(cell: Cell, numbers: NumberCodec) -> Payload | None:
     """Return the value that clients see: the newest write plus all live sums. Return None if the cell is empty."""
     value = cell.writes[max(cell.writes)] if cell.writes else None
-    counted = [one.total - one.cut_total for one in cell.sums.values() if one.alive]
+    counted = [item.total - item.cut_total for item in cell.sums.values() if item.alive]
     if not counted:
         return value
     base = 0 if value is None else numbers.read(value)

@@ -12,15 +12,15 @@ from typing import Any, Final
 
 import msgspec
 
+from raftkv.eventual.backlog import ReplicationBacklog
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import LIST
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.feed import Feed
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
 from raftkv.eventual.rows import row_of
 from raftkv.eventual.shards import ShardNumber
-from raftkv.eventual.stamps import Stamp
 from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import Timestamp
 
 CHUNKED: Final = 3
 """The first format whose log has chunks. Nodes that support only cluster version 3 can neither receive nor read them."""
@@ -43,12 +43,12 @@ class Chunk(msgspec.Struct, array_like=True, gc=False):
     number: int
     """The index of the chunk within its transfer, from 0."""
     shard: ShardNumber
-    base: list[Stamp]
+    base: list[Timestamp]
     """The shard's version vector when the transfer began."""
     rows: list[bytes]
     """Encoded keys. A large value spans consecutive rows; the first row has its deadlines and creation timestamps."""
     operations: list[bytes]
-    vector: list[Stamp] | None = None
+    vector: list[Timestamp] | None = None
     """In the last chunk only: the shard's version vector at that time."""
 
 
@@ -57,7 +57,7 @@ decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
 
 def cell_count(mark: object) -> int:
     """Return the number of cells in a key's metadata."""
-    return sum(len(one.marks) for one in mark.contents.values()) if isinstance(mark, Entry) else 1
+    return sum(len(content.in_flight) for content in mark.contents.values()) if isinstance(mark, Entry) else 1
 
 
 def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
@@ -84,14 +84,14 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
         yield element, found.cell(element)
 
 
-class Export:
+class ShardTransfer:
     """One outgoing shard transfer. ``max_cells`` limits the number of cells in a chunk."""
 
-    def __init__(self, store: Store, feed: Feed, shard: int, most: int) -> None:
+    def __init__(self, store: Store, feed: ReplicationBacklog, shard: int, max_cells: int) -> None:
         self.shard = shard
         self.position = feed.head
         """The next backlog position to read. The transfer must restart if the backlog drops that operation."""
-        self._store, self._feed, self._most = store, feed, most
+        self._store, self._feed, self._max_cells = store, feed, max_cells
         self._base = list(store.seen[shard].values())
         self._rows = self._read()
         self._number = 0
@@ -110,7 +110,7 @@ class Export:
         self._number += 1
         size = 0
         for shard, _, raw in self._feed.since(self.position):
-            if len(chunk.operations) >= OPERATIONS_PER_CELL * self._most or size >= OPERATION_BYTES:
+            if len(chunk.operations) >= OPERATIONS_PER_CELL * self._max_cells or size >= OPERATION_BYTES:
                 break
             self.position += 1
             if shard == self.shard:
@@ -120,7 +120,7 @@ class Export:
         for row, count in self._rows:
             chunk.rows.append(row)
             size, cells = size + len(row), cells + count
-            if cells >= self._most or size >= CHUNK_BYTES:
+            if cells >= self._max_cells or size >= CHUNK_BYTES:
                 return chunk
         if self.position == self._feed.head:
             chunk.vector = list(self._store.seen[self.shard].values())
@@ -141,7 +141,7 @@ class Export:
 
     def _split(self, number: int, key: bytes, entry: Entry) -> Iterator[tuple[bytes, int]]:
         view = self._store.views[number]
-        row = KeyRow(number, key, [], [(stamp, *one) for stamp, one in entry.deadlines.items()])
+        row = KeyRow(number, key, [], [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
         if entry.births:
             row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
         count = size = 0
@@ -153,8 +153,8 @@ class Export:
                     row.parts.append((kind, cells))
                 cells.append(cell.row(element))
                 count += 1
-                size += len(element) + sum(len(one) for one in cell.writes.values() if isinstance(one, bytes))
-                if count >= self._most or size >= CHUNK_BYTES:
+                size += len(element) + sum(len(write) for write in cell.writes.values() if isinstance(write, bytes))
+                if count >= self._max_cells or size >= CHUNK_BYTES:
                     yield encode(row), count
                     row, cells, count, size = KeyRow(number, key, []), [], 0, 0
         if count:

@@ -9,7 +9,7 @@ from collections import OrderedDict
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from raftkv.eventual.operations import Payload
-from raftkv.eventual.stamps import Stamp
+from raftkv.eventual.timestamps import Timestamp
 
 KEPT_MAX: Final = 10_000
 """The maximum number of conflicts kept. The oldest are dropped first."""
@@ -27,40 +27,42 @@ class Conflict(NamedTuple):
     element: bytes
     reason: Reason
     value: Payload
-    lost: Stamp
-    won: Stamp
+    lost: Timestamp
+    won: Timestamp
 
 
-class Conflicts:
+class ConflictLog:
     """The conflicts that this node has observed, oldest first."""
 
     def __init__(self) -> None:
-        self._found: OrderedDict[Conflict, None] = OrderedDict()
-        self._popped: OrderedDict[bytes, tuple[bytes, Stamp]] = OrderedDict()
+        self._conflicts: OrderedDict[Conflict, None] = OrderedDict()
+        self._popped: OrderedDict[bytes, tuple[bytes, Timestamp]] = OrderedDict()
         self.count = 0
         """The number of conflicts since startup, including those that were dropped."""
 
-    def note(self, conflict: Conflict) -> None:
+    def record(self, conflict: Conflict) -> None:
         """Record a conflict unless it is already recorded."""
-        if conflict not in self._found:
-            self._found[conflict] = None
+        if conflict not in self._conflicts:
+            self._conflicts[conflict] = None
             self.count += 1
-            if len(self._found) > KEPT_MAX:
-                self._found.popitem(last=False)
+            if len(self._conflicts) > KEPT_MAX:
+                self._conflicts.popitem(last=False)
 
-    def popped(self, place: bytes, value: bytes, stamp: Stamp) -> None:
+    def record_local_pop(self, position: bytes, value: bytes, stamp: Timestamp) -> None:
         """Remember that a local command popped a list element."""
-        self._popped[place] = (value, stamp)
+        self._popped[position] = (value, stamp)
         if len(self._popped) > POPPED_MAX:
             self._popped.popitem(last=False)
 
-    def popped_again(self, database: int, key: bytes, place: bytes, stamp: Stamp) -> None:
+    def record_remote_pop(self, database: int, key: bytes, position: bytes, stamp: Timestamp) -> None:
         """Handle a remote pop of an element that is already gone. Record a conflict if it was also popped locally."""
-        found = self._popped.pop(place, None)
+        found = self._popped.pop(position, None)
         if found is not None:
             value, ours = found
-            self.note(Conflict(database, key, b"", "popped twice", value, min(ours, stamp), max(ours, stamp)))
+            self.record(Conflict(database, key, b"", "popped twice", value, min(ours, stamp), max(ours, stamp)))
 
-    def of(self, database: int, key: bytes | None = None) -> list[Conflict]:
+    def find(self, database: int, key: bytes | None = None) -> list[Conflict]:
         """Return the conflicts of one database, or of one key in it."""
-        return [one for one in self._found if one.database == database and key in (None, one.key)]
+        return [
+            conflict for conflict in self._conflicts if conflict.database == database and key in (None, conflict.key)
+        ]

@@ -2,7 +2,7 @@
 
 Each class subclasses a plain type and overrides its mutating methods to record which elements were touched and their
 previous values. :mod:`raftkv.eventual.capture` turns those records into operations. Remote changes go through
-:meth:`Content.put`, which records nothing.
+:meth:`CrdtValue.put`, which records nothing.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from collections.abc import Iterable, Iterator
 from itertools import compress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias, cast
 
-from raftkv.eventual.cells import SCORES, TEXTS, Cell, Numbers, shown
-from raftkv.eventual.garbage import Garbage, drain
+from raftkv.eventual.cells import SCORE_CODEC, STRING_CODEC, Cell, NumberCodec, visible_value
+from raftkv.eventual.garbage import LazyFreeQueue, drain
 from raftkv.eventual.operations import Payload
-from raftkv.eventual.recency import Recency
-from raftkv.eventual.stamps import HybridClock, Stamp, Vector, covers
+from raftkv.eventual.recency import WriteJournal
+from raftkv.eventual.timestamps import HybridClock, Timestamp, VersionVector, covers
 from raftkv.fast import murmur
 from raftkv.store.sets import IndexedSet
 from raftkv.store.zset import ZSet
@@ -31,11 +31,11 @@ _DELETED_SINGLY: Final = 32
 """For more elements than this, copying the rest of a list once is cheaper."""
 _SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched")
 
-DeadSum: TypeAlias = tuple[bytes, Stamp, Stamp]
+DeadSum: TypeAlias = tuple[bytes, Timestamp, Timestamp]
 """The tombstone of a fully cut sum: element, epoch and timestamp of the cut."""
 
 
-class Home:
+class ValueContext:
     """State shared by all CRDT values of one database: the clock, the lazy-free queue and the list of changed
     values.
     """
@@ -44,12 +44,12 @@ class Home:
 
     def __init__(self, clock: HybridClock) -> None:
         self.clock = clock
-        self.garbage = Garbage()
+        self.garbage = LazyFreeQueue()
         self.touched: list[Any] = []
         """The values that commands have changed since the last capture."""
 
 
-class Content:
+class CrdtValue:
     """Base class of the CRDT value types.
 
     ``marks`` maps each element to its metadata: a timestamp if the element has a single write, otherwise a cell.
@@ -59,11 +59,11 @@ class Content:
         __slots__ = ()
 
     kind: ClassVar[int]
-    numbers: ClassVar[Numbers] = TEXTS
-    marks: dict[bytes, Stamp | Cell]
+    numbers: ClassVar[NumberCodec] = STRING_CODEC
+    marks: dict[bytes, Timestamp | Cell]
     touched: dict[bytes, Payload | None]
     """The value that each touched element had before the command."""
-    home: Home
+    home: ValueContext
     key: bytes
     digest: int
     """The XOR of the hashes of all live writes and sums."""
@@ -71,10 +71,10 @@ class Content:
     """The elements that have sums, dead or alive."""
     dead: list[DeadSum] | None
     """New tombstones, until the store queues them."""
-    recency: Recency | None
+    recency: WriteJournal | None
     """The journal of recent writes. None until the container is large."""
 
-    def _begin(self) -> None:
+    def _init_metadata(self) -> None:
         self.marks, self.touched, self.digest = {}, {}, 0
         self.counted = self.dead = self.recency = None
 
@@ -100,7 +100,7 @@ class Content:
 
     def put(self, element: bytes, cell: Cell) -> None:
         """Store the cell of an element and update the element's visible value."""
-        value = shown(cell, self.numbers)
+        value = visible_value(cell, self.numbers)
         if value is None:
             self._hide(element)
         else:
@@ -110,7 +110,7 @@ class Content:
         else:
             self.set_mark(element, cell if cell.writes or cell.sums else None)
 
-    def set_mark(self, element: bytes, mark: Stamp | Cell | None) -> None:
+    def set_mark(self, element: bytes, mark: Timestamp | Cell | None) -> None:
         """Store the metadata of an element. Every change to ``marks`` goes through here, to keep the indexes current."""
         marks = self.marks
         old = marks.get(element)
@@ -132,27 +132,27 @@ class Content:
         if self.recency is not None:
             _journal(self.recency, element, mark, len(marks))
         elif len(marks) >= LARGE:
-            self.recency = Recency()
-            for one, known in marks.items():
-                _journal(self.recency, one, known, len(marks))
+            self.recency = WriteJournal()
+            for item, known in marks.items():
+                _journal(self.recency, item, known, len(marks))
 
     def _index_sums(self, element: bytes, cell: Cell) -> None:
         if self.kind != TEXT:
             if self.counted is None:
                 self.counted = {}
             self.counted[element] = None
-        dead = [(epoch, one.cut_stamp) for epoch, one in cell.sums.items() if one.stamp <= one.cut_stamp]
+        dead = [(epoch, item.cut_stamp) for epoch, item in cell.sums.items() if item.stamp <= item.cut_stamp]
         if dead or cell.queued:
             if self.dead is None:
                 self.dead = []
-            self.dead += [(element, *one) for one in dead if one not in cell.queued]
+            self.dead += [(element, *item) for item in dead if item not in cell.queued]
             cell.queued = frozenset(dead)
 
     def counted_cells(self) -> list[tuple[bytes, Cell]]:
         """Return the cells that have sums, with their elements."""
         return [(element, self.cell(element)) for element in self.counted or ()]
 
-    def wiped(self, context: Vector) -> Content:
+    def wiped(self, context: VersionVector) -> CrdtValue:
         """Remove the writes that ``context`` covers, and return the value that replaces this value.
 
         For a large container, the few surviving elements move to a new container and the rest is freed incrementally.
@@ -165,7 +165,7 @@ class Content:
             if (mark := marks.get(element)) is not None and (isinstance(mark, Cell) or not covers(context, mark))
         ]
         if len(marks) >= LARGE and 2 * len(kept) < len(marks):
-            target: Content = KINDS[self.kind](self.home, self.key)
+            target: CrdtValue = KINDS[self.kind](self.home, self.key)
             target.dead = self.dead
             for element in sorted(kept):
                 cell = self.cell(element)
@@ -174,7 +174,7 @@ class Content:
             self.home.garbage.add(self.drained())
             return target
         stays = {element for element in kept if not isinstance(known := marks[element], Cell) or not known.writes}
-        for element in [one for one in marks if one not in stays]:
+        for element in [mark for mark in marks if mark not in stays]:
             cell = self.cell(element)
             cell.wipe(context)
             self.put(element, cell)
@@ -197,7 +197,7 @@ class Content:
         return len(self) > 0  # type: ignore[arg-type]  # every subclass is a container
 
     @property
-    def newest(self) -> Stamp:
+    def newest(self) -> Timestamp:
         """The timestamp of the newest visible write.
 
         A large container is scanned only if every write in its journal has since been removed.
@@ -210,7 +210,7 @@ class Content:
             return bound
         best = (b"", b"")
         for checkpoint, elements in reversed(recency.chunks):
-            best = max([best, *((_newest(marks.get(one, b"")), one) for one in elements)])
+            best = max([best, *((_newest(marks.get(element, b"")), element) for element in elements)])
             if best[0] >= max(checkpoint.values(), default=b""):
                 break
         else:
@@ -218,32 +218,32 @@ class Content:
         recency.top = best
         return best[0]
 
-    def _note(self, element: bytes, before: Payload | None) -> None:
+    def _record_touch(self, element: bytes, before: Payload | None) -> None:
         if not self.touched:
             self.home.touched.append(self)
         self.touched.setdefault(element, before)
 
 
-def _newest(mark: Stamp | Cell) -> Stamp:
+def _newest(mark: Timestamp | Cell) -> Timestamp:
     return mark.newest if isinstance(mark, Cell) else mark
 
 
-def _journal(recency: Recency, element: bytes, mark: Stamp | Cell, size: int) -> None:
+def _journal(recency: WriteJournal, element: bytes, mark: Timestamp | Cell, size: int) -> None:
     if isinstance(mark, Cell):
-        for stamp in (*mark.writes, *(one.stamp for one in mark.sums.values() if one.alive)):
+        for stamp in (*mark.writes, *(item.stamp for item in mark.sums.values() if item.alive)):
             recency.note(element, stamp, size)
     else:
         recency.note(element, mark, size)
 
 
-class Text(Content):
+class CrdtString(CrdtValue):
     """A CRDT string: one cell, stored under the empty element name. Commands see only its ``value``."""
 
     __slots__ = (*_SLOTS, "value")
     kind = TEXT
 
     def __init__(self) -> None:
-        self._begin()
+        self._init_metadata()
         self.value: bytes | None = None
 
     def __len__(self) -> int:
@@ -262,16 +262,16 @@ class Text(Content):
         self.value = None
 
 
-class Hash(dict[bytes, bytes], Content):
+class CrdtHash(dict[bytes, bytes], CrdtValue):
     """A CRDT hash: each field is a cell."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
 
-    def __init__(self, home: Home, key: bytes) -> None:
+    def __init__(self, home: ValueContext, key: bytes) -> None:
         super().__init__()
         self.home, self.key = home, key
-        self._begin()
+        self._init_metadata()
 
     def fill(self, plain: dict[bytes, bytes]) -> None:
         """Copy the fields of a plain hash that a command created."""
@@ -288,28 +288,28 @@ class Hash(dict[bytes, bytes], Content):
 
     def update(self, changes: Any) -> None:  # only the form that commands use
         for field in changes:
-            self._note(field, self.get(field))
+            self._record_touch(field, self.get(field))
         dict.update(self, changes)
 
     def pop(self, field: bytes, *default: Any) -> Any:
         if field in self:
-            self._note(field, self[field])
+            self._record_touch(field, self[field])
         return dict.pop(self, field, *default)
 
     def copy(self) -> dict[bytes, bytes]:
         return dict(self)
 
 
-class Members(IndexedSet, Content):
+class CrdtSet(IndexedSet, CrdtValue):
     """An add-wins (observed-remove) set. Adding an existing member is a write, which survives a concurrent removal."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SET
 
-    def __init__(self, home: Home, key: bytes) -> None:
+    def __init__(self, home: ValueContext, key: bytes) -> None:
         super().__init__()
         self.home, self.key = home, key
-        self._begin()
+        self._init_metadata()
 
     def fill(self, plain: IndexedSet) -> None:
         """Copy the members of a plain set that a command created."""
@@ -325,7 +325,7 @@ class Members(IndexedSet, Content):
         IndexedSet.discard(self, element)
 
     def add(self, member: bytes) -> bool:
-        self._note(member, self.shown(member))
+        self._record_touch(member, self.shown(member))
         return IndexedSet.add(self, member)
 
     def update(self, members: Iterable[bytes]) -> int:
@@ -333,25 +333,25 @@ class Members(IndexedSet, Content):
 
     def discard(self, member: bytes) -> bool:
         if member in self._positions:
-            self._note(member, b"")
+            self._record_touch(member, b"")
         return IndexedSet.discard(self, member)
 
     def pop_at(self, position: int) -> bytes:
-        self._note(self._members[position], b"")
+        self._record_touch(self._members[position], b"")
         return IndexedSet.pop_at(self, position)
 
 
-class Scores(ZSet, Content):
+class CrdtSortedSet(ZSet, CrdtValue):
     """A CRDT sorted set: each member's score is a cell."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SORTED_SET
-    numbers = SCORES
+    numbers = SCORE_CODEC
 
-    def __init__(self, home: Home, key: bytes) -> None:
+    def __init__(self, home: ValueContext, key: bytes) -> None:
         super().__init__()
         self.home, self.key = home, key
-        self._begin()
+        self._init_metadata()
 
     def fill(self, plain: ZSet) -> None:
         """Copy the members of a plain sorted set that a command created."""
@@ -368,27 +368,27 @@ class Scores(ZSet, Content):
         ZSet.remove(self, element)
 
     def add(self, member: bytes, score: float) -> bool:
-        self._note(member, self._scores.get(member))
+        self._record_touch(member, self._scores.get(member))
         return ZSet.add(self, member, score)
 
     def remove(self, member: bytes) -> bool:
         if member in self._scores:
-            self._note(member, self._scores[member])
+            self._record_touch(member, self._scores[member])
         return ZSet.remove(self, member)
 
     def _pop_span(self, start: int, stop: int) -> list[tuple[bytes, float]]:
         gone = ZSet._pop_span(self, start, stop)
         for member, score in gone:
-            self._note(member, score)
+            self._record_touch(member, score)
         return gone
 
 
 # ------------------------------------------------------------------ lists
-def _inverted(stamp: Stamp) -> bytes:
+def _inverted(stamp: Timestamp) -> bytes:
     return (_ALL_BITS - int.from_bytes(stamp, "big")).to_bytes(len(stamp), "big")
 
 
-def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
+def position_between(left: bytes, right: bytes, stamp: Timestamp) -> bytes:
     """Return a new position identifier between ``left`` and ``right``. An empty bound means the end of the list.
 
     A position is a sequence of path components and compares as bytes. A component with a later timestamp lies further
@@ -400,16 +400,16 @@ def place_between(left: bytes, right: bytes, stamp: Stamp) -> bytes:
     return left + b"\x01" + stamp
 
 
-class Elements(deque[bytes], Content):
+class CrdtList(deque[bytes], CrdtValue):
     """A sequence CRDT. ``places`` holds each element's position identifier, which is the same on every replica."""
 
     __slots__ = (*_SLOTS, "home", "key", "places")
     kind = LIST
 
-    def __init__(self, home: Home, key: bytes) -> None:
+    def __init__(self, home: ValueContext, key: bytes) -> None:
         super().__init__()
         self.home, self.key = home, key
-        self._begin()
+        self._init_metadata()
         self.places: deque[bytes] = deque()
 
     def fill(self, plain: Iterable[bytes]) -> None:
@@ -420,34 +420,34 @@ class Elements(deque[bytes], Content):
         return deque(self)
 
     def drained(self) -> Iterator[None]:
-        yield from Content.drained(self)
+        yield from CrdtValue.drained(self)
         yield from drain(self.places)
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
         values: dict[bytes, Any] = dict(zip(self.places, self, strict=True)) | self.touched
-        for place, mark in self.marks.items():
-            yield place, Cell({mark: values[place]}, {}) if type(mark) is bytes else self.cell(place)
+        for position, mark in self.marks.items():
+            yield position, Cell({mark: values[position]}, {}) if type(mark) is bytes else self.cell(position)
 
-    def _at(self, place: bytes) -> int:
+    def _index_of(self, position: bytes) -> int:
         """Return the index of a position, or its insertion point. The search starts at the ends, the common case."""
         places = self.places
-        if not places or place > places[-1]:
+        if not places or position > places[-1]:
             return len(places)
         size, reach = len(places), 1
         while reach < size:  # indexing a deque costs the distance from the nearer end
-            if place <= places[reach - 1]:
-                return bisect_left(places, place, 0, reach)
-            if place > places[size - reach - 1]:
-                return bisect_left(places, place, size - reach, size)
+            if position <= places[reach - 1]:
+                return bisect_left(places, position, 0, reach)
+            if position > places[size - reach - 1]:
+                return bisect_left(places, position, size - reach, size)
             reach *= 8
-        return bisect_left(places, place)
+        return bisect_left(places, position)
 
     def shown(self, element: bytes) -> Payload | None:
-        at = self._at(element)
+        at = self._index_of(element)
         return self[at] if at < len(self) and self.places[at] == element else None
 
     def _show(self, element: bytes, value: Payload) -> None:
-        at = self._at(element)
+        at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
             deque[bytes].__setitem__(self, at, cast("bytes", value))
             return
@@ -455,7 +455,7 @@ class Elements(deque[bytes], Content):
         deque[bytes].insert(self, at, cast("bytes", value))
 
     def _hide(self, element: bytes) -> None:
-        at = self._at(element)
+        at = self._index_of(element)
         if at < len(self) and self.places[at] == element:
             del self.places[at]
             deque.__delitem__(self, at)
@@ -467,43 +467,43 @@ class Elements(deque[bytes], Content):
         self.extendleft((value,))
 
     def extend(self, values: Iterable[bytes]) -> None:
-        for place, value in self._placed(values, left=False):
-            self.places.append(place)
+        for position, value in self._new_positions(values, left=False):
+            self.places.append(position)
             deque.append(self, value)
 
     def extendleft(self, values: Iterable[bytes]) -> None:
-        for place, value in self._placed(values, left=True):
-            self.places.appendleft(place)
+        for position, value in self._new_positions(values, left=True):
+            self.places.appendleft(position)
             deque.appendleft(self, value)
 
-    def _placed(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
+    def _new_positions(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
         """Yield a new position at one end of the list for each value.
 
         The positions of one push share a prefix, so a concurrent push cannot interleave with them.
         """
         row, clock, right = list(values), self.home.clock, b"\x01" if left else b""
-        prefix = place_between(b"", right, clock.next()) if len(row) > 1 else b""
+        prefix = position_between(b"", right, clock.next()) if len(row) > 1 else b""
         for value in row:
-            place = prefix + place_between(b"", right, clock.next())
-            self._note(place, None)
-            yield place, value
+            position = prefix + position_between(b"", right, clock.next())
+            self._record_touch(position, None)
+            yield position, value
 
     def insert(self, at: int, value: bytes) -> None:
         left = self.places[at - 1] if at else b""
         right = self.places[at] if at < len(self) else b""
-        place = place_between(left, right, self.home.clock.next())
-        self._note(place, None)
-        self.places.insert(at, place)
+        position = position_between(left, right, self.home.clock.next())
+        self._record_touch(position, None)
+        self.places.insert(at, position)
         deque.insert(self, at, value)
 
     def pop(self, *_: Any) -> bytes:
         value = deque.pop(self)
-        self._note(self.places.pop(), value)
+        self._record_touch(self.places.pop(), value)
         return value
 
     def popleft(self) -> bytes:
         value = deque.popleft(self)
-        self._note(self.places.popleft(), value)
+        self._record_touch(self.places.popleft(), value)
         return value
 
     def delete_at(self, offsets: list[int]) -> None:
@@ -515,31 +515,36 @@ class Elements(deque[bytes], Content):
         places, values = list(self.places), list(self)
         stays = [True] * len(places)
         for offset in offsets:
-            self._note(places[offset], values[offset])
+            self._record_touch(places[offset], values[offset])
             stays[offset] = False
         self.places = deque(compress(places, stays))
         deque.clear(self)
         deque.extend(self, compress(values, stays))
 
     def __setitem__(self, at: Any, value: Any) -> None:
-        self._note(self.places[at], self[at])
+        self._record_touch(self.places[at], self[at])
         deque.__setitem__(self, at, value)
 
     def __delitem__(self, at: Any) -> None:
-        self._note(self.places[at], self[at])
+        self._record_touch(self.places[at], self[at])
         del self.places[at]
         deque.__delitem__(self, at)
 
 
-KINDS: Final[dict[int, type[Any]]] = {HASH: Hash, SET: Members, SORTED_SET: Scores, LIST: Elements}
-PLAIN: Final[dict[type[Any], type[Any]]] = {Hash: dict, Members: IndexedSet, Scores: ZSet, Elements: deque}
+KINDS: Final[dict[int, type[Any]]] = {HASH: CrdtHash, SET: CrdtSet, SORTED_SET: CrdtSortedSet, LIST: CrdtList}
+PLAIN_TYPES: Final[dict[type[Any], type[Any]]] = {
+    CrdtHash: dict,
+    CrdtSet: IndexedSet,
+    CrdtSortedSet: ZSet,
+    CrdtList: deque,
+}
 """The plain type that each CRDT type stands in for."""
-OF_PLAIN: Final[dict[type[Any], type[Any]]] = {plain: one for one, plain in PLAIN.items()}
+CRDT_TYPES: Final[dict[type[Any], type[Any]]] = {plain: item for item, plain in PLAIN_TYPES.items()}
 
 
-def made_of(plain: Any, home: Home, key: bytes) -> Any:
+def from_plain(plain: Any, home: ValueContext, key: bytes) -> Any:
     """Convert a plain container that a command created to a CRDT value, with every element recorded as new."""
-    plain_type = PLAIN.get(type(plain), type(plain))
-    made = OF_PLAIN[plain_type](home, key)
-    made.fill(plain)
-    return made
+    plain_type = PLAIN_TYPES.get(type(plain), type(plain))
+    value = CRDT_TYPES[plain_type](home, key)
+    value.fill(plain)
+    return value

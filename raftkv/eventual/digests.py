@@ -1,7 +1,7 @@
 """Digests for anti-entropy.
 
 A shard's digest has two parts. The first is the XOR of the hashes of the timestamps of all live writes, sums, container
-creations and deadlines. It is updated with every change (:meth:`Content.set_mark`, :meth:`View.set_mark`). The second
+creations and deadlines. It is updated with every change (:meth:`CrdtValue.set_mark`, :meth:`EventualDatabase.set_mark`). The second
 is computed on demand from a bounded sample of the values that commands see, so it also detects a value that changed
 without a write.
 """
@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftkv.eventual.contents import LIST, PLAIN, Content
+from raftkv.eventual.contents import LIST, PLAIN_TYPES, CrdtValue
 from raftkv.eventual.operations import encode
 from raftkv.eventual.shards import SHARD_BITS
-from raftkv.eventual.view import View
+from raftkv.eventual.view import EventualDatabase
 
 SAMPLE_KEYS: Final = 128
 """The maximum number of keys sampled from one database."""
@@ -24,11 +24,11 @@ SAMPLE_BYTES: Final = 256
 """A sample covers only the length of a larger container, and the length and this many bytes of a longer string."""
 
 
-def sample(number: int, view: View, shard: int, turn: int) -> int:
+def sample(number: int, view: EventualDatabase, shard: int, sample_round: int) -> int:
     """Hash the values and deadlines in some slots of a shard, starting at the slot that ``sample_round`` selects."""
     slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
     for offset in range(slots if view.entries[shard] else 0):
-        bucket = view.bucket(shard * slots + (turn + offset) % slots)
+        bucket = view.bucket(shard * slots + (sample_round + offset) % slots)
         if bucket and len(bucket) <= left:
             left -= len(bucket)
             for key, value in bucket.items():
@@ -41,10 +41,10 @@ def _head(value: Any) -> Any:
 
 
 def _summary(value: Any) -> Any:
-    if type(value) not in PLAIN:
+    if type(value) not in PLAIN_TYPES:
         return _head(value)
     if len(value) > SAMPLE_ELEMENTS:
         return value.kind, len(value)
-    content: Content = value
+    content: CrdtValue = value
     elements = value.places if value.kind == LIST else sorted(getattr(value, "scores", value))
     return value.kind, [(_head(element), _head(content.shown(element))) for element in elements]

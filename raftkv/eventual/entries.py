@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any, TypeAlias
 
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import KINDS, TEXT, Content, Home, Text
-from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Life, Operation, Part
-from raftkv.eventual.stamps import Stamp, Vector, covers, replica_of
+from raftkv.eventual.contents import KINDS, TEXT, CrdtString, CrdtValue, ValueContext
+from raftkv.eventual.operations import BIRTH, FOREVER, WHOLE_KEY, Anchor, Operation, Part, TtlChange
+from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, replica_of
 from raftkv.fast import murmur
 
 
@@ -24,22 +24,22 @@ class Entry:
     __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
 
     def __init__(self) -> None:
-        self.births: tuple[Stamp, ...] = ()
+        self.births: tuple[Timestamp, ...] = ()
         self.contents: dict[int, Any] = {}
-        self.deadlines: dict[Stamp, tuple[int, list[Anchor]]] = {}
+        self.deadlines: dict[Timestamp, tuple[int, list[Anchor]]] = {}
         self.digest = 0
         """The entry's contribution to the shard's digest when the entry was last stored."""
         self.orphaned_in = 0
         """The tombstone generation in which the entry was last found :attr:`orphaned`."""
 
     @classmethod
-    def of_string(cls, mark: Stamp | Cell, value: bytes, at_ms: int) -> Entry:
+    def from_string(cls, mark: Timestamp | Cell, value: bytes, at_ms: int) -> Entry:
         """Expand the compact metadata of a string (see :attr:`simple`) into an entry.
 
         If ``mark`` is a timestamp, ``value`` is the string's only write and ``at_ms`` is its deadline (0 for none).
         """
-        made, text = cls(), Text()
-        made.contents[TEXT] = text
+        entry, text = cls(), CrdtString()
+        entry.contents[TEXT] = text
         if isinstance(mark, Cell):
             # A copy: the stored cell must keep its share of the shard's digest until it is replaced.
             text.put(b"", Cell(dict(mark.writes), dict(mark.sums), queued=mark.queued))
@@ -47,21 +47,21 @@ class Entry:
             text.set_mark(b"", mark)
             text.value = value
             if at_ms:
-                made.deadlines[mark] = (at_ms, [(b"", mark)])
-        return made
+                entry.deadlines[mark] = (at_ms, [(b"", mark)])
+        return entry
 
-    def content(self, kind: int, home: Home, key: bytes) -> Any:
+    def content(self, kind: int, home: ValueContext, key: bytes) -> Any:
         """Return the value of type ``kind``, creating an empty one if there is none."""
         found = self.contents.get(kind)
         if found is None:
-            found = self.contents[kind] = Text() if kind == TEXT else KINDS[kind](home, key)
+            found = self.contents[kind] = CrdtString() if kind == TEXT else KINDS[kind](home, key)
         return found
 
     # ------------------------------------------------------------ queries
     @property
     def shown(self) -> Any:
         """The CRDT value that commands see, or None."""
-        alive = [one for one in self.contents.values() if one.alive]
+        alive = [content for content in self.contents.values() if content.alive]
         if len(alive) > 1:
             return max(alive, key=_newest)
         return alive[0] if alive else None
@@ -73,43 +73,43 @@ class Entry:
             return 0
         text = self.contents.get(TEXT)
         if text is not None and text.alive:
-            known = {stamp for _, over in self.deadlines.values() for _, stamp in over}
+            known = {stamp for _, anchors in self.deadlines.values() for _, stamp in anchors}
             if not text.cell(b"").writes.keys() <= known:
                 return 0  # a write is concurrent with every deadline
-        if not any(self._applies(over) for _, over in self.deadlines.values()):
+        if not any(self._applies(anchors) for _, anchors in self.deadlines.values()):
             return 0
         times = [at_ms for at_ms, _ in self.deadlines.values()]
         return 0 if FOREVER in times else max(times)
 
-    def _applies(self, over: list[Anchor]) -> bool:
+    def _applies(self, anchors: list[Anchor]) -> bool:
         """Return whether a deadline with these anchors was set for the current value rather than a replaced one."""
-        if WHOLE_KEY not in over:
-            return any(map(self.holds, over))
-        if not self.births and any(one.alive for kind, one in self.contents.items() if kind != TEXT):
+        if WHOLE_KEY not in anchors:
+            return any(map(self.holds, anchors))
+        if not self.births and any(content.alive for kind, content in self.contents.items() if kind != TEXT):
             return True  # elements that outlived a concurrent delete, or a container of format 1
-        return not {stamp for _, stamp in over}.isdisjoint(self.identity)
+        return not {stamp for _, stamp in anchors}.isdisjoint(self.identity)
 
     @property
-    def identity(self) -> list[Stamp]:
+    def identity(self) -> list[Timestamp]:
         """The timestamps that identify the current value: container creations, and a string's writes and live sums."""
         text = self.contents.get(TEXT)
         if text is None:
             return list(self.births)
         cell = text.cell(b"")
-        return [*self.births, *cell.writes, *(epoch for epoch, one in cell.sums.items() if one.alive)]
+        return [*self.births, *cell.writes, *(epoch for epoch, item in cell.sums.items() if item.alive)]
 
     @property
     def needs_key_ttls(self) -> bool:
         """Whether the entry needs format 2 or later."""
-        return bool(self.births) or any(WHOLE_KEY in over for _, over in self.deadlines.values())
+        return bool(self.births) or any(WHOLE_KEY in anchors for _, anchors in self.deadlines.values())
 
     @property
     def orphaned(self) -> bool:
         """Whether creation timestamps or deadlines remain although the key has no value."""
-        return bool(self.births or self.deadlines) and not any(one.alive for one in self.contents.values())
+        return bool(self.births or self.deadlines) and not any(content.alive for content in self.contents.values())
 
     @property
-    def simple(self) -> Stamp | Cell | None:
+    def simple(self) -> Timestamp | Cell | None:
         """The compact metadata of a string, or None if the full entry must be kept.
 
         This is a timestamp if the string has a single write (and at most the deadline written with it). Otherwise it is
@@ -118,19 +118,21 @@ class Entry:
         text = self.contents.get(TEXT)
         if text is None or len(self.contents) > 1 or self.births:
             return None
-        mark: Stamp | Cell | None = text.marks.get(b"")
+        mark: Timestamp | Cell | None = text.marks.get(b"")
         return mark if not self.deadlines or (len(self.deadlines) == 1 and mark in self.deadlines) else None
 
     def holds(self, anchor: Anchor) -> bool:
         """Return whether the write that a deadline is anchored to still exists."""
         element, stamp = anchor
-        marks = [one.marks.get(element) for one in self.contents.values()]
+        marks = [content.marks.get(element) for content in self.contents.values()]
         return any(mark.holds(stamp) if isinstance(mark, Cell) else mark == stamp for mark in marks)
 
     @property
     def counted(self) -> bool:
         """Whether any cell of the key has sums, live or cut."""
-        return any(one.counted_cells() if kind == TEXT else one.counted for kind, one in self.contents.items())
+        return any(
+            content.counted_cells() if kind == TEXT else content.counted for kind, content in self.contents.items()
+        )
 
     def hashed(self) -> int:
         """Return the entry's contribution to the shard's digest, excluding tombstones.
@@ -142,7 +144,7 @@ class Entry:
             total ^= content.digest
         for stamp in self.births:
             total ^= murmur(stamp, 2)
-        if self.deadlines and (self.births or any(one.alive for one in self.contents.values())):
+        if self.deadlines and (self.births or any(content.alive for content in self.contents.values())):
             text = self.contents.get(TEXT)
             writes = () if text is None else text.cell(b"").writes
             for stamp, (at_ms, _) in self.deadlines.items():
@@ -151,7 +153,7 @@ class Entry:
         return total
 
     # ------------------------------------------------------------ applying operations
-    def apply(self, operation: Operation, home: Home) -> None:
+    def apply(self, operation: Operation, home: ValueContext) -> None:
         """Apply a remote operation, or a local one that was just captured."""
         context = {replica_of(stamp): stamp for stamp in operation.context}
         if operation.purges:
@@ -164,14 +166,14 @@ class Entry:
                 self.births = tuple(births.writes)
             else:
                 self.content(part.kind, home, operation.key)
-                self.join(part, operation.stamp, context)
-        if operation.life is not None:
-            self.live(operation.life, operation.stamp)
+                self.apply_part(part, operation.stamp, context)
+        if operation.ttl is not None:
+            self.apply_ttl(operation.ttl, operation.stamp)
 
     def birth_cell(self) -> Cell:
         return Cell(dict.fromkeys(self.births, b""), {})
 
-    def join(self, part: Part, stamp: Stamp, context: Vector) -> None:
+    def apply_part(self, part: Part, stamp: Timestamp, context: VersionVector) -> None:
         """Apply one part of an operation to the content of its kind, which must exist."""
         content = self.contents[part.kind]
         if part.wiped:
@@ -181,47 +183,47 @@ class Entry:
             cell.apply(change, stamp)
             content.put(change.element, cell)
 
-    def live(self, life: Life, stamp: Stamp) -> None:
+    def apply_ttl(self, ttl: TtlChange, stamp: Timestamp) -> None:
         """Apply the TTL change of the operation with timestamp ``stamp``."""
-        for gone in life.gone:
+        for gone in ttl.gone:
             self.deadlines.pop(gone, None)
-        if life.at_ms:
-            self.deadlines[stamp] = (life.at_ms, life.over)
+        if ttl.at_ms:
+            self.deadlines[stamp] = (ttl.at_ms, ttl.anchors)
 
-    def wipe(self, context: Vector) -> None:
+    def wipe(self, context: VersionVector) -> None:
         """Remove all writes, creation timestamps and deadlines that the version vector ``context`` covers."""
-        self.births = tuple(one for one in self.births if not covers(context, one))
+        self.births = tuple(birth for birth in self.births if not covers(context, birth))
         self.contents = {kind: content.wiped(context) for kind, content in self.contents.items()}
-        self.deadlines = {stamp: one for stamp, one in self.deadlines.items() if not covers(context, stamp)}
+        self.deadlines = {stamp: deadline for stamp, deadline in self.deadlines.items() if not covers(context, stamp)}
 
-    def has_dead_sum(self, kind: int, element: bytes, epoch: Stamp, cut_stamp: Stamp) -> bool:
+    def has_dead_sum(self, kind: int, element: bytes, epoch: Timestamp, cut_stamp: Timestamp) -> bool:
         """Return whether a sum still exists and has not been incremented after the cut at ``cut_stamp``."""
         content = self.contents.get(kind)
         cell = None if content is None else content.marks.get(element)
         return isinstance(cell, Cell) and epoch in cell.sums and cell.sums[epoch].stamp <= cut_stamp
 
-    def forget_sum(self, kind: int, element: bytes, epoch: Stamp) -> None:
+    def forget_sum(self, kind: int, element: bytes, epoch: Timestamp) -> None:
         """Remove a dead sum."""
         content = self.contents[kind]
         cell = content.cell(element)
         del cell.sums[epoch]
         content.put(element, cell)
 
-    def tidy(self) -> None:
+    def prune(self) -> None:
         """Drop deadlines whose anchors are gone, and value types that have no metadata left."""
         if self.deadlines:
             self.deadlines = {
-                stamp: (at_ms, over)
-                for stamp, (at_ms, over) in self.deadlines.items()
-                if WHOLE_KEY in over or any(map(self.holds, over))
+                stamp: (at_ms, anchors)
+                for stamp, (at_ms, anchors) in self.deadlines.items()
+                if WHOLE_KEY in anchors or any(map(self.holds, anchors))
             }
-        for kind in [kind for kind, one in self.contents.items() if not one.marks]:
+        for kind in [kind for kind, content in self.contents.items() if not content.marks]:
             del self.contents[kind]
 
 
-Mark: TypeAlias = Stamp | Cell | Entry
+KeyMetadata: TypeAlias = Timestamp | Cell | Entry
 """The stored metadata of a key. Most strings need only a timestamp or a cell; see :attr:`Entry.simple`."""
 
 
-def _newest(content: Content) -> Stamp:
+def _newest(content: CrdtValue) -> Timestamp:
     return content.newest

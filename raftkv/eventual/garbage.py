@@ -13,7 +13,7 @@ BATCH: Final = 64
 """Objects freed for one unit of a budget."""
 
 
-class Garbage:
+class LazyFreeQueue:
     """A lazy-free queue for collections that no key refers to any more. Nested collections are emptied too."""
 
     def __init__(self) -> None:
@@ -41,7 +41,7 @@ class Garbage:
 def drain(collection: Any) -> Iterator[None]:
     """Empty a dict, list, deque, set or sorted set, bypassing the methods of a subclass."""
     if isinstance(collection, IndexedSet | ZSet):
-        for part in collection.frame():
+        for part in collection.containers():
             if type(part) in (dict, list):
                 yield from drain(part)
         return

@@ -19,22 +19,22 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.chunks import Chunk, cell_count, scan
 from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import BIRTH, KeyRow, Operation, Told, decode_operation, decode_row
+from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row
 from raftkv.eventual.rows import merge_entry
 from raftkv.eventual.shards import shard_of
-from raftkv.eventual.stamps import Stamp, Vector, contains, covers, join, replica_of
 from raftkv.eventual.states import merge_row
 from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
 
 Work: TypeAlias = Iterator[int]
 """A resumable computation that yields the number of cells handled wherever it may pause."""
 
 
-def _vector(stamps: Iterable[Stamp]) -> Vector:
+def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
     return {replica_of(stamp): stamp for stamp in stamps}
 
 
-def stage(store: Store, chunk: Chunk, most: int) -> Merge | None:
+def stage(store: Store, chunk: Chunk, max_cells: int) -> ShardMerge | None:
     """Buffer a chunk, and return the merge if the chunk is the last. Raise ValueError if an earlier chunk is
     missing.
     """
@@ -43,20 +43,20 @@ def stage(store: Store, chunk: Chunk, most: int) -> Merge | None:
     if len(store.staged.get(chunk.sender, ())) != chunk.number:
         raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} is out of order")
     store.staged[chunk.sender].append(chunk)
-    return None if chunk.vector is None else Merge(store, store.staged.pop(chunk.sender), most)
+    return None if chunk.vector is None else ShardMerge(store, store.staged.pop(chunk.sender), max_cells)
 
 
-class Merge:
+class ShardMerge:
     """The incremental merge of one shard.
 
     Call :meth:`step` until it returns False, and pass every local operation to :meth:`record_local` meanwhile.
     """
 
-    def __init__(self, store: Store, chunks: deque[Chunk], most: int) -> None:
+    def __init__(self, store: Store, chunks: deque[Chunk], max_cells: int) -> None:
         last = chunks[-1]
         self.shard = last.shard
-        self._store, self._most = store, most
-        self._mine, self._base, self._theirs = (
+        self._store, self._max_cells = store, max_cells
+        self._local_vector, self._base, self._remote_vector = (
             dict(store.seen[self.shard]),
             _vector(last.base),
             _vector(last.vector or ()),
@@ -65,65 +65,68 @@ class Merge:
         self._local: dict[tuple[int, bytes], list[Operation]] = {}
         self._flushes: list[Operation] = []
         self._switched: set[tuple[int, bytes]] = set()
-        self._noted = 0
+        self._local_writes = 0
         """Local operations since the last step. Each adds to the next step, or writes could outrun the merge."""
         self._work = self._run(chunks)
-        join(store.seen[self.shard], self._theirs.values())
-        for stamp in self._theirs.values():
-            store.clock.meet(stamp)
+        join_vector(store.seen[self.shard], self._remote_vector.values())
+        for stamp in self._remote_vector.values():
+            store.clock.observe(stamp)
         store.observed = self._observed
 
     def step(self) -> bool:
         """Do a bounded amount of work. Return True if more remains."""
-        done, self._noted = -self._noted, 0
+        done, self._local_writes = -self._local_writes, 0
         try:
-            while done < self._most:
+            while done < self._max_cells:
                 done += next(self._work)
         except StopIteration:
             return False
         finally:
-            if done < self._most:
+            if done < self._max_cells:
                 self._store.observed = None
         return True
 
-    def note(self, told: list[Told]) -> None:
+    def record_local(self, records: list[EncodedOperation]) -> None:
         """Remember local operations on keys that have not switched yet."""
-        for shard, _, raw in told:
+        for shard, _, raw in records:
             if shard == self.shard:
-                self._file(decode_operation(raw), self._local)
-                self._noted += 1
+                self._index_operation(decode_operation(raw), self._local)
+                self._local_writes += 1
 
-    def _file(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
+    def _index_operation(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
         if operation.shard >= 0:
             self._flushes.append(operation)
         elif (operation.database, operation.key) not in self._switched:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
 
-    def _observed(self, number: int, key: bytes) -> Vector:
+    def _observed(self, number: int, key: bytes) -> VersionVector:
         """Return the version vector for a local delete. It excludes writes that have not been merged into the
         key yet.
         """
         seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
         if shard_of(key) != self.shard or (number, key) in self._switched:
             return seen
-        return self._mine | ({replica: seen[replica]} if replica in seen else {})
+        return self._local_vector | ({replica: seen[replica]} if replica in seen else {})
 
     def _run(self, chunks: deque[Chunk]) -> Work:
         for chunk in chunks:
             for raw in chunk.operations:
-                self._file(decode_operation(raw), self._sent)
+                self._index_operation(decode_operation(raw), self._sent)
                 yield 1
         rows = (decode_row(raw) for _ in range(len(chunks)) for raw in chunks.popleft().rows)
         for (number, key), pieces in groupby(rows, attrgetter("database", "key")):
             yield from self._merge_key(number, key, pieces)
-        for number, key in chain(list(self._sent), self._keys_here()):
+        for number, key in chain(list(self._sent), self._local_keys()):
             if (number, key) not in self._switched:
                 yield from self._merge_key(number, key, iter([KeyRow(number, key, [])]))
             yield 1
 
-    def _keys_here(self) -> Iterator[tuple[int, bytes]]:
+    def _local_keys(self) -> Iterator[tuple[int, bytes]]:
         for number, view in list(self._store.views.items()):
-            for key in [*view.entries[self.shard], *(one for one in view.quarantined if shard_of(one) == self.shard)]:
+            for key in [
+                *view.entries[self.shard],
+                *(item for item in view.quarantined if shard_of(item) == self.shard),
+            ]:
                 yield number, key
 
     def _merge_key(self, number: int, key: bytes, pieces: Iterator[KeyRow]) -> Work:
@@ -135,38 +138,40 @@ class Merge:
             view.entries[self.shard].get(key)
         )
         # The peer's state replaces a quarantined key if it has every operation on it.
-        if held is None or contains(self._theirs, held.vector):
-            mine = self._mine if held is None else {}
-            missing = [one for one in sent if not covers(mine, one.stamp)]
+        if held is None or dominates(self._remote_vector, held.vector):
+            local_vector = self._local_vector if held is None else {}
+            missing = [operation for operation in sent if not covers(local_vector, operation.stamp)]
             try:
-                if len(first) > 1 or cost > self._most or missing or name in self._local or self._flushes:
-                    yield from self._rebuild(first[0], chain(first, pieces), mine, missing)
+                if len(first) > 1 or cost > self._max_cells or missing or name in self._local or self._flushes:
+                    yield from self._rebuild(first[0], chain(first, pieces), local_vector, missing)
                 else:
-                    merge_row(store, view, first[0], mine, self._base)
+                    merge_row(store, view, first[0], local_vector, self._base)
                 if held is not None and view.quarantined.get(key) is held:
                     store.release(held)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 store.quarantine(number, key, error)
         if (held := view.quarantined.get(key)) is not None:
             for row in chain(first, pieces):
-                held.note_row(row, self._theirs)
+                held.track_row(row, self._remote_vector)
             for operation in sent:
-                held.note_operation(operation)
+                held.track_operation(operation)
         self._switched.add(name)
         self._local.pop(name, None)
-        yield min(cost, self._most)
+        yield min(cost, self._max_cells)
 
-    def _rebuild(self, head: KeyRow, pieces: Iterator[KeyRow], mine: Vector, missing: list[Operation]) -> Work:
+    def _rebuild(
+        self, head: KeyRow, pieces: Iterator[KeyRow], local_vector: VersionVector, missing: list[Operation]
+    ) -> Work:
         """Build a key's merged value beside the value in use, and then switch to it."""
         store, number, key = self._store, head.database, head.key
         view = store.views[number]
-        held, live, built = view.quarantined.get(key), store.opened(view, key, self.shard), Entry()
+        held, live, built = view.quarantined.get(key), store.load_entry(view, key, self.shard), Entry()
         built.births, built.deadlines = live.births, dict(live.deadlines)
         births = [part for part in head.parts if part[0] == BIRTH]
-        merge_entry(built, KeyRow(number, key, births, head.deadlines), mine, self._base, view.home)
+        merge_entry(built, KeyRow(number, key, births, head.deadlines), local_vector, self._base, view.home)
         parts = (part for row in pieces for part in row.parts if part[0] != BIRTH)
         received = (
-            (kind, ((one.element, Cell.of(one)) for _, cells in same for one in cells))
+            (kind, ((row.element, Cell.from_row(row)) for _, cells in same for row in cells))
             for kind, same in groupby(parts, itemgetter(0))
         )
         for kind, cells in chain(received, ((kind, iter(())) for kind in list(live.contents))):
@@ -175,9 +180,9 @@ class Merge:
             content = built.content(kind, view.home, key)
             for pair in self._pairs(number, key, kind, cells, content.marks):
                 if pair is not None:
-                    element, ours, theirs = pair
+                    element, ours, remote = pair
                     cell = Cell(dict(ours.writes), dict(ours.sums), queued=ours.queued)
-                    cell.merge(theirs, mine, self._base)
+                    cell.merge(remote, local_vector, self._base)
                     content.put(element, cell)
                 yield 1
         for operation in chain(missing, self._local.setdefault((number, key), [])):  # the latter may grow meanwhile
@@ -187,8 +192,8 @@ class Merge:
             if flush.database == number:
                 built.wipe(_vector(flush.context))
         if view.quarantined.get(key) in (None, held):
-            replaced = store.opened(view, key, self.shard)
-            store.settle(number, view, key, built)
+            replaced = store.load_entry(view, key, self.shard)
+            store.store_entry(number, view, key, built)
             for content in replaced.contents.values():
                 if len(content.marks) >= LARGE:
                     view.home.garbage.add(content.drained())
@@ -200,12 +205,12 @@ class Merge:
         view, empty = self._store.views[number], Cell({}, {})
 
         def current() -> Entry:
-            return self._store.opened(view, key, self.shard)
+            return self._store.load_entry(view, key, self.shard)
 
         if kind == LIST:  # in order, so that each element is appended
             ours = ((place, 0, cell) for place, cell in scan(current, kind))
-            theirs = ((place, 1, cell) for place, cell in received)
-            for place, same in groupby(merge_sorted(ours, theirs), itemgetter(0)):
+            remote = ((place, 1, cell) for place, cell in received)
+            for place, same in groupby(merge_sorted(ours, remote), itemgetter(0)):
                 sides = {side: cell for _, side, cell in same}
                 yield place, sides.get(0, empty), sides.get(1, empty)
             return

@@ -1,4 +1,4 @@
-"""The wire format of replication messages. :mod:`raftkv.eventual.exchange` implements the protocol.
+"""The wire format of replication messages. :mod:`raftkv.eventual.replication` implements the protocol.
 
 Add fields only at the end, each with a default, because members of different versions talk to each other.
 """
@@ -12,17 +12,17 @@ import msgspec
 from raftkv.errors import ProtocolError
 from raftkv.eventual.chunks import Chunk
 from raftkv.eventual.shards import ShardNumber
-from raftkv.eventual.stamps import Stamp
-from raftkv.eventual.states import State
+from raftkv.eventual.states import ShardState
+from raftkv.eventual.timestamps import Timestamp
 
 
-class Check(msgspec.Struct, array_like=True, gc=False):
+class DigestProbe(msgspec.Struct, array_like=True, gc=False):
     """An anti-entropy probe: the sender's version vector and digest of one shard."""
 
     shard: ShardNumber
-    vector: list[Stamp]
+    vector: list[Timestamp]
     digest: bytes
-    turn: int = 0
+    sample_round: int = 0
     """Selects the sample of values that the digest covers."""
 
 
@@ -31,34 +31,34 @@ class Message(msgspec.Struct, array_like=True, gc=False):
 
     number: int
     """The sequence number of the message on this link, from 1."""
-    heard: int
+    ack: int
     """The sequence number of the last message that the sender has received on this link."""
-    hello: dict[ShardNumber, list[Stamp]] | None = None
-    greet: bool = False
+    hello: dict[ShardNumber, list[Timestamp]] | None = None
+    wants_hello: bool = False
     """With ``hello``: whether the receiver must reply with its own hello."""
     operations: list[bytes] = []
-    states: list[State] = []
+    states: list[ShardState] = []
     clock_ms: int = 0
     """The sender has now sent everything that it had at this time on its clock. 0 if more is to come."""
     passed: int = 0
     """With ``clock_ms``: the position in the receiver's backlog that the sender had reached by that time."""
     head: int = 0
     """The position in the sender's backlog that the receiver reaches with these operations."""
-    check: Check | None = None
+    check: DigestProbe | None = None
     """Sent by earlier releases and ignored: their digests are computed differently."""
-    wants: list[ShardNumber] = []
+    wanted_shards: list[ShardNumber] = []
     """The shards whose full state the sender requests."""
-    hurry: bool = False
+    ack_now: bool = False
     """Whether the receiver should acknowledge at once, because a client is waiting."""
-    shards: dict[ShardNumber, list[Stamp]] = {}
+    shards: dict[ShardNumber, list[Timestamp]] = {}
     """The sender's current version vectors of some shards."""
-    ask: list[ShardNumber] = []
+    wanted_vectors: list[ShardNumber] = []
     """The shards whose version vectors the sender requests."""
     absent: dict[str, int] = {}
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
     chunk: Chunk | None = None
     """A piece of a shard transfer. Replaces ``states`` from cluster version 4 on."""
-    probe: Check | None = None
+    probe: DigestProbe | None = None
     merging: bool = False
     """Whether the sender is merging a shard. It acknowledges nothing until the merge has finished."""
 

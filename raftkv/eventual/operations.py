@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftkv.eventual.shards import shard_of
-from raftkv.eventual.stamps import Stamp, Vector, replica_of
+from raftkv.eventual.timestamps import Timestamp, VersionVector, replica_of
 
 Payload: TypeAlias = bytes | float
 """The value in a cell: bytes for a string, field or list element, the score for a sorted set, ``b""`` for a set."""
@@ -27,8 +27,8 @@ BIRTH: Final = 5
 class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
     """The observed total of a replica's sum, which an overwrite or delete cancels."""
 
-    epoch: Stamp
-    stamp: Stamp
+    epoch: Timestamp
+    stamp: Timestamp
     total: str
 
 
@@ -39,10 +39,10 @@ class Change(msgspec.Struct, array_like=True, gc=False):
     """The hash field, set member or list position. Empty for a string."""
     value: Payload | None = None
     """The new value, or None if the change writes no value."""
-    gone: list[Stamp] = []
+    gone: list[Timestamp] = []
     """The timestamps of the earlier writes that this change supersedes."""
     cuts: list[Cut] = []
-    total: tuple[Stamp, str] | None = None
+    total: tuple[Timestamp, str] | None = None
     """For an increment: the epoch of this replica's sum, and the sum's new total."""
 
 
@@ -55,19 +55,19 @@ class Part(msgspec.Struct, array_like=True, gc=False):
     """Whether all writes that the operation's context covers are removed before the changes apply."""
 
 
-Anchor: TypeAlias = tuple[bytes, Stamp]
+Anchor: TypeAlias = tuple[bytes, Timestamp]
 """An element, and the timestamp of the write or sum in it that a deadline is attached to."""
 WHOLE_KEY: Final[Anchor] = (b"", b"")
 """As the first anchor of a deadline, marks that only an operation that lists the deadline can remove it."""
 
 
-class Life(msgspec.Struct, array_like=True, gc=False):
+class TtlChange(msgspec.Struct, array_like=True, gc=False):
     """The change that an operation makes to a key's TTL. It supersedes the deadlines listed in ``gone``."""
 
-    gone: list[Stamp]
+    gone: list[Timestamp]
     at_ms: int = 0
     """The new expiry time, or 0 if none is set."""
-    over: list[Anchor] = []
+    anchors: list[Anchor] = []
     """The writes that the deadline is attached to.
 
     After :data:`WHOLE_KEY` come the writes and sums of a string, or the creation timestamps of a container. Without
@@ -79,18 +79,18 @@ class Life(msgspec.Struct, array_like=True, gc=False):
 class Operation(msgspec.Struct, array_like=True, gc=False):
     """One write to one key."""
 
-    stamp: Stamp
+    stamp: Timestamp
     database: int
     key: bytes
     parts: list[Part]
-    life: Life | None = None
-    context: list[Stamp] = []
+    ttl: TtlChange | None = None
+    context: list[Timestamp] = []
     """With a wiped part: the writer's version vector, as one timestamp per replica."""
     shard: int = -1
     """For FLUSHDB, which has no key: the shard in which everything that the context covers is removed, except sums."""
 
     @property
-    def place(self) -> int:
+    def target_shard(self) -> int:
         """The shard that the operation applies to."""
         return shard_of(self.key) if self.shard < 0 else self.shard
 
@@ -104,7 +104,7 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
         """Whether the operation deletes a quarantined key. No other operation wipes a string."""
         return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
 
-    def needs(self, vector: Vector) -> Stamp | None:
+    def missing_dependency(self, vector: VersionVector) -> Timestamp | None:
         """Return a timestamp that the operation causally depends on and ``vector`` does not cover, or None."""
         found = vector.get
         for part in self.parts:
@@ -115,24 +115,24 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
                 for cut in change.cuts:
                     if found(replica_of(cut.stamp), b"") < cut.stamp:
                         return cut.stamp
-        if self.life is not None:
-            for stamp in (*self.life.gone, *(over for _, over in self.life.over if over != self.stamp)):
+        if self.ttl is not None:
+            for stamp in (*self.ttl.gone, *(over for _, over in self.ttl.anchors if over != self.stamp)):
                 if found(replica_of(stamp), b"") < stamp:
                     return stamp
         return next((stamp for stamp in self.context if found(replica_of(stamp), b"") < stamp), None)
 
 
-Told: TypeAlias = tuple[int, Stamp, bytes]
+EncodedOperation: TypeAlias = tuple[int, Timestamp, bytes]
 """An operation ready for replication: its shard, its timestamp and its encoded form."""
 
 
 class SumRow(msgspec.Struct, array_like=True, gc=False):
     """The serialized state of one replica's sum."""
 
-    epoch: Stamp
-    stamp: Stamp
+    epoch: Timestamp
+    stamp: Timestamp
     total: str
-    cut_stamp: Stamp = b""
+    cut_stamp: Timestamp = b""
     cut_total: str = "0"
 
 
@@ -140,7 +140,7 @@ class CellRow(msgspec.Struct, array_like=True, gc=False):
     """The serialized state of one cell."""
 
     element: bytes
-    writes: list[tuple[Stamp, Payload]]
+    writes: list[tuple[Timestamp, Payload]]
     sums: list[SumRow] = []
 
 
@@ -150,11 +150,11 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
     database: int
     key: bytes
     parts: list[tuple[int, list[CellRow]]]
-    deadlines: list[tuple[Stamp, int, list[Anchor]]] = []
+    deadlines: list[tuple[Timestamp, int, list[Anchor]]] = []
     """The timestamp, expiry time and anchors of each deadline."""
 
     @property
-    def plain(self) -> tuple[Stamp, Payload] | None:
+    def plain(self) -> tuple[Timestamp, Payload] | None:
         """The only write of a string without a deadline. None for any other key."""
         if len(self.parts) == 1 and not self.deadlines:
             ((kind, cells),) = self.parts

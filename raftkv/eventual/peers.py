@@ -1,4 +1,4 @@
-"""The settings, per-member state and counters of :mod:`raftkv.eventual.exchange`."""
+"""The settings, per-member state and counters of :mod:`raftkv.eventual.replication`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.eventual.chunks import Export
-from raftkv.eventual.stamps import Stamp, Vector, join
+from raftkv.eventual.chunks import ShardTransfer
+from raftkv.eventual.timestamps import Timestamp, VersionVector, join_vector
 
 RESTORE_FIRST_S: Final = 0.5
 RESTORE_LAST_S: Final = 600.0
@@ -43,39 +43,39 @@ class Peer:
     """The replication state of the link to one peer."""
 
     up: bool = False
-    known: list[Vector] | None = None
+    known: list[VersionVector] | None = None
     """The peer's version vector for each shard. None until its hello arrives."""
-    at: int = 0
+    next_position: int = 0
     """The next backlog position to consider for the peer."""
-    backlog: int = 0
+    catch_up_until: int = 0
     """The backlog's head when the peer reconnected. Operations before it are sent in small, throttled batches."""
-    whole: dict[int, Vector | None] = field(default_factory=dict)
+    full_sync: dict[int, VersionVector | None] = field(default_factory=dict)
     """Shards queued for a full sync. A sync is cancelled if the peer reaches the given version vector by
     other means.
     """
-    doubts: dict[int, float] = field(default_factory=dict)
+    held_back: dict[int, float] = field(default_factory=dict)
     """Shards whose operations are held back, each with a timeout.
 
     This node merged a full state of each from another member. The peer must get those changes first, from another
     member or, after the timeout, by a full sync from this node.
     """
-    inform: set[int] = field(default_factory=set)
+    vectors_to_send: set[int] = field(default_factory=set)
     """The shards whose version vectors must be sent to the peer."""
-    export: Export | None = None
+    transfer: ShardTransfer | None = None
     """The shard transfer in progress, for one of the shards in ``full_sync``."""
     replica: bytes = b""
     """The replica ID in the last chunk that the peer sent."""
-    asked_s: float = 0.0
+    vectors_sent_s: float = 0.0
     sent: int = 0
-    confirmed: int = 0
-    marks: deque[tuple[int, int]] = field(default_factory=deque)
+    acked: int = 0
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     """Unacknowledged messages: the sequence number of each, and the backlog position that it brings the peer to."""
-    reached: int = 0
+    acked_position: int = 0
     """The backlog position that the peer has acknowledged."""
-    asked: bool = False
+    ack_requested: bool = False
     """Whether a client is waiting for the peer's acknowledgement."""
-    heard: int = 0
-    answered: int = 0
+    received: int = 0
+    ack_sent: int = 0
     """The last message number that this node has acknowledged to the peer."""
     head: int = 0
     """The position in the peer's backlog up to which this node has received operations."""
@@ -84,25 +84,25 @@ class Peer:
     clock_ms: int = 0
     not_before: float = 0.0
     errors: int = 0
-    spoke_s: float = 0.0
-    moved_s: float = 0.0
+    last_send_s: float = 0.0
+    last_progress_s: float = 0.0
     checked_s: float = 0.0
     shard: int = 0
-    turn: int = 0
+    sample_round: int = 0
     """The number of completed anti-entropy rounds over all shards."""
     restore_at_s: float = 0.0
     restore_gap_s: float = RESTORE_FIRST_S
 
-    def require(self, shard: int, stamps: Iterable[Stamp]) -> None:
+    def require(self, shard: int, stamps: Iterable[Timestamp]) -> None:
         """Queue a full sync of a shard, unless the peer gets ``stamps`` and all earlier required ones elsewhere."""
-        lacks = self.whole.setdefault(shard, {})
+        lacks = self.full_sync.setdefault(shard, {})
         if lacks is not None:
-            join(lacks, stamps)
+            join_vector(lacks, stamps)
 
     @property
     def needed(self) -> int:
         """The oldest backlog position that may still be sent to the peer."""
-        return self.at if self.export is None else min(self.at, self.export.position)
+        return self.next_position if self.transfer is None else min(self.next_position, self.transfer.position)
 
 
 class Counters:

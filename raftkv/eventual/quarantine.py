@@ -16,12 +16,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from raftkv.eventual import figures
+from raftkv.eventual import exact_numbers
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import NAMES, TEXT
-from raftkv.eventual.entries import Entry, Mark
+from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.operations import CellRow, Change, Cut, KeyRow, Operation, Part, SumRow
-from raftkv.eventual.stamps import Stamp, Vector, contains, covers, hear, join, replica_of
+from raftkv.eventual.timestamps import (
+    Timestamp,
+    VersionVector,
+    advance_vector,
+    covers,
+    dominates,
+    join_vector,
+    replica_of,
+)
 
 Report: TypeAlias = Callable[[Exception, int, bytes | None], None]
 """A callback that receives an unexpected exception, the database, and the key if a key is being quarantined."""
@@ -35,15 +43,15 @@ def reraise(error: Exception, _database: int, _key: bytes | None) -> None:
 class Quarantined:
     """What a node tracks about a quarantined key in order to restore or delete it."""
 
-    def __init__(self, database: int, key: bytes, seen: Vector) -> None:
+    def __init__(self, database: int, key: bytes, seen: VersionVector) -> None:
         self.database = database
         self.key = key
         self.vector = dict(seen)
         """A version vector that covers every operation received here that may have changed the key."""
-        self._sums: dict[tuple[int, bytes, Stamp], Cut] = {}
+        self._sums: dict[tuple[int, bytes, Timestamp], Cut] = {}
         """The latest total of each sum by type, element and epoch. A delete must list sums; it need not list writes."""
 
-    def note_mark(self, mark: Mark | None) -> None:
+    def track_metadata(self, mark: KeyMetadata | None) -> None:
         """Track the sums that were in memory when the exception occurred."""
         if isinstance(mark, Entry):
             cells = [(kind, *item) for kind, content in mark.contents.items() for item in content.marks.items()]
@@ -51,34 +59,34 @@ class Quarantined:
             cells = [(TEXT, b"", mark)]
         for kind, element, cell in cells:
             if isinstance(cell, Cell):
-                for epoch, one in cell.sums.items():
+                for epoch, item in cell.sums.items():
                     if covers(self.vector, epoch):
                         # The interrupted change may have left a stamp that no operation has.
-                        stamp = min(one.stamp, self.vector[replica_of(epoch)])
-                        self._note_sum(kind, element, Cut(epoch, stamp, figures.packed(one.total)))
+                        stamp = min(item.stamp, self.vector[replica_of(epoch)])
+                        self._track_sum(kind, element, Cut(epoch, stamp, exact_numbers.packed(item.total)))
 
-    def note_operation(self, operation: Operation) -> None:
+    def track_operation(self, operation: Operation) -> None:
         """Track an operation that is logged but not applied."""
-        hear(self.vector, operation.stamp)
+        advance_vector(self.vector, operation.stamp)
         for part in operation.parts:
             for change in part.changes:
                 if change.total is not None:
-                    self._note_sum(part.kind, change.element, Cut(change.total[0], operation.stamp, change.total[1]))
+                    self._track_sum(part.kind, change.element, Cut(change.total[0], operation.stamp, change.total[1]))
 
-    def note_row(self, row: KeyRow, theirs: Vector) -> None:
+    def track_row(self, row: KeyRow, remote_vector: VersionVector) -> None:
         """Track a peer's state that is logged but not merged."""
-        join(self.vector, theirs.values())
+        join_vector(self.vector, remote_vector.values())
         for kind, cells in row.parts:
             for cell in cells:
-                for one in cell.sums:
-                    self._note_sum(kind, cell.element, Cut(one.epoch, one.stamp, one.total))
+                for sum_row in cell.sums:
+                    self._track_sum(kind, cell.element, Cut(sum_row.epoch, sum_row.stamp, sum_row.total))
 
-    def _note_sum(self, kind: int, element: bytes, latest: Cut) -> None:
+    def _track_sum(self, kind: int, element: bytes, latest: Cut) -> None:
         known = self._sums.get((kind, element, latest.epoch))
         if known is None or known.stamp <= latest.stamp:
             self._sums[kind, element, latest.epoch] = latest
 
-    def purge(self, stamp: Stamp, seen: Vector) -> Operation:
+    def purge(self, stamp: Timestamp, seen: VersionVector) -> Operation:
         """Return the operation that deletes everything at the key that ``seen`` covers, without reading the key."""
         parts = [Part(kind, [], wiped=True) for kind in range(len(NAMES))]
         for (kind, element, _), cut in self._sums.items():
@@ -87,7 +95,7 @@ class Quarantined:
 
     def is_purged_by(self, operation: Operation) -> bool:
         """Return whether nothing of the key is left after ``operation``."""
-        return operation.purges and contains({replica_of(one): one for one in operation.context}, self.vector)
+        return operation.purges and dominates({replica_of(item): item for item in operation.context}, self.vector)
 
     def tombstones(self) -> KeyRow:
         """Return the state of the purged key: its cut sums, which a concurrent increment may continue."""

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from raftkv.eventual.stamps import Stamp, Vector, contains, hear
+from raftkv.eventual.timestamps import Timestamp, VersionVector, advance_vector, dominates
 
 CHUNK: Final = 256
 """The number of writes between two checkpoints."""
-SHARE: Final = 8
+ELEMENTS_PER_RECORD: Final = 8
 """The journal holds about one write per this many elements of the container."""
 
 
-class Recency:
+class WriteJournal:
     """A bounded journal of the elements written last, in chunks.
 
     Each chunk starts with a checkpoint: a version vector that covers every write before the chunk.
@@ -22,33 +22,33 @@ class Recency:
     __slots__ = ("bound", "chunks", "top")
 
     def __init__(self) -> None:
-        self.bound: Vector = {}
+        self.bound: VersionVector = {}
         """A version vector that covers every write so far."""
-        self.top: tuple[Stamp, bytes] = (b"", b"")
+        self.top: tuple[Timestamp, bytes] = (b"", b"")
         """The highest timestamp so far, and its element."""
-        self.chunks: deque[tuple[Vector, list[bytes]]] = deque([({}, [])])
+        self.chunks: deque[tuple[VersionVector, list[bytes]]] = deque([({}, [])])
 
-    def note(self, element: bytes, stamp: Stamp, size: int) -> None:
+    def note(self, element: bytes, stamp: Timestamp, size: int) -> None:
         """Record a write to a container of ``size`` elements."""
         chunks = self.chunks
         if len(chunks[-1][1]) >= CHUNK:
             chunks.append((dict(self.bound), []))
-            while len(chunks) > 2 + size // (CHUNK * SHARE):
+            while len(chunks) > 2 + size // (CHUNK * ELEMENTS_PER_RECORD):
                 chunks.popleft()
         chunks[-1][1].append(element)
-        hear(self.bound, stamp)
+        advance_vector(self.bound, stamp)
         if stamp >= self.top[0]:
             self.top = (stamp, element)
 
-    def since(self, context: Vector) -> list[bytes] | None:
+    def since(self, context: VersionVector) -> list[bytes] | None:
         """Return the elements that may have a write that ``context`` does not cover, or None if the journal is too
         short.
         """
         found: list[bytes] = []
-        if contains(context, self.bound):
+        if dominates(context, self.bound):
             return found
         for checkpoint, elements in reversed(self.chunks):
             found += elements
-            if contains(context, checkpoint):
+            if dominates(context, checkpoint):
                 return found
         return None

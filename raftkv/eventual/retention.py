@@ -19,12 +19,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol, TypeAlias
 
-from raftkv.eventual.operations import FOREVER, Told
+from raftkv.eventual.operations import FOREVER, EncodedOperation
 from raftkv.eventual.shards import shard_of
-from raftkv.eventual.stamps import COUNT_BITS, ms_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import COUNT_BITS, ms_of
 
-EXPIRED_A_STEP: Final = 50
+EXPIRED_PER_STEP: Final = 50
 """The number of expired keys examined in one step, before clients are served again."""
 TOMBSTONE_BYTES: Final = 700
 GENERATION_BYTES: Final = 120
@@ -64,7 +64,7 @@ class Retention:
         self.members: dict[str, Presence] = {}
         self.on_stage: Callable[[str, Stage], None] = lambda _name, _stage: None
         self.maxmemory = 0
-        self.room: int | None = None
+        self.free_bytes: int | None = None
         """Free bytes below ``maxmemory``; None without a limit."""
         self._store = store
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
@@ -89,7 +89,7 @@ class Retention:
     @property
     def held_bytes(self) -> int:
         """The estimated memory of tombstones, and of expired keys that are kept for absent members."""
-        waiting = len(self._store.graves) * TOMBSTONE_BYTES + len(self._generations) * GENERATION_BYTES
+        waiting = len(self._store.tombstones) * TOMBSTONE_BYTES + len(self._generations) * GENERATION_BYTES
         return waiting + self._pinned_bytes
 
     @property
@@ -137,28 +137,28 @@ class Retention:
 
     def _horizon_ms(self) -> int:
         """Return the time of the newest timestamp that an excused member may have, or 0 if no member is excused."""
-        excused = [one for one in self.members.values() if one.stage == "excused"]
-        return max((one.contact_ms or self._started_ms for one in excused), default=0)
+        excused = [presence for presence in self.members.values() if presence.stage == "excused"]
+        return max((presence.contact_ms or self._started_ms for presence in excused), default=0)
 
     def _update_stages(self, now: float) -> None:
         budget, pinned = self.budget_bytes, self._pinned_bytes
         if self._horizon_ms() <= self._excused_ms:
             self._baseline_bytes = pinned
-        tight = self.room is not None and self.room < budget
+        tight = self.free_bytes is not None and self.free_bytes < budget
         allowed = budget if tight else budget + self._baseline_bytes
-        undecided = self._review_keys or any(one.stage == "awaited" for one in self.members.values())
-        for name, one in self.members.items():
-            absent_s = now - one.caught_up_s
-            if one.stage == "present" and absent_s >= self._grace_s:
+        undecided = self._review_keys or any(presence.stage == "awaited" for presence in self.members.values())
+        for name, presence in self.members.items():
+            absent_s = now - presence.caught_up_s
+            if presence.stage == "present" and absent_s >= self._grace_s:
                 self._enter(name, "awaited")
-            elif one.stage == "awaited" and (self.held_bytes > budget or absent_s >= self._away_s):
+            elif presence.stage == "awaited" and (self.held_bytes > budget or absent_s >= self._away_s):
                 self._enter(name, "excused")
                 undecided = True
-            elif one.stage == "excused" and pinned > allowed and not undecided:
+            elif presence.stage == "excused" and pinned > allowed and not undecided:
                 self._enter(name, "abandoned")
 
     # ------------------------------------------------------------ removing
-    def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[Told], bool]:
+    def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[EncodedOperation], bool]:
         """Remove one step's worth of expired keys plus ``extra``. Return the operations, and whether more may
         be due.
         """
@@ -166,13 +166,13 @@ class Retention:
             if peer.up:
                 self.note_contact(name)
         self._update_stages(now)
-        self._requeue(EXPIRED_A_STEP)
-        stages = {name: one.stage for name, one in self.members.items()}
+        self._requeue(EXPIRED_PER_STEP)
+        stages = {name: presence.stage for name, presence in self.members.items()}
         clocks = [peer.clock_ms for name, peer in peers.items() if stages[name] == "present"]
         horizon_ms = FOREVER if "awaited" in stages.values() else self._horizon_ms()
         removed, more = self._store.remove_due(
             min([self._store.clock.now_ms, *clocks]),
-            EXPIRED_A_STEP + extra,
+            EXPIRED_PER_STEP + extra,
             lambda number, key: horizon_ms > 0 and self._keep(number, key, horizon_ms),
         )
         return removed, more or bool(self._review_keys or self._review_tombstones)
@@ -181,24 +181,26 @@ class Retention:
         """Keep an expired key if its value may have existed at ``horizon_ms``."""
         view = self._store.views[number]
         self._expired_bytes -= self._expired.pop((number, key), 0)
-        origins = self._store.opened(view, key, shard_of(key)).identity
+        origins = self._store.load_entry(view, key, shard_of(key)).identity
         if origins and ms_of(min(origins)) > horizon_ms:
             return False
         size = self._expired[number, key] = EXPIRED_BYTES + view.weigh(key, view.raw(key))
         self._expired_bytes += size
         return True
 
-    def _requeue(self, most: int) -> None:
+    def _requeue(self, limit: int) -> None:
         """Return up to ``limit`` kept keys, and as many tombstones, to the store's queues."""
-        for _ in range(min(most, self._review_keys, len(self._expired))):
+        for _ in range(min(limit, self._review_keys, len(self._expired))):
             (number, key), size = self._expired.popitem(last=False)
             self._expired_bytes -= size
             self._store.views[number].requeue(key)
-        self._store.unpin(min(most, self._review_tombstones))
-        self._review_keys = max(self._review_keys - most, 0)
-        self._review_tombstones = max(self._review_tombstones - most, 0)
+        self._store.unpin(min(limit, self._review_tombstones))
+        self._review_keys = max(self._review_keys - limit, 0)
+        self._review_tombstones = max(self._review_tombstones - limit, 0)
 
-    def collect(self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[Told]], None]) -> bool:
+    def collect(
+        self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[EncodedOperation]], None]
+    ) -> bool:
         """Collect some tombstones that every awaited member has passed. Return True if more remain.
 
         ``head`` is the head of the replication backlog.
@@ -209,7 +211,7 @@ class Retention:
             self._generations.append((head, generation))
         while self._generations and self._generations[0][0] <= passed:
             self._collectable = self._generations.popleft()[1]
-        cleared, more = self._store.collect(self._collectable, EXPIRED_A_STEP, self._horizon_ms())
+        cleared, more = self._store.collect(self._collectable, EXPIRED_PER_STEP, self._horizon_ms())
         if cleared:
             publish(cleared)
         return more

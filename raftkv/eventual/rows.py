@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import TEXT, Content, Home
-from raftkv.eventual.entries import Entry, Mark
+from raftkv.eventual.contents import TEXT, CrdtValue, ValueContext
+from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow
-from raftkv.eventual.stamps import Vector, covers
-from raftkv.eventual.view import View
+from raftkv.eventual.timestamps import VersionVector, covers
+from raftkv.eventual.view import EventualDatabase
 
 
-def row_of(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
+def row_of(number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata) -> KeyRow:
     """Return the full CRDT state of a key, including tombstones."""
     if isinstance(mark, Entry):
         return _entry_row(mark, number, key)
@@ -22,28 +22,38 @@ def row_of(number: int, view: View, key: bytes, mark: Mark) -> KeyRow:
 
 
 def _entry_row(entry: Entry, database: int, key: bytes) -> KeyRow:
-    parts = [(kind, [cell.row(element) for element, cell in one.cells()]) for kind, one in entry.contents.items()]
+    parts = [
+        (kind, [cell.row(element) for element, cell in content.cells()]) for kind, content in entry.contents.items()
+    ]
     if entry.births:
         parts.append((BIRTH, [entry.birth_cell().row(b"")]))
-    return KeyRow(database, key, parts, [(stamp, *one) for stamp, one in entry.deadlines.items()])
+    return KeyRow(database, key, parts, [(stamp, *deadline) for stamp, deadline in entry.deadlines.items()])
 
 
-def merge_entry(entry: Entry, row: KeyRow, mine: Vector, theirs: Vector, home: Home) -> None:
+def merge_entry(
+    entry: Entry, row: KeyRow, local_vector: VersionVector, remote_vector: VersionVector, home: ValueContext
+) -> None:
     """Merge another replica's state of a key into ``entry``, given the local and the remote version vector."""
     parts = dict(row.parts)
     if entry.births or BIRTH in parts:
         births = entry.birth_cell()
-        births.merge(Cell.of(parts.pop(BIRTH)[0]) if BIRTH in parts else Cell({}, {}), mine, theirs)
+        births.merge(
+            Cell.from_row(parts.pop(BIRTH)[0]) if BIRTH in parts else Cell({}, {}), local_vector, remote_vector
+        )
         entry.births = tuple(births.writes)
     for kind in {*parts, *entry.contents}:
-        content: Content = entry.content(kind, home, row.key)
-        seen = {one.element: Cell.of(one) for one in parts.get(kind, ())}
-        for element in [*content.marks, *(one for one in seen if one not in content.marks)]:
+        content: CrdtValue = entry.content(kind, home, row.key)
+        seen = {row.element: Cell.from_row(row) for row in parts.get(kind, ())}
+        for element in [*content.marks, *(item for item in seen if item not in content.marks)]:
             cell = content.cell(element)
-            cell.merge(seen.get(element) or Cell({}, {}), mine, theirs)
+            cell.merge(seen.get(element) or Cell({}, {}), local_vector, remote_vector)
             content.put(element, cell)
     other = {stamp: (at_ms, over) for stamp, at_ms, over in row.deadlines}
-    kept = {stamp: one for stamp, one in entry.deadlines.items() if stamp in other or not covers(theirs, stamp)}
+    kept = {
+        stamp: deadline
+        for stamp, deadline in entry.deadlines.items()
+        if stamp in other or not covers(remote_vector, stamp)
+    }
     entry.deadlines = kept | {
-        stamp: one for stamp, one in other.items() if stamp not in entry.deadlines and not covers(mine, stamp)
+        stamp: item for stamp, item in other.items() if stamp not in entry.deadlines and not covers(local_vector, stamp)
     }

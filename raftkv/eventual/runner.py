@@ -7,26 +7,26 @@ from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
 from raftkv.errors import CommandError, InternalError, RaftKVError, UnknownOutcomeError
-from raftkv.eventual.operations import Told
+from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 
-SUMS: Final = frozenset({
+INCREMENTS: Final = frozenset({
     "INCR", "DECR", "INCRBY", "DECRBY", "INCRBYFLOAT", "HINCRBY", "HINCRBYFLOAT", "ZINCRBY", "CINCR", "CDECR", "CINCRBY",
 })  # fmt: skip
 """Increment commands, whose concurrent effects are added up. ZADD with INCR is treated the same way."""
-FIRST: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
+SET_IF_ABSENT: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
 """Set-if-absent commands, whose guarantee one node cannot give alone. SET with NX is treated the same way."""
-ELSEWHERE: Final = frozenset({"MOVE", "SWAPDB"})
+CROSS_DATABASE: Final = frozenset({"MOVE", "SWAPDB"})
 """Commands that work on two databases. COPY with DB is treated the same way."""
-ABSENT: Final = {
+UNSUPPORTED_GROUPS: Final = {
     "stream": "streams: nodes that do not hear each other would give entries in another order",
     "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
 }
 """The groups of commands that are refused, and why."""
 FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
-_LOOKED_AT: Final = SUMS | FIRST | ELSEWHERE | {"SET", "COPY", "ZADD"} | FLUSHES
+_SPECIAL_CASES: Final = INCREMENTS | SET_IF_ABSENT | CROSS_DATABASE | {"SET", "COPY", "ZADD"} | FLUSHES
 """Commands that need special handling, because capturing their changes afterwards is not enough."""
 _DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE", "MDEL"})
 INTERRUPTED: Final = (
@@ -39,16 +39,16 @@ QUARANTINED: Final = (
 
 
 def _refusal(name: str, argv: Argv, database: int, *, strict: bool) -> CommandError | None:
-    words = {word.upper() for word in argv[3:]}
+    options = {word.upper() for word in argv[3:]}
     blocking = lookup(argv).blocking
     if blocking is not None and blocking.timeout_ms(argv) is not None:
         return CommandError(
             f"{name} cannot wait: database {database} is eventual, and nodes that do not hear of each other could give one "
             "element to two clients. Use a linearizable database"
         )
-    if name in ELSEWHERE or (name == "COPY" and b"DB" in words):
+    if name in CROSS_DATABASE or (name == "COPY" and b"DB" in options):
         return CommandError(f"database {database} is eventual: {name} cannot move data between it and another one")
-    if strict and (name in FIRST or (name == "SET" and b"NX" in words)):
+    if strict and (name in SET_IF_ABSENT or (name == "SET" and b"NX" in options)):
         return CommandError(
             f"{name} cannot know what other nodes do, and database {database} is eventual: two clients could both be told "
             "that they were first. Use a linearizable database, or set eventual_strict = no"
@@ -63,34 +63,34 @@ class EventualRunner(Runner):
     replicated like any other write, because the previous value of a string is no longer known.
     """
 
-    def __init__(self, store: Store, done: Callable[[list[Told]], None], *, strict: bool) -> None:
+    def __init__(self, store: Store, done: Callable[[list[EncodedOperation]], None], *, strict: bool) -> None:
         super().__init__()
         self._store = store
         self._done = done
         self._strict = strict
-        self._found: list[Told] = []
+        self._operations: list[EncodedOperation] = []
         self._running = False
-        self._usual = {
+        self._simple_commands = {
             name
             for name in self._direct
-            if TABLE[name].full_name not in _LOOKED_AT
-            and TABLE[name].group not in ABSENT
+            if TABLE[name].full_name not in _SPECIAL_CASES
+            and TABLE[name].group not in UNSUPPORTED_GROUPS
             and TABLE[name].blocking is None
         }
-        self._sums = {name for name in self._direct if TABLE[name].full_name in SUMS}
+        self._increments = {name for name in self._direct if TABLE[name].full_name in INCREMENTS}
 
     def finish(self, database: int) -> None:
         """Publish the changes made since the last call. Call this after running commands."""
-        self._found += self._store.captured(database)
-        if self._found:
-            found, self._found = self._found, []
+        self._operations += self._store.capture_changes(database)
+        if self._operations:
+            found, self._operations = self._operations, []
             self._done(found)
 
     def evict(self, database: int, keys: list[bytes]) -> int:
         """Delete keys on every node, as DEL would. Return how many of them existed."""
-        self._found += self._store.captured(database)
+        self._operations += self._store.capture_changes(database)
         gone = self._store.views[database].delete_all(keys)
-        self._found += self._store.captured(database)
+        self._operations += self._store.capture_changes(database)
         if not self._running:  # running commands may still need their captured operations
             self.finish(database)
         return gone
@@ -102,7 +102,7 @@ class EventualRunner(Runner):
         self._running = True
         try:
             for argv in commands:
-                captured = len(self._found)
+                captured = len(self._operations)
                 try:
                     replies.append(self._run_one(context, argv))
                 except Exception as error:  # noqa: BLE001 -- a bug must cost one command, not the node
@@ -113,22 +113,26 @@ class EventualRunner(Runner):
 
     def _run_one(self, context: Context, argv: Argv) -> Reply:
         if self._store.views[context.db_index].quarantined:
-            return self._run_beside_quarantine(context, argv)
-        if argv[0] in self._usual:
+            return self._run_with_quarantine(context, argv)
+        if argv[0] in self._simple_commands:
             return super().run(context, (argv,))[0]
-        return self._add(context, argv) if argv[0] in self._sums and len(argv) > 1 else self._look_at(context, argv)
+        return (
+            self._run_increment(context, argv)
+            if argv[0] in self._increments and len(argv) > 1
+            else self._run_checked(context, argv)
+        )
 
     def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
         """Make the log and memory consistent after an exception. ``captured`` operations predate the command."""
         self._store.report(error, database, None)
         view = self._store.views[database]
-        changed = dict.fromkeys([*view.told, *(content.key for content in view.home.touched)])
+        changed = dict.fromkeys([*view.changed_keys, *(content.key for content in view.home.touched)])
         self._capture()
         for key in changed:
             self._store.rebuild(database, key)
-        return UnknownOutcomeError(INTERRUPTED) if changed or len(self._found) > captured else InternalError()
+        return UnknownOutcomeError(INTERRUPTED) if changed or len(self._operations) > captured else InternalError()
 
-    def _run_beside_quarantine(self, context: Context, argv: Argv) -> Reply:
+    def _run_with_quarantine(self, context: Context, argv: Argv) -> Reply:
         """Run a command in a database that has quarantined keys. Such keys can only be deleted."""
         try:
             command = lookup(argv)
@@ -139,31 +143,31 @@ class EventualRunner(Runner):
         named = [key for key in dict.fromkeys(command.keys_of(argv)) if key in views[database].quarantined]
         if named and name not in _DELETES:
             return CommandError(QUARANTINED)
-        reply = self._look_at(context, argv)
+        reply = self._run_checked(context, argv)
         if isinstance(reply, RaftKVError):
             return reply
         purged = [(database, key) for key in named]
         if name in FLUSHES:
             flushed = list(views) if name == "FLUSHALL" else [database]
             purged = [(number, key) for number in flushed for key in views[number].quarantined]
-        self._found += [self._store.purge(number, key) for number, key in purged]
+        self._operations += [self._store.purge(number, key) for number, key in purged]
         return reply + len(named) if type(reply) is int else reply
 
-    def _look_at(self, context: Context, argv: Argv) -> Reply:
+    def _run_checked(self, context: Context, argv: Argv) -> Reply:
         try:
             command = lookup(argv)
             refusal = _refusal(command.full_name, argv, context.db_index, strict=self._strict)
         except CommandError as error:
             return error
         name = command.full_name
-        if command.group in ABSENT:
+        if command.group in UNSUPPORTED_GROUPS:
             return CommandError(
-                f"database {context.db_index} is eventual and has no {ABSENT[command.group]}. Use a linearizable database"
+                f"database {context.db_index} is eventual and has no {UNSUPPORTED_GROUPS[command.group]}. Use a linearizable database"
             )
         if refusal is not None:
             return refusal
-        if name in SUMS or (name == "ZADD" and b"INCR" in {word.upper() for word in argv[2:6]}):
-            return self._add(context, argv)
+        if name in INCREMENTS or (name == "ZADD" and b"INCR" in {word.upper() for word in argv[2:6]}):
+            return self._run_increment(context, argv)
         if name in FLUSHES:
             self._capture()  # keep the writes before the flush apart from those after it
         (reply,) = super().run(context, (argv,))
@@ -173,16 +177,18 @@ class EventualRunner(Runner):
 
     def _capture(self) -> None:
         for number in self._store.views:
-            self._found += self._store.captured(number)
+            self._operations += self._store.capture_changes(number)
 
-    def _add(self, context: Context, argv: Argv) -> Reply:
+    def _run_increment(self, context: Context, argv: Argv) -> Reply:
         """Run an increment command. The amount is derived by comparing the value before and after."""
         database = context.db_index
-        self._found += self._store.captured(database)
+        self._operations += self._store.capture_changes(database)
         if argv[1] in self._store.views[database].quarantined:  # by that capture
             return CommandError(QUARANTINED)
         value = context.db.get(argv[1])
         try:
             return super().run(context, (argv,))[0]
         finally:
-            self._found += self._store.captured(database, {argv[1]: value if type(value) is bytes else None})
+            self._operations += self._store.capture_changes(
+                database, {argv[1]: value if type(value) is bytes else None}
+            )

@@ -10,32 +10,32 @@ import msgspec
 from raftkv.eventual.operations import KeyRow, decode_row, encode
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.shards import ShardNumber, shard_of
-from raftkv.eventual.stamps import Stamp, Vector, contains, covers, join, replica_of
 from raftkv.eventual.store import Store
-from raftkv.eventual.view import View
+from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
+from raftkv.eventual.view import EventualDatabase
 
 SHARD_MARK: Final = b"S"
 """The prefix of a shard state in the log. An operation is a MessagePack array, so it cannot begin with this byte."""
 
 
-class State(msgspec.Struct, array_like=True, gc=False):
+class ShardState(msgspec.Struct, array_like=True, gc=False):
     """A shard's version vector and the encoded state of all its keys."""
 
     shard: ShardNumber
-    vector: list[Stamp]
+    vector: list[Timestamp]
     rows: list[bytes]
 
 
-decode_state: Final = msgspec.msgpack.Decoder(State).decode
+decode_state: Final = msgspec.msgpack.Decoder(ShardState).decode
 
 
-def state_of(store: Store, shard: int) -> State | None:
+def state_of(store: Store, shard: int) -> ShardState | None:
     """Return the current state of a shard, or None while one of its keys is quarantined."""
     rows = rows_of(store, shard)
-    return None if rows is None else State(shard, list(store.seen[shard].values()), rows)
+    return None if rows is None else ShardState(shard, list(store.seen[shard].values()), rows)
 
 
-def adopt(store: Store, state: State) -> None:
+def merge_shard_state(store: Store, state: ShardState) -> None:
     """Merge a shard state from a peer or from an earlier incarnation of this node."""
     merge(store, state.shard, map(decode_row, state.rows), {replica_of(stamp): stamp for stamp in state.vector})
 
@@ -52,13 +52,13 @@ def rows_of(store: Store, shard: int) -> list[bytes] | None:
     return None if shard in store.withheld else found
 
 
-def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> None:
+def merge(store: Store, shard: int, rows: Iterable[KeyRow], remote_vector: VersionVector) -> None:
     """Merge a peer's :func:`rows_of` of a shard, and join the peer's version vector into the local one."""
-    mine = store.seen[shard]
+    local_vector = store.seen[shard]
     found = {(row.database, row.key): row for row in rows}
     for number, view in store.views.items():
         for key, mark in list(view.entries[shard].items()):
-            if (number, key) not in found and (type(mark) is not bytes or covers(theirs, mark)):
+            if (number, key) not in found and (type(mark) is not bytes or covers(remote_vector, mark)):
                 found[number, key] = KeyRow(number, key, [])
         for key in view.quarantined:
             if shard_of(key) == shard:
@@ -66,22 +66,24 @@ def merge(store: Store, shard: int, rows: Iterable[KeyRow], theirs: Vector) -> N
     for (number, key), row in found.items():
         view = store.open(number)
         held = view.quarantined.get(key)
-        if held is not None and not contains(theirs, held.vector):
-            held.note_row(row, theirs)
+        if held is not None and not dominates(remote_vector, held.vector):
+            held.track_row(row, remote_vector)
             continue
         try:
             # The peer has every operation on a quarantined key, so its row replaces what was dropped here.
-            merge_row(store, view, row, mine if held is None else {}, theirs)
+            merge_row(store, view, row, local_vector if held is None else {}, remote_vector)
             if held is not None:
                 store.release(held)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
-            store.quarantine(number, key, error).note_row(row, theirs)
-    join(mine, theirs.values())
-    for stamp in theirs.values():
-        store.clock.meet(stamp)
+            store.quarantine(number, key, error).track_row(row, remote_vector)
+    join_vector(local_vector, remote_vector.values())
+    for stamp in remote_vector.values():
+        store.clock.observe(stamp)
 
 
-def merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vector) -> None:
+def merge_row(
+    store: Store, view: EventualDatabase, row: KeyRow, local_vector: VersionVector, remote_vector: VersionVector
+) -> None:
     """Merge the state of one key in a single step."""
     number, key = row.database, row.key
     shard = shard_of(key)
@@ -90,10 +92,10 @@ def merge_row(store: Store, view: View, row: KeyRow, mine: Vector, theirs: Vecto
         return
     if known is None and (alone := row.plain) is not None:
         stamp, value = alone
-        if not covers(mine, stamp):
+        if not covers(local_vector, stamp):
             view.set_mark(shard, key, stamp)
             view.put(key, value, 0)
         return
-    entry = store.opened(view, key, shard)
-    merge_entry(entry, row, mine, theirs, view.home)
-    store.settle(number, view, key, entry)
+    entry = store.load_entry(view, key, shard)
+    merge_entry(entry, row, local_vector, remote_vector, view.home)
+    store.store_entry(number, view, key, entry)

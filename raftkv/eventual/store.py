@@ -14,32 +14,32 @@ from typing import Any, Final, TypeAlias, cast
 
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.conflicts import Conflict, Conflicts
-from raftkv.eventual.contents import LIST, TEXT, DeadSum, Elements
+from raftkv.eventual.conflicts import Conflict, ConflictLog
+from raftkv.eventual.contents import LIST, TEXT, CrdtList, DeadSum
 from raftkv.eventual.digests import sample
-from raftkv.eventual.entries import Entry, Mark
-from raftkv.eventual.operations import BIRTH, KEY_TTLS, KeyRow, Operation, Part, Told, database_of, encode
+from raftkv.eventual.entries import Entry, KeyMetadata
+from raftkv.eventual.fast_writes import capture_fast
+from raftkv.eventual.operations import BIRTH, KEY_TTLS, EncodedOperation, KeyRow, Operation, Part, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.rows import merge_entry, row_of
 from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
-from raftkv.eventual.stamps import (
+from raftkv.eventual.timestamps import (
     COUNT_BITS,
     TIME_BYTES,
     HybridClock,
-    Stamp,
-    Vector,
+    Timestamp,
+    VersionVector,
+    advance_vector,
     covers,
-    hear,
     ms_of,
     replica_of,
 )
-from raftkv.eventual.usual import usual_part
-from raftkv.eventual.view import Overdue, View
-from raftkv.fast import hear_strings, note_strings
+from raftkv.eventual.view import EventualDatabase, OverdueKeys
+from raftkv.fast import apply_strings, capture_strings
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import key_slot
 
-PATIENCE_MS: Final = 2000
+EXPIRY_TAKEOVER_MS: Final = 2000
 """How long a node waits for the replica that set a deadline to remove the expired key, before removing it itself."""
 
 Tombstone: TypeAlias = tuple[int, bytes, int, DeadSum | None]
@@ -65,47 +65,54 @@ class Store:
         self.clock = HybridClock(replica, wall_ms)
         self.keyspace = Keyspace()
         self.keyspace.local = True
-        self.views: dict[int, View] = {}
-        self.seen: list[Vector] = [{} for _ in range(SHARDS)]
-        self.conflicts = Conflicts()
-        self.graves: deque[tuple[int, Tombstone]] = deque()
+        self.views: dict[int, EventualDatabase] = {}
+        self.seen: list[VersionVector] = [{} for _ in range(SHARDS)]
+        self.conflicts = ConflictLog()
+        self.tombstones: deque[tuple[int, Tombstone]] = deque()
         """Tombstones and their generations, oldest first."""
         self.pinned: OrderedDict[Tombstone, None] = OrderedDict()
         """Tombstones that :meth:`collect` kept for an absent member."""
         self.staged: dict[bytes, deque[Any]] = {}
         """The chunks of incomplete transfers, by sender."""
-        self.observed: Callable[[int, bytes], Vector] | None = None
+        self.observed: Callable[[int, bytes], VersionVector] | None = None
         """Set during a stepwise merge: the part of ``seen`` that a key of a database reflects so far."""
         self._generation = 1
 
-    def open(self, number: int) -> View:
+    def open(self, number: int) -> EventualDatabase:
         """Return the eventual database ``number``, creating it if necessary."""
         view = self.views.get(number)
         if view is None:
-            view = self.views[number] = self.keyspace.databases[number] = View(self.keyspace, self.clock)
+            view = self.views[number] = self.keyspace.databases[number] = EventualDatabase(self.keyspace, self.clock)
         return view
 
     # ------------------------------------------------------------ commands
-    def captured(self, number: int, before: dict[bytes, bytes | None] | None = None) -> list[Told]:
+    def capture_changes(self, number: int, before: dict[bytes, bytes | None] | None = None) -> list[EncodedOperation]:
         """Return, as operations, the changes that commands have made to a database since the last call.
 
         ``before`` is given if the commands were increments, and maps each key to its previous string value.
         """
         view = self.views[number]
         touched = view.home.touched
-        if not (view.told or touched or view.flushed):
+        if not (view.changed_keys or touched or view.flushed):
             return []
         for content in touched:
-            view.told.setdefault(content.key, False)
-        found = self._flushed(number, view) if view.flushed else []
-        told, view.told = view.told, {}
-        if before is None and told:
-            strings, told, self.clock.time = note_strings(
-                told, number, self.clock.time, self.clock.replica, *view.strings, view.entries, self.seen, view.digests
+            view.changed_keys.setdefault(content.key, False)
+        found = self._capture_flush(number, view) if view.flushed else []
+        changed_keys, view.changed_keys = view.changed_keys, {}
+        if before is None and changed_keys:
+            strings, changed_keys, self.clock.time = capture_strings(
+                changed_keys,
+                number,
+                self.clock.time,
+                self.clock.replica,
+                *view.strings,
+                view.entries,
+                self.seen,
+                view.digests,
             )
             found += strings
-        for key, written in told.items():
-            one = self._captured(number, view, key, written=written, before=before)
+        for key, written in changed_keys.items():
+            one = self._capture_or_quarantine(number, view, key, written=written, before=before)
             if one is not None:
                 found.append(one)
         for content in touched:
@@ -113,9 +120,15 @@ class Store:
         touched.clear()
         return found
 
-    def _captured(
-        self, number: int, view: View, key: bytes, *, written: bool, before: dict[bytes, bytes | None] | None
-    ) -> Told | None:
+    def _capture_or_quarantine(
+        self,
+        number: int,
+        view: EventualDatabase,
+        key: bytes,
+        *,
+        written: bool,
+        before: dict[bytes, bytes | None] | None,
+    ) -> EncodedOperation | None:
         try:
             return self._capture(number, view, key, written=written, before=before)
         except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
@@ -124,30 +137,36 @@ class Store:
             return None
 
     def _capture(
-        self, number: int, view: View, key: bytes, *, written: bool, before: dict[bytes, bytes | None] | None
-    ) -> Told | None:
+        self,
+        number: int,
+        view: EventualDatabase,
+        key: bytes,
+        *,
+        written: bool,
+        before: dict[bytes, bytes | None] | None,
+    ) -> EncodedOperation | None:
         slot = key_slot(key)
         shard = slot >> SHARD_BITS
         value, mark = view.bucket(slot).get(key), view.entries[shard].get(key)
         part = None
         if isinstance(mark, Cell | Entry) and key not in view.expiries:
-            part = usual_part(mark, value, before, self.clock.coming)
+            part = capture_fast(mark, value, before, self.clock.upcoming)
         if part is None:
-            operation = self._captured_all(number, view, key, mark, written=written, before=before)
+            operation = self._capture_general(number, view, key, mark, written=written, before=before)
         else:
             stamp = self.clock.next()
             view.set_mark(shard, key, mark)
             operation = Operation(stamp, number, key, [part]) if part.changes else None
             if part.kind == LIST:
-                self._remember_popped(part, cast("Elements", value), stamp)
+                self._remember_popped(part, cast("CrdtList", value), stamp)
         if operation is None:
             return None
         record = encode(operation)
         self.seen[shard][self.clock.replica] = operation.stamp
         return shard, operation.stamp, record
 
-    def _captured_all(
-        self, number: int, view: View, key: bytes, mark: Mark | None, *, written: bool,
+    def _capture_general(
+        self, number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata | None, *, written: bool,
         before: dict[bytes, bytes | None] | None,
     ) -> Operation | None:  # fmt: skip
         known = None if before is None else before.get(key)
@@ -155,7 +174,7 @@ class Store:
             # The previous deadline is known only if the command has not changed it.
             value, at_ms = view.raw(key), -1 if before is None else view.expiries.get(key, 0)
             old = known if known is not None else value if type(value) is bytes else b""
-            mark = Entry() if mark is None else Entry.of_string(mark, old, at_ms)
+            mark = Entry() if mark is None else Entry.from_string(mark, old, at_ms)
         change = Capture(view, key, mark, self.format, written=written, sums=before is not None, before=known)
         stamp = self.clock.next()  # later than the positions of a list's new elements
         elements = mark.contents.get(LIST)
@@ -167,23 +186,23 @@ class Store:
         for part in operation.parts:
             if part.kind == LIST and elements is not None:
                 self._remember_popped(part, elements, stamp)
-        self.settle(number, view, key, mark)
+        self.store_entry(number, view, key, mark)
         return operation
 
-    def _remember_popped(self, part: Part, content: Elements, stamp: Stamp) -> None:
+    def _remember_popped(self, part: Part, content: CrdtList, stamp: Timestamp) -> None:
         for change in part.changes:
             if change.value is None and change.element in content.touched:
-                self.conflicts.popped(change.element, cast("bytes", content.touched[change.element]), stamp)
+                self.conflicts.record_local_pop(change.element, cast("bytes", content.touched[change.element]), stamp)
 
-    def _flushed(self, number: int, view: View) -> list[Told]:
+    def _capture_flush(self, number: int, view: EventualDatabase) -> list[EncodedOperation]:
         """Return the operations for FLUSHDB, which remove every write that this node has observed."""
         view.flushed = False
-        found: list[Told] = []
+        found: list[EncodedOperation] = []
         for shard, entries in enumerate(view.entries):
             counted = list(view.counted[shard])
             others = len(entries) - len(counted)
             for key in counted:
-                one = self._captured(number, view, key, written=False, before=None)
+                one = self._capture_or_quarantine(number, view, key, written=False, before=None)
                 if one is not None:
                     found.append(one)
             if others:
@@ -191,19 +210,19 @@ class Store:
                 operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), shard=shard)
                 view.drop_uncounted(shard)
                 self._flush_quarantined(view, operation)
-                hear(seen, operation.stamp)
+                advance_vector(seen, operation.stamp)
                 found.append((shard, operation.stamp, encode(operation)))
         return found
 
-    def _flush(self, view: View, operation: Operation) -> None:
+    def _flush(self, view: EventualDatabase, operation: Operation) -> None:
         context = {replica_of(stamp): stamp for stamp in operation.context}
         entries = view.entries[operation.shard]
         for key, mark in list(entries.items()):
             try:
                 if type(mark) is not bytes:
-                    entry = self.opened(view, key, operation.shard)
+                    entry = self.load_entry(view, key, operation.shard)
                     entry.wipe(context)
-                    self.settle(operation.database, view, key, entry)
+                    self.store_entry(operation.database, view, key, entry)
                 elif covers(context, mark):
                     view.set_mark(operation.shard, key, None)
                     view.put(key, None, 0)
@@ -211,10 +230,10 @@ class Store:
                 self.quarantine(operation.database, key, error)
         self._flush_quarantined(view, operation)
 
-    def _flush_quarantined(self, view: View, operation: Operation) -> None:
+    def _flush_quarantined(self, view: EventualDatabase, operation: Operation) -> None:
         for key, held in view.quarantined.items():
             if shard_of(key) == operation.shard:
-                held.note_operation(operation)
+                held.track_operation(operation)
 
     # ------------------------------------------------------------ remote operations
     def receive(self, operation: Operation) -> bool:
@@ -224,22 +243,22 @@ class Store:
         """
         view = self.open(operation.database)
         key, stamp = operation.key, operation.stamp
-        shard = operation.place
+        shard = operation.target_shard
         seen = self.seen[shard]
         if covers(seen, stamp):
             return False
-        self.clock.meet(stamp)
+        self.clock.observe(stamp)
         if operation.shard >= 0:
             self._flush(view, operation)
         elif key in view.quarantined:
             self._defer(view.quarantined[key], operation)
         else:
             try:
-                entry = self.opened(view, key, shard)
-                self._note_popped_again(operation, entry)
+                entry = self.load_entry(view, key, shard)
+                self._detect_double_pops(operation, entry)
                 entry.apply(operation, view.home)
-                self._note_conflicts(operation, entry)
-                self.settle(operation.database, view, key, entry)
+                self._detect_conflicts(operation, entry)
+                self.store_entry(operation.database, view, key, entry)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self._defer(self.quarantine(operation.database, key, error), operation)
         seen[replica_of(stamp)] = stamp
@@ -253,8 +272,8 @@ class Store:
         return 1 + sum([len(part.changes) for part in operation.parts])
 
     def receive_strings(
-        self, records: list[bytes], at: int, known: list[Vector] | None, latest_ms: int
-    ) -> tuple[int, list[Told]]:
+        self, records: list[bytes], at: int, known: list[VersionVector] | None, latest_ms: int
+    ) -> tuple[int, list[EncodedOperation]]:
         """Apply plain string writes on the fast path, from index ``at`` up to the first record of any other kind.
 
         Return the index of that record and the operations that were new. ``known`` has the sender's version vectors,
@@ -263,23 +282,23 @@ class Store:
         view = self.views.get(database_of(records[at]))
         if view is None or view.quarantined:
             return at, []
-        at, found, grown, self.clock.time = hear_strings(
+        at, found, grown, self.clock.time = apply_strings(
             records, at, known, (latest_ms + 1 << COUNT_BITS) - 1, database_of(records[at]), self.clock.time,
             *view.strings, view.entries, self.seen, view.digests, view.ledger,
         )  # fmt: skip
         view.size += grown
         return at, found
 
-    def opened(self, view: View, key: bytes, shard: int) -> Entry:
+    def load_entry(self, view: EventualDatabase, key: bytes, shard: int) -> Entry:
         """Return the entry of a key. The caller may change it, and must then pass it to :meth:`store_entry`."""
         mark = view.entries[shard].get(key)
         if isinstance(mark, Entry):
             return mark
-        return Entry() if mark is None else Entry.of_string(mark, view.raw(key), view.expiries.get(key, 0))
+        return Entry() if mark is None else Entry.from_string(mark, view.raw(key), view.expiries.get(key, 0))
 
-    def settle(self, number: int, view: View, key: bytes, entry: Entry) -> None:
+    def store_entry(self, number: int, view: EventualDatabase, key: bytes, entry: Entry) -> None:
         """Make an entry's value visible, store its metadata in the most compact form, and queue its new tombstones."""
-        entry.tidy()
+        entry.prune()
         shard, shown = shard_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
         if not (entry.contents or entry.births or entry.deadlines):
@@ -290,11 +309,11 @@ class Store:
             self.format = KEY_TTLS
         for kind, content in entry.contents.items():
             if content.dead is not None:
-                self.graves += [(self._generation, (number, key, kind, one)) for one in content.dead]
+                self.tombstones += [(self._generation, (number, key, kind, item)) for item in content.dead]
                 content.dead = None
         if shown is None and entry.orphaned and entry.orphaned_in != self._generation:
             entry.orphaned_in = self._generation
-            self.graves.append((self._generation, (number, key, BIRTH, None)))
+            self.tombstones.append((self._generation, (number, key, BIRTH, None)))
 
     # ------------------------------------------------------------ quarantine
     def quarantine(self, number: int, key: bytes, error: Exception) -> Quarantined:
@@ -305,10 +324,10 @@ class Store:
         held = view.quarantined[key] = Quarantined(number, key, self.seen[shard_of(key)])
         mark = view.drop(key)
         with suppress(Exception):  # the metadata may be broken too; anti-entropy removes sums that a purge misses
-            held.note_mark(mark)
+            held.track_metadata(mark)
         now = self.clock.now_ms << COUNT_BITS
         stamp = now.to_bytes(TIME_BYTES, "big") + self.clock.replica
-        self.conflicts.note(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
+        self.conflicts.record(Conflict(number, key, b"", "internal error", b"", stamp, stamp))
         return held
 
     def release(self, held: Quarantined) -> None:
@@ -319,25 +338,25 @@ class Store:
     def _defer(self, held: Quarantined, operation: Operation) -> None:
         """Handle an operation on a quarantined key. Only a purge takes effect; other operations are only tracked."""
         if not held.is_purged_by(operation):
-            held.note_operation(operation)
+            held.track_operation(operation)
             return
         view = self.views[held.database]
         self.release(held)
         try:
             entry = Entry()
             merge_entry(entry, held.tombstones(), {}, {}, view.home)
-            self.settle(held.database, view, held.key, entry)
+            self.store_entry(held.database, view, held.key, entry)
         except Exception as error:  # noqa: BLE001 -- deleting must work whatever else is broken
             self.report(error, held.database, None)
             view.drop(held.key)
 
-    def purge(self, number: int, key: bytes) -> Told:
+    def purge(self, number: int, key: bytes) -> EncodedOperation:
         """Delete a quarantined key on every node."""
         held, shard = self.views[number].quarantined[key], shard_of(key)
         operation = held.purge(self.clock.next(), self.seen[shard])
         record = encode(operation)
         self._defer(held, operation)
-        hear(self.seen[shard], operation.stamp)
+        advance_vector(self.seen[shard], operation.stamp)
         return shard, operation.stamp, record
 
     def rebuild(self, number: int, key: bytes) -> None:
@@ -348,20 +367,22 @@ class Store:
             try:
                 fresh = Entry()
                 merge_entry(fresh, row_of(number, view, key, mark), {}, {}, view.home)
-                self.settle(number, view, key, fresh)
+                self.store_entry(number, view, key, fresh)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self.quarantine(number, key, error)
 
     # ------------------------------------------------------------ conflicts
-    def _note_popped_again(self, operation: Operation, entry: Entry) -> None:
+    def _detect_double_pops(self, operation: Operation, entry: Entry) -> None:
         for part in operation.parts:
             if part.kind == LIST:
                 marks = entry.contents[LIST].marks if LIST in entry.contents else {}
                 for change in part.changes:
                     if change.value is None and change.gone and change.element not in marks:
-                        self.conflicts.popped_again(operation.database, operation.key, change.element, operation.stamp)
+                        self.conflicts.record_remote_pop(
+                            operation.database, operation.key, change.element, operation.stamp
+                        )
 
-    def _note_conflicts(self, operation: Operation, entry: Entry) -> None:
+    def _detect_conflicts(self, operation: Operation, entry: Entry) -> None:
         database, key = operation.database, operation.key
         for part in operation.parts:
             marks = {} if part.kind == BIRTH else entry.contents[part.kind].marks
@@ -372,13 +393,15 @@ class Store:
                     for stamp, value in cell.writes.items():
                         if value != cell.writes[won]:
                             found = Conflict(database, key, change.element, "older write", value, stamp, won)
-                            self.conflicts.note(found)
+                            self.conflicts.record(found)
         if len(entry.contents) > 1:
             shown = entry.shown
-            for one in entry.contents.values():
-                if one is not shown and one.alive:
-                    value = one.value if one.kind == TEXT else b""
-                    self.conflicts.note(Conflict(database, key, b"", "other type", value, one.newest, shown.newest))
+            for content in entry.contents.values():
+                if content is not shown and content.alive:
+                    value = content.value if content.kind == TEXT else b""
+                    self.conflicts.record(
+                        Conflict(database, key, b"", "other type", value, content.newest, shown.newest)
+                    )
 
     # ------------------------------------------------------------ states
     def row(self, number: int, key: bytes) -> KeyRow | None:
@@ -391,7 +414,7 @@ class Store:
         row.parts = [part for part in row.parts if part[0] != BIRTH]
         return row if row.parts else None
 
-    def digest(self, shard: int, turn: int = 0) -> bytes | None:
+    def digest(self, shard: int, sample_round: int = 0) -> bytes | None:
         """Return a shard's digest, or None if one of its keys is quarantined.
 
         Replicas that have applied the same operations have the same digest. ``sample_round`` selects the sample of
@@ -402,19 +425,21 @@ class Store:
         writes = values = 0
         for number, view in self.views.items():
             writes += view.digests[shard] * (2 * number + 1)
-            values ^= sample(number, view, shard, turn)
+            values ^= sample(number, view, shard, sample_round)
         return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
 
     # ------------------------------------------------------------ garbage collection
-    def remove_due(self, until_ms: int, most: int, keep: Callable[[int, bytes], bool]) -> tuple[list[Told], bool]:
+    def remove_due(
+        self, until_ms: int, limit: int, keep: Callable[[int, bytes], bool]
+    ) -> tuple[list[EncodedOperation], bool]:
         """Remove up to ``limit`` keys that expired before ``until_ms``, a time that all members have passed.
 
         Return the operations, and whether more keys may be due. The replica that set a deadline deletes the key for all
         members; if it stops making progress, any other node does. A key for which ``keep`` returns true stays, and is
-        not due again before :meth:`View.requeue`.
+        not due again before :meth:`EventualDatabase.requeue`.
         """
-        found: list[Told] = []
-        left = most
+        found: list[EncodedOperation] = []
+        left = limit
         for number, view in self.views.items():
             for at_ms, key in islice(view.due(until_ms), left):
                 left -= 1
@@ -427,44 +452,44 @@ class Store:
                     view.delete(key)
                 else:
                     if replica not in view.overdue:
-                        view.overdue[replica] = Overdue()
+                        view.overdue[replica] = OverdueKeys()
                     view.overdue[replica].keys.append((at_ms, key))
             for replica, overdue in list(view.overdue.items()):
                 left = _remove_overdue(view, overdue, until_ms, left)
                 if not overdue.keys:
                     del view.overdue[replica]
-            if view.told:
-                found += self.captured(number)
+            if view.changed_keys:
+                found += self.capture_changes(number)
         return found, not left
 
     def next_generation(self) -> int:
         """Close the current generation of :attr:`tombstones` and return its number, or 0 if it is empty."""
-        if not self.graves or self.graves[-1][0] < self._generation:
+        if not self.tombstones or self.tombstones[-1][0] < self._generation:
             return 0
         self._generation += 1
         return self._generation - 1
 
-    def unpin(self, most: int) -> None:
+    def unpin(self, limit: int) -> None:
         """Queue the oldest pinned tombstones for collection again."""
-        for _ in range(min(most, len(self.pinned))):
-            self.graves.append((self._generation, self.pinned.popitem(last=False)[0]))
+        for _ in range(min(limit, len(self.pinned))):
+            self.tombstones.append((self._generation, self.pinned.popitem(last=False)[0]))
 
-    def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[Told], bool]:
+    def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[EncodedOperation], bool]:
         """Free deleted values, and up to ``budget`` tombstones of generations that all members have received.
 
         Return operations, and whether more work remains. The operations remove the creation timestamps and deadlines of
         keys without a value: if each node dropped them independently, a later write would meet them on some nodes only.
         Tombstones from up to ``horizon_ms`` are kept and pinned.
         """
-        found: list[Told] = []
-        graves = self.graves
+        found: list[EncodedOperation] = []
+        graves = self.tombstones
         for _ in range(budget):
             if not graves or graves[0][0] > generation:
                 break
             queued_in, tombstone = graves.popleft()
             try:
-                if told := self._collect(tombstone, queued_in, horizon_ms):
-                    found.append(told)
+                if record := self._collect(tombstone, queued_in, horizon_ms):
+                    found.append(record)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self.quarantine(tombstone[0], tombstone[1], error)
         garbage = [view.home.garbage for view in self.views.values() if view.home.garbage]
@@ -472,12 +497,12 @@ class Store:
             garbage[0].release(budget)
         return found, any(garbage) or (bool(graves) and graves[0][0] <= generation)
 
-    def _collect(self, tombstone: Tombstone, queued_in: int, horizon_ms: int) -> Told | None:
+    def _collect(self, tombstone: Tombstone, queued_in: int, horizon_ms: int) -> EncodedOperation | None:
         number, key, kind, dead = tombstone
         view, shard = self.views[number], shard_of(key)
         if isinstance(view.entries[shard].get(key), bytes | None):
             return None
-        entry = self.opened(view, key, shard)
+        entry = self.load_entry(view, key, shard)
         if dead is None and entry.orphaned and entry.orphaned_in <= queued_in:
             if all(ms_of(stamp) > horizon_ms for stamp in (*entry.births, *entry.deadlines)):
                 return self._capture(number, view, key, written=False, before=None)
@@ -486,20 +511,20 @@ class Store:
             element, epoch, _ = dead
             if ms_of(epoch) > horizon_ms:
                 entry.forget_sum(kind, element, epoch)
-                self.settle(number, view, key, entry)
+                self.store_entry(number, view, key, entry)
             else:
                 self.pinned[tombstone] = None
         return None
 
 
-def _remove_overdue(view: View, overdue: Overdue, until_ms: int, left: int) -> int:
+def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int) -> int:
     """Examine up to ``left`` keys that another replica should have removed. Return what remains of ``left``."""
     keys = overdue.keys
     while left and keys:
         at_ms, key = keys[0]
         if view.expiries.get(key) != at_ms:
             overdue.progress_ms = until_ms
-        elif max(at_ms, 0 if overdue.taken_over else overdue.progress_ms) <= until_ms - PATIENCE_MS:
+        elif max(at_ms, 0 if overdue.taken_over else overdue.progress_ms) <= until_ms - EXPIRY_TAKEOVER_MS:
             overdue.taken_over = True
             view.delete(key)
         else:

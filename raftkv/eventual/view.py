@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.errors import WrongTypeError
 from raftkv.eventual.cells import Cell
-from raftkv.eventual.contents import LARGE, PLAIN, Home
-from raftkv.eventual.entries import Entry, Mark
+from raftkv.eventual.contents import LARGE, PLAIN_TYPES, ValueContext
+from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.garbage import BATCH, drain
 from raftkv.eventual.shards import SHARDS, shard_of
-from raftkv.eventual.stamps import HybridClock
+from raftkv.eventual.timestamps import HybridClock
 from raftkv.fast import murmur
 from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.memory import KEY_BYTES
 from raftkv.store.slots import key_slot
-from raftkv.store.weights import KEY_BYTES
 
 if TYPE_CHECKING:
     from raftkv.eventual.quarantine import Quarantined
@@ -32,7 +32,7 @@ _CELL_BYTES: Final = 550
 _ENTRY_BYTES: Final = 550
 
 
-class Overdue:
+class OverdueKeys:
     """The expired keys whose deadlines one other replica has set, and which that replica should remove."""
 
     __slots__ = ("keys", "progress_ms", "taken_over")
@@ -45,7 +45,7 @@ class Overdue:
         """Whether that replica has stopped removing its keys, so that this node removes them."""
 
 
-class View(Database):
+class EventualDatabase(Database):
     """An eventual database. ``entries`` holds each key's CRDT metadata, shard by shard.
 
     The metadata is a timestamp for a plain string, a cell for a counter or a concurrently written string, and an entry
@@ -56,49 +56,51 @@ class View(Database):
     """
 
     eventual = True
-    __slots__ = ("counted", "digests", "entries", "flushed", "home", "overdue", "quarantined", "told")
+    __slots__ = ("changed_keys", "counted", "digests", "entries", "flushed", "home", "overdue", "quarantined")
 
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
-        self.home = Home(clock)
-        self.entries: list[dict[bytes, Mark]] = [{} for _ in range(SHARDS)]
+        self.home = ValueContext(clock)
+        self.entries: list[dict[bytes, KeyMetadata]] = [{} for _ in range(SHARDS)]
         self.digests = array("Q", [0] * SHARDS)
         """For each shard, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
         self.counted: list[dict[bytes, None]] = [{} for _ in range(SHARDS)]
         """For each shard, the keys that have sums."""
-        self.told: dict[bytes, bool] = {}
+        self.changed_keys: dict[bytes, bool] = {}
         """The keys that commands have changed, each with whether a new value was stored."""
-        self.overdue: dict[bytes, Overdue] = {}
+        self.overdue: dict[bytes, OverdueKeys] = {}
         """Expired keys that another replica should remove, by that replica."""
         self.quarantined: dict[bytes, Quarantined] = {}
         self.flushed = False
-        self.watched = self._note
+        self.watched = self._record_change
 
     # ------------------------------------------------------------ overrides used by commands
     def typed(self, key: bytes, kind: type[Any]) -> Any:
         value = self.get(key)
-        if value is not None and type(value) is not kind and PLAIN.get(type(value)) is not kind:
+        if value is not None and type(value) is not kind and PLAIN_TYPES.get(type(value)) is not kind:
             raise WrongTypeError
         return value
 
-    def run(self, data: Buffer, at: int, most: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
+    def run(self, data: Buffer, at: int, max_commands: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
         # The fast path would take a quarantined key for a missing one.
-        return (at, 0, 0, b"") if self.quarantined else super().run(data, at, most, proto, writes=writes)
+        return (at, 0, 0, b"") if self.quarantined else super().run(data, at, max_commands, proto, writes=writes)
 
     def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
         return ([], 0) if self.quarantined else super().run_each(rows, proto, writes=writes)
 
-    def _note(self, key: bytes) -> None:
-        self.told.setdefault(key, False)
+    def _record_change(self, key: bytes) -> None:
+        self.changed_keys.setdefault(key, False)
 
     def set(self, key: bytes, value: Any) -> None:
-        self.told[key] = True  # first, so that the change is captured even if an exception interrupts it
-        super().set(key, value.copy() if type(value) in PLAIN else value)  # RENAME: a CRDT value is bound to its key
+        self.changed_keys[key] = True  # first, so that the change is captured even if an exception interrupts it
+        super().set(
+            key, value.copy() if type(value) in PLAIN_TYPES else value
+        )  # RENAME: a CRDT value is bound to its key
         if self.ledger is not None:
             self.ledger.changed.add(key)  # it may become a counter
 
     def patch(self, key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
-        self.told[key] = True
+        self.changed_keys[key] = True
         return super().patch(key, size, parts)
 
     def clear(self) -> None:
@@ -111,18 +113,18 @@ class View(Database):
             old._by_deadline, self._by_deadline = self._by_deadline, old._by_deadline
             self.home.garbage.add(_drained_database(old))
         super().clear()
-        self.told.clear()
+        self.changed_keys.clear()
 
-    def _grown(self, keys: int, told: list[bytes]) -> None:
-        super()._grown(keys, [])
-        if self.told:
-            self.told.update(dict.fromkeys(told, True))
+    def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
+        super()._after_fast_path(size_delta, [])
+        if self.changed_keys:
+            self.changed_keys.update(dict.fromkeys(changed_keys, True))
         else:
-            self.told = dict.fromkeys(told, True)
+            self.changed_keys = dict.fromkeys(changed_keys, True)
 
     @property
     def strings(self) -> tuple[list[dict[bytes, Any]], dict[bytes, int]]:
-        """The value and deadline dicts that :func:`raftkv.fast.note_strings` reads."""
+        """The value and deadline dicts that :func:`raftkv.fast.capture_strings` reads."""
         if not self._buckets:
             self._allocate()
         return self._buckets, self._expires
@@ -135,22 +137,22 @@ class View(Database):
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
         """Estimate the memory of a key, including its CRDT metadata."""
         size = super().weigh(key, value, samples)
-        if type(value) not in PLAIN:
+        if type(value) not in PLAIN_TYPES:
             return size + _CELL_BYTES * (type(self.entries[shard_of(key)].get(key, b"")) is not bytes)
         marks = value.marks
         stamps = len(marks) - len(value.counted or ())
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
 
-    def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
+    def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Sample keys with a TTL. Keys that :meth:`due` has removed from the index are represented by the
         oldest ones.
         """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
-        return [*islice(self._expires, unindexed), *super().draw_expiring(count - unindexed, rng)]
+        return [*islice(self._expires, unindexed), *super().sample_expiring(count - unindexed, rng)]
 
     # ------------------------------------------------------------ metadata
-    def set_mark(self, shard: int, key: bytes, mark: Mark | None) -> None:
+    def set_mark(self, shard: int, key: bytes, mark: KeyMetadata | None) -> None:
         """Store the metadata of a key. Every change to ``entries`` goes through here, to keep the digest current."""
         entries = self.entries[shard]
         change = _stored_digest(entries.get(key))
@@ -203,7 +205,7 @@ class View(Database):
                 self._set_deadline(key, at_ms)
         self.size += len(bucket) - before
 
-    def drop(self, key: bytes) -> Mark | None:
+    def drop(self, key: bytes) -> KeyMetadata | None:
         """Drop a key without reading its value or producing an operation. Return its metadata."""
         self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
         self._drop_deadline(key)
@@ -226,7 +228,7 @@ class View(Database):
             self._by_deadline.add(self._expires[key], key)
 
 
-def _stored_digest(mark: Mark | None) -> int:
+def _stored_digest(mark: KeyMetadata | None) -> int:
     return 0 if mark is None else murmur(mark, 0) if isinstance(mark, bytes) else mark.digest
 
 
@@ -237,7 +239,7 @@ def _drained_database(old: Database) -> Iterator[None]:
         yield
 
 
-def _drained_marks(marks: dict[bytes, Mark]) -> Iterator[None]:
+def _drained_marks(marks: dict[bytes, KeyMetadata]) -> Iterator[None]:
     work = 0
     while marks:
         mark = marks.popitem()[1]

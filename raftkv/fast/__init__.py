@@ -35,63 +35,63 @@ try:
     if os.environ.get("RAFTKV_FAST_PATH") == "python":
         raise ImportError
     from raftkv.fast._fast import (
+        ClientSocket,
         ExpiryIndex,
-        Ledger,
-        Seat,
-        answer,
+        MemoryAccounting,
+        apply_strings,
+        capture_strings,
         delete_keys,
-        hear_strings,
         locate,
         murmur,
-        note_strings,
         parse,
         patch,
+        read_sockets,
         run,
         run_each,
         scan,
         stream_node,
-        take,
         weigh,
+        write_replies,
     )
 except ImportError:
     from raftkv.fast.plain import (
-        Seat,
-        answer,
+        ClientSocket,
+        apply_strings,
+        capture_strings,
         delete_keys,
-        hear_strings,
         locate,
         murmur,
-        note_strings,
         parse,
         patch,
+        read_sockets,
         run,
         run_each,
         scan,
         stream_node,
-        take,
+        write_replies,
     )
+    from raftkv.fast.plain_accounting import MemoryAccounting, weigh
     from raftkv.fast.plain_expiry_index import ExpiryIndex
-    from raftkv.fast.plain_ledger import Ledger, weigh
 
 FORM: Final = "python" if run is plain.run else "c"
 
 __all__ = [
     "FORM",
+    "ClientSocket",
     "ExpiryIndex",
-    "Ledger",
-    "Seat",
-    "answer",
+    "MemoryAccounting",
+    "apply_strings",
+    "capture_strings",
     "delete_keys",
-    "hear_strings",
     "locate",
     "murmur",
-    "note_strings",
     "parse",
     "patch",
+    "read_sockets",
     "run",
     "run_each",
     "scan",
     "stream_node",
-    "take",
     "weigh",
+    "write_replies",
 ]

@@ -414,7 +414,7 @@ static PyObject *Ledger_take_reads(Ledger *self, PyObject *Py_UNUSED(none))
     return Py_BuildValue("(Ny#)", keys, counts, PyList_GET_SIZE(keys));
 }
 
-static PyObject *Ledger_hear(Ledger *self, PyObject *args)
+static PyObject *Ledger_merge_reads(Ledger *self, PyObject *args)
 {
     PyObject *keys;
     const unsigned char *counts;
@@ -467,7 +467,7 @@ static PyMethodDef LEDGER_METHODS[] = {
     LEDGER_METHOD(row, METH_O),
     LEDGER_METHOD(coldest, METH_VARARGS),
     LEDGER_METHOD(take_reads, METH_NOARGS),
-    LEDGER_METHOD(hear, METH_VARARGS),
+    LEDGER_METHOD(merge_reads, METH_VARARGS),
     {NULL, NULL, 0, NULL},
 };
 
@@ -484,7 +484,7 @@ static PyMemberDef LEDGER_MEMBERS[] = {
 static PySequenceMethods LEDGER_LENGTH = {.sq_length = (lenfunc)Ledger_length};
 
 static PyTypeObject LedgerType = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.Ledger",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast.MemoryAccounting",
     .tp_basicsize = sizeof(Ledger),
     .tp_flags = Py_TPFLAGS_DEFAULT,
     .tp_new = Ledger_new,

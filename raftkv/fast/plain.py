@@ -84,7 +84,7 @@ def _short_commands(
     return commands, at + sum(map(len, lines[:line])) + 2 * line
 
 
-HERE: Final = 0
+LOCAL: Final = 0
 READ: Final = 1
 WRITE: Final = 2
 
@@ -140,8 +140,8 @@ def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, 
     return 0, 0
 
 
-def note_strings(
-    told: dict[bytes, bool], _number: int, time: int, _replica: bytes, *_store: Any
+def capture_strings(
+    changed: dict[bytes, bool], _number: int, time: int, _replica: bytes, *_store: Any
 ) -> tuple[list[tuple[int, bytes, bytes]], dict[bytes, bool], int]:
     """Create CRDT operations for the plain strings among the changed keys of eventual database ``_number``.
 
@@ -151,10 +151,10 @@ def note_strings(
     Return the (shard, timestamp, record) of each string, the keys that need the general path, and the time of the
     newest timestamp. The Python version does nothing: :mod:`raftkv.eventual.capture` defines the behaviour.
     """
-    return [], told, time
+    return [], changed, time
 
 
-def hear_strings(
+def apply_strings(
     _records: list[bytes], at: int, _known: list[dict[bytes, bytes]] | None, _latest: int, _number: int, time: int,
     *_store: Any,
 ) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:  # fmt: skip
@@ -171,7 +171,7 @@ def hear_strings(
 
 
 def stream_node(_block: tuple[Any, ...]) -> bytes | None:
-    """Encode a stream block as a listpack. The Python version returns None; see :mod:`raftkv.store.rdb_streams`."""
+    """Encode a stream block as a listpack. The Python version returns None; see :mod:`raftkv.store.rdb.stream_writer`."""
     return None
 
 
@@ -179,16 +179,25 @@ _RECEIVE_BYTES: Final = 64 * 1024
 
 Lane: TypeAlias = tuple[int, int, bool]
 """The key by which unpipelined commands are batched: database, RESP version, and whether writes are allowed."""
-Crowd: TypeAlias = "tuple[Lane, list[Seat], list[bytes], bool, dict[bytes, int]]"
+CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[bytes], bool, dict[bytes, int]]"
 """Unpipelined commands of one lane: the lane, the clients, the commands, whether they write, and counts by name."""
 
 
-class Seat:
+class ClientSocket:
     """The per-client state that :func:`read_sockets` and :func:`write_replies` use."""
 
     __slots__ = (
-        "clear", "commands", "lane", "last_command", "last_interaction", "owner", "permit", "socket", "tls",
-        "under_way", "waits",
+        "commands",
+        "drained",
+        "in_flight",
+        "input_pending",
+        "lane",
+        "last_command",
+        "last_interaction",
+        "owner",
+        "permit",
+        "socket",
+        "tls",
     )  # fmt: skip
 
     owner: Any
@@ -207,25 +216,25 @@ class Seat:
     """The file descriptor, or -1 if the client's transport does the I/O."""
     tls: Any
     """The :class:`raftkv.tls.transport.TlsTransport` that decrypts input and encrypts replies, or None."""
-    under_way: bool
+    in_flight: bool
     """Whether an unpipelined command has been read and has no reply yet."""
-    waits: bool
+    input_pending: bool
     """Whether more input has arrived while a command was in flight."""
-    clear: bool
+    drained: bool
     """Whether the transport's write buffer is empty."""
 
     def __new__(cls, *_: Any, **__: Any) -> Self:
-        seat = super().__new__(cls)
-        seat.owner = seat.lane = seat.permit = seat.last_command = seat.tls = None
-        seat.commands, seat.last_interaction, seat.socket = 0, 0.0, -1
-        seat.under_way = seat.waits = False
-        seat.clear = True
-        return seat
+        client = super().__new__(cls)
+        client.owner = client.lane = client.permit = client.last_command = client.tls = None
+        client.commands, client.last_interaction, client.socket = 0, 0.0, -1
+        client.in_flight = client.input_pending = False
+        client.drained = True
+        return client
 
 
-def take(
-    events: list[tuple[int, int]], seats: dict[int, Seat], _word_bytes_max: int, _now: float, _direct: bool
-) -> tuple[list[Crowd], list[tuple[int, bytes | None]]]:
+def read_sockets(
+    events: list[tuple[int, int]], clients: dict[int, ClientSocket], _word_bytes_max: int, _now: float, _direct: bool
+) -> tuple[list[CommandBatch], list[tuple[int, bytes | None]]]:
     """Read the sockets in ``events``, and return the batches of unpipelined commands and all other input.
 
     A command joins a batch if :func:`run_each` supports it, its client has a lane, and ``_direct`` is set. Other input
@@ -235,8 +244,8 @@ def take(
     found: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
         try:
-            data, seat = os.read(socket, _RECEIVE_BYTES) or None, seats.get(socket)
-            found.append((socket, seat.tls.decrypt(data) if data and seat and seat.tls else data))
+            data, client = os.read(socket, _RECEIVE_BYTES) or None, clients.get(socket)
+            found.append((socket, client.tls.decrypt(data) if data and client and client.tls else data))
         except (BlockingIOError, InterruptedError):
             found.append((socket, b""))
         except OSError:
@@ -244,27 +253,27 @@ def take(
     return [], found
 
 
-def answer(seats: list[Seat], replies: list[bytes]) -> list[tuple[int, int]]:
+def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tuple[int, int]]:
     """Send each reply to the client at the same index.
 
     Return (index, bytes written) for each client that needs attention, because the write was incomplete or the client
     has :attr:`~ClientSocket.input_pending`.
     """
     left = []
-    for place, (seat, reply) in enumerate(zip(seats, replies, strict=False)):
-        seat.under_way = False
+    for index, (client, reply) in enumerate(zip(clients, replies, strict=False)):
+        client.in_flight = False
         sent = 0
-        if seat.socket >= 0 and seat.clear:
-            data = seat.tls.encrypt(reply) if seat.tls else reply
+        if client.socket >= 0 and client.drained:
+            data = client.tls.encrypt(reply) if client.tls else reply
             with suppress(OSError):
-                sent = os.write(seat.socket, data)
-            if seat.tls:
+                sent = os.write(client.socket, data)
+            if client.tls:
                 if sent < len(data):  # a partial TLS record cannot be handed back as plain text
-                    seat.clear = False
-                    seat.tls.write_records(data[sent:])
+                    client.drained = False
+                    client.tls.write_records(data[sent:])
                 sent = len(reply)
-        if sent < len(reply) or seat.waits:
-            left.append((place, sent))
+        if sent < len(reply) or client.input_pending:
+            left.append((index, sent))
     return left
 
 
@@ -277,12 +286,12 @@ def patch(strings: dict[bytes, Any], key: bytes, size: int, parts: list[tuple[in
     """
     if any(at < 0 or at + len(part) > size for at, part in parts):
         raise ValueError("a part does not fit")
-    made = bytearray(strings[key])
-    made += bytes(max(size - len(made), 0))
+    buffer = bytearray(strings[key])
+    buffer += bytes(max(size - len(buffer), 0))
     for at, part in parts:
-        made[at : at + len(part)] = part
-    strings[key] = bytes(made)
-    return len(made)
+        buffer[at : at + len(part)] = part
+    strings[key] = bytes(buffer)
+    return len(buffer)
 
 
 _FACTOR: Final = 0xC6A4A7935BD1E995

@@ -71,14 +71,14 @@ static PyMemberDef CLIENT_MEMBERS[] = {
     {"commands", T_LONGLONG, offsetof(ClientSocket, commands), 0, NULL},
     {"last_interaction", T_DOUBLE, offsetof(ClientSocket, last_interaction), 0, NULL},
     {"socket", T_INT, offsetof(ClientSocket, socket), 0, NULL},
-    {"under_way", T_BOOL, offsetof(ClientSocket, in_flight), 0, NULL},
-    {"waits", T_BOOL, offsetof(ClientSocket, input_pending), 0, NULL},
-    {"clear", T_BOOL, offsetof(ClientSocket, drained), 0, NULL},
+    {"in_flight", T_BOOL, offsetof(ClientSocket, in_flight), 0, NULL},
+    {"input_pending", T_BOOL, offsetof(ClientSocket, input_pending), 0, NULL},
+    {"drained", T_BOOL, offsetof(ClientSocket, drained), 0, NULL},
     {NULL, 0, 0, 0, NULL},
 };
 
 static PyTypeObject ClientSocketType = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast._fast.Seat",
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.fast._fast.ClientSocket",
     .tp_basicsize = sizeof(ClientSocket),
     .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE | Py_TPFLAGS_HAVE_GC,
     .tp_new = client_new,
@@ -333,7 +333,7 @@ static PyObject *write_replies(PyObject *Py_UNUSED(module), PyObject *args)
         PyObject *reply = PyList_GET_ITEM(replies, i), *place;
         Py_ssize_t sent = 0;
         if (!PyObject_TypeCheck(client, &ClientSocketType) || !PyBytes_CheckExact(reply)) {
-            PyErr_SetString(PyExc_TypeError, "answer(seats, replies)");
+            PyErr_SetString(PyExc_TypeError, "write_replies(sockets, replies)");
             Py_CLEAR(left);
             break;
         }

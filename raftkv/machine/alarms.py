@@ -24,7 +24,7 @@ ALARMS_MAX: Final = 64
 """The maximum number of active alarms, which exceeds any cluster size. Further alarms are ignored."""
 NODE_BYTES_MAX: Final = 32
 REASON_BYTES_MAX: Final = 200
-DENIED: Final = "denyoom"
+DENYOOM: Final = "denyoom"
 """Redis' flag for commands that may use memory. The same commands may use disk space."""
 
 
@@ -47,76 +47,76 @@ class NoSpaceError(CommandError):
 class Alarms:
     """The active alarms, at most one per node and kind, in the order in which they were raised."""
 
-    def __init__(self, standing: tuple[Alarm, ...] = ()) -> None:
-        self.standing = standing
+    def __init__(self, active: tuple[Alarm, ...] = ()) -> None:
+        self.active = active
 
     def raise_(self, node: str, kind: str, reason: str, now_ms: int) -> None:
         """Raise an alarm. If it is already active, only its reason is updated."""
-        known = {(one.node, one.kind): one for one in self.standing}
+        known = {(alarm.node, alarm.kind): alarm for alarm in self.active}
         if (node, kind) not in known and len(known) >= ALARMS_MAX:
             return
         before = known.get((node, kind))
         known[node, kind] = Alarm(node, kind, reason, now_ms if before is None else before.since_ms)
-        self.standing = tuple(known.values())
+        self.active = tuple(known.values())
 
     def clear(self, node: str, kind: str) -> int:
         """Clear an alarm and return the number of alarms cleared (0 or 1)."""
-        before = self.standing
-        self.standing = tuple(one for one in before if (one.node, one.kind) != (node, kind))
-        return len(before) - len(self.standing)
+        before = self.active
+        self.active = tuple(alarm for alarm in before if (alarm.node, alarm.kind) != (node, kind))
+        return len(before) - len(self.active)
 
-    def of(self, node: str) -> Alarm | None:
+    def nospace_alarm(self, node: str) -> Alarm | None:
         """Return the NOSPACE alarm of ``node``, or None."""
-        return next((one for one in self.standing if one.node == node and one.kind == NOSPACE), None)
+        return next((alarm for alarm in self.active if alarm.node == node and alarm.kind == NOSPACE), None)
 
     def refusal(self) -> NoSpaceError | None:
         """Return the error for commands that may use space, or None if no NOSPACE alarm is active."""
-        for one in self.standing:
-            if one.kind == NOSPACE:
-                others = len(self.standing) - 1
+        for alarm in self.active:
+            if alarm.kind == NOSPACE:
+                others = len(self.active) - 1
                 more = f" (and {others} more)" if others else ""
                 return NoSpaceError(
-                    f"the disk of {one.node} is full ({one.reason}){more}: only commands that take no space are run until "
+                    f"the disk of {alarm.node} is full ({alarm.reason}){more}: only commands that take no space are run until "
                     f"there is room; delete keys, make room on that disk, see RAFT.ALARM LIST"
                 )
         return None
 
-    def apply(self, words: Argv, now_ms: int) -> int:
+    def apply(self, args: Argv, now_ms: int) -> int:
         """Apply the command of an ALARM group. Return the number of alarms raised or cleared (0 or 1)."""
-        if words[0] == CLEAR:
-            return self.clear(_text(words[1]), _text(words[2]))
-        before = len(self.standing)
-        self.raise_(_text(words[1]), _text(words[2]), _text(words[3]), now_ms)
-        return len(self.standing) - before
+        if args[0] == CLEAR:
+            return self.clear(_text(args[1]), _text(args[2]))
+        before = len(self.active)
+        self.raise_(_text(args[1]), _text(args[2]), _text(args[3]), now_ms)
+        return len(self.active) - before
 
 
-def raising(node: str, kind: str, reason: str) -> Argv:
+def raise_command(node: str, kind: str, reason: str) -> Argv:
     """Build the command that raises an alarm. A long reason is truncated."""
     return [RAISE, node.encode(), kind.encode(), reason.encode()[:REASON_BYTES_MAX]]
 
 
-def clearing(node: str, kind: str) -> Argv:
+def clear_command(node: str, kind: str) -> Argv:
     """Build the command that clears an alarm."""
     return [CLEAR, node.encode(), kind.encode()]
 
 
-def check(words: Argv) -> None:
+def check(args: Argv) -> None:
     """Raise InvariantError unless ``args`` is a valid command for an ALARM group."""
-    wanted = {RAISE: 4, CLEAR: 3}.get(words[0]) if words else None
-    if wanted != len(words) or len(words[1]) > NODE_BYTES_MAX or _text(words[2]) not in KINDS:
-        msg = f"malformed alarm command with {len(words)} arguments, starting with {words[:3]!r}"
+    wanted = {RAISE: 4, CLEAR: 3}.get(args[0]) if args else None
+    if wanted != len(args) or len(args[1]) > NODE_BYTES_MAX or _text(args[2]) not in KINDS:
+        msg = f"malformed alarm command with {len(args)} arguments, starting with {args[:3]!r}"
         raise InvariantError(msg)
-    if len(words) > 3 and len(words[3]) > REASON_BYTES_MAX:
-        msg = f"alarm reason of {len(words[3])} bytes exceeds the limit of {REASON_BYTES_MAX}"
+    if len(args) > 3 and len(args[3]) > REASON_BYTES_MAX:
+        msg = f"alarm reason of {len(args[3])} bytes exceeds the limit of {REASON_BYTES_MAX}"
         raise InvariantError(msg)
 
 
 def takes_space(command: Command) -> bool:
     """Return whether a command is refused while a member's disk is full."""
-    return DENIED in command.flags
+    return DENYOOM in command.flags
 
 
-def first_denied(commands: Sequence[Argv]) -> bool:
+def any_takes_space(commands: Sequence[Argv]) -> bool:
     """Return whether any of the commands may use space. Unknown commands do not."""
     for argv in commands:
         try:

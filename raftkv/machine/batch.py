@@ -16,8 +16,8 @@ TICK       none: advances time, so that keys expire even when there are no write
 DIGEST     u64 index | u64 digest: the leader's state digest after applying ``index``
 ALARM      none: the RESP bytes are one command, see :mod:`raftkv.machine.alarms`
 MODES      none: the RESP bytes are one command, see :mod:`raftkv.machine.modes`
-WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine.waiting`
-ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.parts`
+WAITING    none: the RESP bytes are one command or two, see :mod:`raftkv.machine.blocked_clients`
+ORDER      none: the RESP bytes are one command, see :mod:`raftkv.machine.components`
 FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the RESP bytes, see
            :mod:`raftkv.machine.origins`
 =========  =================================================================================
@@ -66,7 +66,7 @@ COMMAND_BYTES_MIN: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class WatchedKey:
     """A key that must not have changed since the entry ``index`` registered the watch."""
 
     database: int
@@ -75,7 +75,7 @@ class Watched:
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class SessionRequest:
     """Identifies a group as one request of a client session."""
 
     session: bytes
@@ -93,8 +93,8 @@ class Group(NamedTuple):
     commands: int
     data: bytes | memoryview
     """The RESP bytes. A memoryview if the entry was one, so that large values are copied only once, into the state."""
-    watches: tuple[Watched, ...] = ()
-    run: Run | None = None
+    watches: tuple[WatchedKey, ...] = ()
+    run: SessionRequest | None = None
     numbers: tuple[int, ...] = ()
     """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED."""
 
@@ -123,8 +123,8 @@ def encode_group(group: Group) -> bytes:
 def _encode_head(group: Group) -> bytes:
     if group.kind == TXN:
         parts = [_COUNT.pack(len(group.watches))]
-        for one in group.watches:
-            parts += (_WATCH.pack(one.database, one.index, len(one.key)), one.key)
+        for key in group.watches:
+            parts += (_WATCH.pack(key.database, key.index, len(key.key)), key.key)
         return b"".join(parts)
     if group.kind == OPEN:
         return _OPEN.pack(*group.numbers)
@@ -135,7 +135,7 @@ def _encode_head(group: Group) -> bytes:
     return b""
 
 
-def stamp_of(entry: bytes) -> int:
+def timestamp_of(entry: bytes) -> int:
     """Return the leader's timestamp of an entry. Raise InvariantError if it is damaged or of an unknown version."""
     if len(entry) < _ENTRY.size:
         msg = f"log entry of {len(entry)} bytes ends inside its header"
@@ -183,14 +183,14 @@ def _groups(entry: bytes | memoryview, at: int) -> Iterator[Group]:
 
 
 def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -> Group:
-    run: Run | None = None
-    watches: tuple[Watched, ...] = ()
+    run: SessionRequest | None = None
+    watches: tuple[WatchedKey, ...] = ()
     numbers: tuple[int, ...] = ()
     at, outer = 0, kind
     try:
         if kind == RUN:
             session, sequence, acknowledged, kind = _RUN.unpack_from(body)
-            run = Run(session, sequence, acknowledged)
+            run = SessionRequest(session, sequence, acknowledged)
             at = _RUN.size
         if kind == TXN:
             watches, at = _decode_watches(body, at)
@@ -215,18 +215,18 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
     return Group(kind, database, commands, body[at:], watches, run, numbers)
 
 
-def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[Watched, ...], int]:
+def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[WatchedKey, ...], int]:
     """Decode the watches of a transaction, and return them with the offset of its commands."""
     (count,) = _COUNT.unpack_from(body, at)
     at += _COUNT.size
-    watches: list[Watched] = []
+    watches: list[WatchedKey] = []
     for _ in range(count):
         database, index, length = _WATCH.unpack_from(body, at)
         at += _WATCH.size
         if at + length > len(body):
             msg = f"log entry holds a watched key that ends {at + length - len(body)} bytes after its group"
             raise InvariantError(msg)
-        watches.append(Watched(database, bytes(body[at : at + length]), index))
+        watches.append(WatchedKey(database, bytes(body[at : at + length]), index))
         at += length
     return tuple(watches), at
 

@@ -47,54 +47,54 @@ class Interest(NamedTuple):
     is_prefix: bool
 
 
-class Interests(Generic[T]):
+class InterestIndex(Generic[T]):
     """Maps keys to their subscribers. A lookup costs one dict access per distinct prefix length."""
 
     def __init__(self) -> None:
-        self._of: dict[tuple[int, bytes, bool], dict[T, None]] = {}
+        self._subscribers: dict[tuple[int, bytes, bool], dict[T, None]] = {}
         self._lengths: Counter[int] = Counter()
         self._names: re.Pattern[bytes] | None = None
 
-    def add(self, who: T, interests: Iterable[Interest]) -> None:
+    def add(self, subscriber: T, interests: Iterable[Interest]) -> None:
         """Subscribe ``subscriber`` to ``interests``, which must not contain duplicates."""
-        for one in interests:
-            self._of.setdefault(one, {})[who] = None
-            self._lengths[len(one.name)] += one.is_prefix
+        for interest in interests:
+            self._subscribers.setdefault(interest, {})[subscriber] = None
+            self._lengths[len(interest.name)] += interest.is_prefix
         self._changed()
 
-    def remove(self, who: T, interests: Iterable[Interest]) -> None:
+    def remove(self, subscriber: T, interests: Iterable[Interest]) -> None:
         """Remove subscriptions that were added with :meth:`add`."""
-        for one in interests:
-            del self._of[one][who]
-            if not self._of[one]:
-                del self._of[one]
-            self._lengths[len(one.name)] -= one.is_prefix
+        for interest in interests:
+            del self._subscribers[interest][subscriber]
+            if not self._subscribers[interest]:
+                del self._subscribers[interest]
+            self._lengths[len(interest.name)] -= interest.is_prefix
         self._changed()
 
     def _changed(self) -> None:
         self._lengths, self._names = +self._lengths, None
 
-    def of(self, database: int, key: bytes) -> dict[T, None]:
+    def subscribers_of(self, database: int, key: bytes) -> dict[T, None]:
         """Return the subscribers of a key, each once."""
-        found = dict(self._of.get((database, key, False), ()))
+        found = dict(self._subscribers.get((database, key, False), ()))
         for length in self._lengths:
-            found.update(self._of.get((database, key[:length], True), ()))
+            found.update(self._subscribers.get((database, key[:length], True), ()))
         return found
 
     def may_be_in(self, raw: Buffer) -> bool:
         """Return False only if the raw commands certainly mention no subscribed key."""
-        if len(self._of) > SEARCHED_MAX:
+        if len(self._subscribers) > SEARCHED_MAX:
             return True
         if self._names is None:
-            self._names = re.compile(b"|".join(re.escape(name[:SEARCHED_BYTES]) for _, name, _ in self._of))
+            self._names = re.compile(b"|".join(re.escape(name[:SEARCHED_BYTES]) for _, name, _ in self._subscribers))
         return self._names.search(raw) is not None
 
 
-class Changes(Generic[T]):
+class ChangeCollector(Generic[T]):
     """An :class:`~raftkv.machine.runner.Observer` that buffers the changes to subscribed keys until they are taken."""
 
     def __init__(
-        self, machine: StateMachine, interests: Interests[T],
+        self, machine: StateMachine, interests: InterestIndex[T],
         on_first: Callable[[], object] = lambda: None, on_gap: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
         """``on_first`` is called when the buffer becomes non-empty, and ``on_gap`` when a snapshot skips entries."""
@@ -104,11 +104,11 @@ class Changes(Generic[T]):
         self._on_gap = on_gap
         self._touched: dict[tuple[int, bytes], None] | None = None
         """The subscribed keys that the running command has changed. None between commands."""
-        self._found: dict[int, list[Change]] = {}
+        self._buffer: dict[int, list[Change]] = {}
 
     def take(self) -> dict[int, list[Change]]:
         """Return and clear the buffered changes, grouped by log index."""
-        found, self._found = self._found, {}
+        found, self._buffer = self._buffer, {}
         return found
 
     def concerns(self, raw: Buffer) -> bool:
@@ -118,29 +118,29 @@ class Changes(Generic[T]):
         self._touched = {}
 
     def changed(self, database: int, key: bytes) -> None:
-        if not self._interests.of(database, key):
+        if not self._interests.subscribers_of(database, key):
             return
         if self._touched is None:
-            self._note(database, key, b"expired")
+            self._record(database, key, b"expired")
         else:
             self._touched[database, key] = None
 
     def end(self, _context: Context, argv: Argv) -> None:
         touched, self._touched = self._touched, None
         for database, key in touched or ():
-            self._note(database, key, argv[0].lower())
+            self._record(database, key, argv[0].lower())
 
     def replaced(self) -> None:
         self._touched = None
         # After a failed apply, the changes of the unfinished entry must not be delivered.
-        self._found = {index: found for index, found in self._found.items() if index <= self._machine.index}
+        self._buffer = {index: found for index, found in self._buffer.items() if index <= self._machine.index}
         self._on_gap()
 
-    def _note(self, number: int, key: bytes, cause: bytes) -> None:
+    def _record(self, number: int, key: bytes, cause: bytes) -> None:
         database = self._machine.keyspace.databases[number]
         value = database.raw(key)
         kind = b"none" if value is None else type_name(value).encode()
         change = Change(number, key, cause, kind, value if kind == b"string" else None, database.expiries.get(key))
-        if not self._found:
+        if not self._buffer:
             self._on_first()
-        self._found.setdefault(self._machine.index, []).append(change)
+        self._buffer.setdefault(self._machine.index, []).append(change)

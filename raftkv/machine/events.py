@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 from raftkv.commands.registry import Argv, Context
 from raftkv.store.keyspace import Keyspace
 
-Tell: TypeAlias = Callable[[str, bytes, int, bytes], None]
+Notify: TypeAlias = Callable[[str, bytes, int, bytes], None]
 """Called with (class, event, database, key)."""
 Change: TypeAlias = tuple[int, bytes]
 """A changed key: (database, key)."""
@@ -43,10 +43,10 @@ _CLASSES: Final = {
     "JSON.TOGGLE:json.toggle JSON.ARRAPPEND:json.arrappend JSON.ARRINSERT:json.arrinsert JSON.ARRPOP:json.arrpop "
     "JSON.ARRTRIM:json.arrtrim",
 }  # fmt: skip
-_USUAL: Final = {
+_DEFAULT_EVENTS: Final = {
     name.encode(): (kind, event.encode())
     for kind, text in _CLASSES.items()
-    for name, event in (one.split(":") for one in text.split())
+    for name, event in (part.split(":") for part in text.split())
 }
 _SILENT: Final = frozenset(
     b"CLEAR EVAL EVALSHA FCALL FLUSHALL FLUSHDB PFDEBUG RAFT.AS SWAPDB XACK XAUTOCLAIM XCLAIM XREADGROUP".split()
@@ -62,11 +62,11 @@ _ENDS: Final = {b"LEFT": b"l", b"RIGHT": b"r"}
 
 
 @dataclass
-class Events:
+class KeyspaceNotifier:
     """Emits keyspace notifications on one node. Implements :class:`raftkv.machine.runner.Observer`."""
 
     keyspace: Callable[[], Keyspace]
-    tell: Tell
+    notify: Notify
     _changed: dict[Change, None] = field(default_factory=dict)
     _running: bool = False
 
@@ -74,7 +74,7 @@ class Events:
         if self._running:
             self._changed[database, key] = None
         else:  # a change between commands is an expiry
-            self.tell(EXPIRED, b"expired", database, key)
+            self.notify(EXPIRED, b"expired", database, key)
 
     def replaced(self) -> None:
         """Do nothing: installing a snapshot emits no events."""
@@ -92,35 +92,35 @@ class Events:
         self._running = False
         name = argv[0].upper()
         if self._changed and name not in _SILENT:
-            for kind, event, (database, key) in self._happened(name, argv, list(self._changed), context.db_index):
-                self.tell(kind, event, database, key)
+            for kind, event, (database, key) in self._events_for(name, argv, list(self._changed), context.db_index):
+                self.notify(kind, event, database, key)
 
-    def _is_there(self, place: Change) -> bool:
-        return self.keyspace().databases[place[0]].raw(place[1]) is not None
+    def _exists(self, db_key: Change) -> bool:
+        return self.keyspace().databases[db_key[0]].raw(db_key[1]) is not None
 
-    def _happened(
-        self, name: bytes, argv: Argv, changed: list[Change], here: int
+    def _events_for(
+        self, name: bytes, argv: Argv, changed: list[Change], db_index: int
     ) -> Iterator[tuple[str, bytes, Change]]:
         special = _SPECIAL.get(name)
         if special is not None:
-            yield from special(self, argv, changed, here)
+            yield from special(self, argv, changed, db_index)
             return
-        kind, event = _USUAL.get(name, (GENERIC, name.lower()))
-        for place in changed:
-            there = self._is_there(place)
-            if there or not _only_stores(name):
-                yield kind, event, place
-            if there and name in {b"SETEX", b"PSETEX"}:
-                yield GENERIC, b"expire", place
-            if not there and event not in {b"del", b"evicted"}:
-                yield GENERIC, b"del", place
+        kind, event = _DEFAULT_EVENTS.get(name, (GENERIC, name.lower()))
+        for db_key in changed:
+            exists = self._exists(db_key)
+            if exists or not _only_stores(name):
+                yield kind, event, db_key
+            if exists and name in {b"SETEX", b"PSETEX"}:
+                yield GENERIC, b"expire", db_key
+            if not exists and event not in {b"del", b"evicted"}:
+                yield GENERIC, b"del", db_key
 
-    def _gone(self, place: Change) -> Iterator[tuple[str, bytes, Change]]:
-        if not self._is_there(place):
-            yield GENERIC, b"del", place
+    def _del_if_missing(self, db_key: Change) -> Iterator[tuple[str, bytes, Change]]:
+        if not self._exists(db_key):
+            yield GENERIC, b"del", db_key
 
 
-Happened: TypeAlias = Iterator[tuple[str, bytes, Change]]
+EventStream: TypeAlias = Iterator[tuple[str, bytes, Change]]
 
 
 def _only_stores(name: bytes) -> bool:
@@ -128,75 +128,75 @@ def _only_stores(name: bytes) -> bool:
     return name.endswith(b"STORE") or name in _STORES
 
 
-def _set(_events: Events, argv: Argv, changed: list[Change], _here: int) -> Happened:
-    words = {word.upper() for word in argv[3:]}
-    for place in changed:
-        yield STRING, b"set", place
-        if not words.isdisjoint({b"EX", b"PX", b"EXAT", b"PXAT"}):
-            yield GENERIC, b"expire", place
+def _set(_events: KeyspaceNotifier, argv: Argv, changed: list[Change], _db_index: int) -> EventStream:
+    options = {word.upper() for word in argv[3:]}
+    for db_key in changed:
+        yield STRING, b"set", db_key
+        if not options.isdisjoint({b"EX", b"PX", b"EXAT", b"PXAT"}):
+            yield GENERIC, b"expire", db_key
 
 
-def _mset(_events: Events, argv: Argv, _changed: list[Change], here: int) -> Happened:
+def _mset(_events: KeyspaceNotifier, argv: Argv, _changed: list[Change], db_index: int) -> EventStream:
     for key in argv[1::2]:  # a key that is listed twice is set twice
-        yield STRING, b"set", (here, key)
+        yield STRING, b"set", (db_index, key)
 
 
-def _getex(events: Events, argv: Argv, changed: list[Change], _here: int) -> Happened:
-    for place in changed:
-        event = b"persist" if argv[2].upper() == b"PERSIST" else b"expire" if events._is_there(place) else b"del"
-        yield GENERIC, event, place
+def _getex(events: KeyspaceNotifier, argv: Argv, changed: list[Change], _db_index: int) -> EventStream:
+    for db_key in changed:
+        event = b"persist" if argv[2].upper() == b"PERSIST" else b"expire" if events._exists(db_key) else b"del"
+        yield GENERIC, event, db_key
 
 
-def _zadd(_events: Events, argv: Argv, changed: list[Change], _here: int) -> Happened:
+def _zadd(_events: KeyspaceNotifier, argv: Argv, changed: list[Change], _db_index: int) -> EventStream:
     added = b"zincr" if b"INCR" in {word.upper() for word in argv[2:6]} else b"zadd"
-    for place in changed:
-        yield ZSET, added, place
+    for db_key in changed:
+        yield ZSET, added, db_key
 
 
-def _rename(_events: Events, argv: Argv, _changed: list[Change], here: int) -> Happened:
-    yield GENERIC, b"rename_from", (here, argv[1])
-    yield GENERIC, b"rename_to", (here, argv[2])
+def _rename(_events: KeyspaceNotifier, argv: Argv, _changed: list[Change], db_index: int) -> EventStream:
+    yield GENERIC, b"rename_from", (db_index, argv[1])
+    yield GENERIC, b"rename_to", (db_index, argv[2])
 
 
-def _move(_events: Events, argv: Argv, _changed: list[Change], here: int) -> Happened:
-    yield GENERIC, b"move_from", (here, argv[1])
+def _move(_events: KeyspaceNotifier, argv: Argv, _changed: list[Change], db_index: int) -> EventStream:
+    yield GENERIC, b"move_from", (db_index, argv[1])
     yield GENERIC, b"move_to", (int(argv[2]), argv[1])
 
 
-def _lmove(events: Events, argv: Argv, _changed: list[Change], here: int) -> Happened:
+def _lmove(events: KeyspaceNotifier, argv: Argv, _changed: list[Change], db_index: int) -> EventStream:
     ends = [_ENDS[word.upper()] for word in argv[3:5]] if len(argv) > 4 else [b"r", b"l"]
-    yield LIST, ends[1] + b"push", (here, argv[2])
-    yield LIST, ends[0] + b"pop", (here, argv[1])
-    yield from events._gone((here, argv[1]))
+    yield LIST, ends[1] + b"push", (db_index, argv[2])
+    yield LIST, ends[0] + b"pop", (db_index, argv[1])
+    yield from events._del_if_missing((db_index, argv[1]))
 
 
-def _xgroup(_events: Events, argv: Argv, changed: list[Change], _here: int) -> Happened:
-    for place in changed:
-        yield STREAM, b"xgroup-" + argv[1].lower(), place
+def _xgroup(_events: KeyspaceNotifier, argv: Argv, changed: list[Change], _db_index: int) -> EventStream:
+    for db_key in changed:
+        yield STREAM, b"xgroup-" + argv[1].lower(), db_key
 
 
-def _smove(events: Events, argv: Argv, changed: list[Change], here: int) -> Happened:
-    yield SET, b"srem", (here, argv[1])
-    yield from events._gone((here, argv[1]))
-    if (here, argv[2]) in changed:
-        yield SET, b"sadd", (here, argv[2])
+def _smove(events: KeyspaceNotifier, argv: Argv, changed: list[Change], db_index: int) -> EventStream:
+    yield SET, b"srem", (db_index, argv[1])
+    yield from events._del_if_missing((db_index, argv[1]))
+    if (db_index, argv[2]) in changed:
+        yield SET, b"sadd", (db_index, argv[2])
 
 
-def _pop_of_several(events: Events, argv: Argv, changed: list[Change], _here: int) -> Happened:
-    words = {word.upper() for word in argv}
+def _pop_of_several(events: KeyspaceNotifier, argv: Argv, changed: list[Change], _db_index: int) -> EventStream:
+    options = {word.upper() for word in argv}
     kind, event = next(
         (kind, event)
         for word, kind, event in (
             (b"LEFT", LIST, b"lpop"), (b"RIGHT", LIST, b"rpop"), (b"MIN", ZSET, b"zpopmin"), (b"MAX", ZSET, b"zpopmax"),
         )
-        if word in words
+        if word in options
     )  # fmt: skip
-    for place in changed:
-        yield kind, event, place
-        yield from events._gone(place)
+    for db_key in changed:
+        yield kind, event, db_key
+        yield from events._del_if_missing(db_key)
 
 
-_SPECIAL: Final[dict[bytes, Callable[[Events, Argv, list[Change], int], Happened]]] = {
+_SPECIAL: Final[dict[bytes, Callable[[KeyspaceNotifier, Argv, list[Change], int], EventStream]]] = {
     b"XGROUP": _xgroup, b"SET": _set, b"MSET": _mset, b"MSETNX": _mset, b"GETEX": _getex, b"ZADD": _zadd,
     b"RENAME": _rename, b"RENAMENX": _rename, b"MOVE": _move, b"LMOVE": _lmove,
     b"RPOPLPUSH": _lmove, b"BLMOVE": _lmove, b"BRPOPLPUSH": _lmove, b"SMOVE": _smove, b"LMPOP": _pop_of_several,

@@ -6,8 +6,8 @@ import msgspec
 from xxhash import xxh3_64
 
 from raftkv.errors import BadValue
-from raftkv.machine.image import Staging
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.store.digest import scan
 
 
@@ -16,7 +16,7 @@ def full_digest(machine: StateMachine) -> tuple[int, list[BadValue]]:
 
     This reads every value and trusts no cached digest or running checksum, so call it in a forked child.
     """
-    header = Staging()
+    header = StagedSnapshot()
     header.feed(next(machine.dump()))
     assert header.state is not None
     # The format version, the round and the order of the parts depend on the writer, not on the log.

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 
-from raftkv.commands.registry import TABLE, Argv, Command, Context, Gate, lookup
+from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
@@ -38,10 +38,10 @@ SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS".split())
 """A script can generate arbitrarily large arguments, so its other writes are counted too, by argument size."""
 RENAMES: Final = frozenset(b"MOVE RENAME RENAMENX".split())
 """Commands that remove a key without freeing its memory."""
-_NEEDING_ROOM: Final = AMPLIFYING | SCRIPTS
-TRACKED: Final = _NEEDING_ROOM | RENAMES
+_NEEDING_MEMORY: Final = AMPLIFYING | SCRIPTS
+TRACKED: Final = _NEEDING_MEMORY | RENAMES
 """All counted commands. None of them may run in :mod:`raftkv.fast`, which does no counting."""
-WORD_BYTES: Final = 48
+ARGUMENT_OVERHEAD_BYTES: Final = 48
 """The memory overhead of a stored argument, in addition to its bytes."""
 CHARGES_KEPT: Final = 16
 """The number of recent charges that stay refundable after a check, so that the next check is cheap."""
@@ -49,7 +49,7 @@ CHARGES_KEPT: Final = 16
 Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
 Evict: TypeAlias = Callable[[Context, int], int]
 """Evicts at least the given bytes if possible, the same keys on every replica. Returns the bytes freed."""
-_Place: TypeAlias = tuple[Database, bytes]
+_KeyRef: TypeAlias = tuple[Database, bytes]
 
 
 class GrowthLimit:
@@ -58,7 +58,7 @@ class GrowthLimit:
     ``runner`` runs transactions. ``on_full`` is called when not enough memory can be freed.
     """
 
-    def __init__(self, runner: Gate, on_full: Callable[[], None]) -> None:
+    def __init__(self, runner: CommandRunner, on_full: Callable[[], None]) -> None:
         self._runner = runner
         self._on_full = on_full
         self.ceiling: int | None = None
@@ -70,7 +70,7 @@ class GrowthLimit:
         """The current nesting depth of scripts and transactions."""
         self._in_script = False
         self._index = 0
-        self._charges: dict[_Place, int] = {}
+        self._charges: dict[_KeyRef, int] = {}
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
@@ -117,9 +117,15 @@ class GrowthLimit:
 
         Only tracked commands may trigger one, because another replica may run the rest on the fast path.
         """
-        if self.ceiling is None or self.grown <= self.ceiling or self._depth or context.full or context.version < V4:
+        if (
+            self.ceiling is None
+            or self.grown <= self.ceiling
+            or self._depth
+            or context.out_of_memory
+            or context.version < V4
+        ):
             return False
-        return any(argv[0].upper() in _NEEDING_ROOM for argv in commands)
+        return any(argv[0].upper() in _NEEDING_MEMORY for argv in commands)
 
     @property
     def _excess(self) -> int:
@@ -131,7 +137,7 @@ class GrowthLimit:
             self._charges.clear()  # or a victim would be refunded twice
             self.grown -= self._evict(context, self._excess)
         if self._excess > 0:
-            context.full = True
+            context.out_of_memory = True
             self._on_full()
 
     def _refund(self, context: Context) -> None:
@@ -145,7 +151,7 @@ class GrowthLimit:
                 remaining.append(((database, key), left))
         self._charges = dict(remaining[-CHARGES_KEPT:])
 
-    def _charges_of(self, context: Context) -> dict[_Place, int]:
+    def _charges_of(self, context: Context) -> dict[_KeyRef, int]:
         if self._index != context.index:  # snapshots hold no charges, so they must not outlive their entry
             self._index = context.index
             self._charges.clear()
@@ -172,39 +178,39 @@ class GrowthLimit:
         return replies
 
     def _run_script(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
-        gate, context.gate = context.gate, context.gate or _CountingGate(self, run)
+        gate, context.runner = context.runner, context.runner or _CountingGate(self, run)
         self._in_script = True
         self._depth += 1
         try:
             return run(context, (argv,))
         finally:
             self._depth -= 1
-            context.gate, self._in_script = gate, False
+            context.runner, self._in_script = gate, False
 
     def _charge_arguments(self, context: Context, command: Command, argv: Argv) -> None:
         if takes_space(command):
-            size = sum(map(len, argv)) + WORD_BYTES * len(argv)
+            size = sum(map(len, argv)) + ARGUMENT_OVERHEAD_BYTES * len(argv)
             if command.keys == (1, 1, 1):
                 self._charge(context, (context.db, argv[1]), size)
             else:
                 self.grown += size
 
     def _run_amplifying(self, run: Run, context: Context, argv: Argv) -> list[Reply]:
-        before = {place: _sketch(*place) for place in _places(context, argv)}
+        before = {key_ref: _size_sample(*key_ref) for key_ref in _written_keys(context, argv)}
         database = context.db
         indexes = _index_bytes(database)
         replies = run(context, (argv,))
         self.grown += _index_bytes(database) - indexes
-        for place, (old_bytes, old) in before.items():
-            new_bytes, new = _sketch(*place)
+        for key_ref, (old_bytes, old) in before.items():
+            new_bytes, new = _size_sample(*key_ref)
             growth = new_bytes - old_bytes + (0 if new is old else element_bytes(new) - element_bytes(old))
             if growth:
-                self._charge(context, place, growth)
+                self._charge(context, key_ref, growth)
         return replies
 
-    def _charge(self, context: Context, place: _Place, size: int) -> None:
+    def _charge(self, context: Context, key_ref: _KeyRef, size: int) -> None:
         charges = self._charges_of(context)
-        charges[place] = charges.get(place, 0) + size
+        charges[key_ref] = charges.get(key_ref, 0) + size
         self.grown += size
 
 
@@ -220,7 +226,7 @@ class _CountingGate:
         return self._limit.measure(self._run, context, commands)
 
 
-def _places(context: Context, argv: Argv) -> list[_Place]:
+def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
     """Return the keys that a command may write, each with its database."""
     try:
         command = lookup(argv)
@@ -233,7 +239,7 @@ def _places(context: Context, argv: Argv) -> list[_Place]:
     return [(selected, key) for key in keys]
 
 
-def _sketch(database: Database, key: bytes) -> tuple[int, Any]:
+def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
     """Return a key's direct size and, for a container, the value, from which its growth can be computed later.
 
     These commands replace containers as a whole, so elements are measured only if the object changed. A string is not

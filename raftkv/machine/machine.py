@@ -3,7 +3,7 @@
 Apply reads no clock and no random source: time is the entry's timestamp (which never goes back), and randomness comes
 from a generator seeded by the entry's index. A :class:`~raftkv.errors.CommandError` is an ordinary reply. Any other
 exception leaves :meth:`StateMachine.apply` as an :class:`~raftkv.errors.ApplyFailedError`, after which the state must
-be discarded and rebuilt (:mod:`raftkv.consensus.apply_recovery`).
+be discarded and rebuilt (:mod:`raftkv.consensus.repair.apply_recovery`).
 """
 
 from __future__ import annotations
@@ -15,12 +15,10 @@ from typing import Final, TypeAlias
 import raftkv.access.scripts
 import raftkv.commands  # noqa: F401 -- both imports register commands
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import Argv, Context, Monitor, Publish, Refused
+from raftkv.commands.registry import Argv, Context, DenialCallback, Monitor, Publish
 from raftkv.errors import HOUSEKEEPING, ApplyFailedError, CommandError, InvariantError, Position
 from raftkv.fast import scan
 from raftkv.machine.alarms import Alarm, Alarms, check
-from raftkv.machine.answers import Asker
-from raftkv.machine.audit import Audit
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -34,35 +32,37 @@ from raftkv.machine.batch import (
     WAITING,
     WATCH,
     Group,
-    Run,
+    SessionRequest,
     commands_in,
     groups,
-    stamp_of,
+    timestamp_of,
 )
+from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.machine.blocked_clients import check as check_waiting
+from raftkv.machine.components import Component, target_component
+from raftkv.machine.digest_verifier import DigestVerifier
 from raftkv.machine.expiry import Expiry
-from raftkv.machine.image import VERSION, Staging, State, encode_state
-from raftkv.machine.memory import MEMORY, Memory
-from raftkv.machine.modes import become_eventual
+from raftkv.machine.idempotency import RECEIPTS, IdempotencyCache
+from raftkv.machine.memory import MEMORY, MemoryState
 from raftkv.machine.modes import check as modes_of
-from raftkv.machine.origins import ORIGINS, Origins
-from raftkv.machine.parts import Part, addressed
+from raftkv.machine.modes import make_eventual
+from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
-from raftkv.machine.receipts import RECEIPTS, Receipts
+from raftkv.machine.results import Requester
 from raftkv.machine.runner import Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import Session, Sessions
+from raftkv.machine.snapshot import VERSION, SnapshotHeader, StagedSnapshot, encode_header
 from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.users import USERS, Users
-from raftkv.machine.waiting import Waiting
-from raftkv.machine.waiting import check as check_waiting
-from raftkv.machine.watches import Listener, Watch, Watches
+from raftkv.machine.watches import ChangeListener, Watch, Watches
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.protocol.sizes import exceeds
-from raftkv.store import rdb
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
+from raftkv.store.rdb import writer
 from raftkv.versions import V1, V4
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -78,14 +78,14 @@ groups, or the reason why they were skipped.
 """
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return None
 
 
 class StateMachine:
     """The replicated state machine: sixteen databases, client sessions, watches, blocked clients and alarms."""
 
-    def __init__(self, *, digest_interval: int = 4096, answers_all: bool = True) -> None:
+    def __init__(self, *, digest_interval: int = 4096, collect_replies: bool = True) -> None:
         """Pass ``collect_replies=False`` if only the replies of entries prepared on this node are needed."""
         self.keyspace = Keyspace()
         self.sessions = Sessions()
@@ -99,38 +99,38 @@ class StateMachine:
         self.native_locks = False
         """Whether the cluster once ran release 7ed8c9e (:mod:`raftkv.server.writes.lineage`)."""
         self._digest = StateDigest(self.keyspace)
-        self.audit = Audit(self._digest, digest_interval)
+        self.verifier = DigestVerifier(self._digest, digest_interval)
         self._expiry = Expiry()
         self.expired_keys = 0
         self.alarms = Alarms()
         self.runner = Runner()
-        self.waiting = Waiting(self.keyspace, self.runner, self.sessions)
-        self.on_alarms: Callable[[], None] = _nothing
+        self.blocked = BlockedClients(self.keyspace, self.runner, self.sessions)
+        self.on_alarms: Callable[[], None] = _noop
         """Called when the set of alarms may have changed."""
-        self._note_alarms()
+        self._alarms_changed()
         self.eventual: tuple[int, ...] = ()
         """The numbers of the eventual databases, which are stored elsewhere (:mod:`raftkv.machine.modes`)."""
-        self.on_modes: Callable[[], None] = _nothing
+        self.on_modes: Callable[[], None] = _noop
         """Called when the set of eventual databases may have changed."""
         self.publish: Publish | None = None
         """Delivers a script's PUBLISH to this node's subscribers only, since every node runs the script."""
-        self.refused: Refused | None = None
+        self.refused: DenialCallback | None = None
         self.monitor: Monitor | None = None
         self.users = Users()
-        self.memory = Memory(self.runner)
-        self.parts: dict[bytes, Part] = {USERS: self.users, MEMORY: self.memory}
-        self.parts[SCRIPT_CLOCK] = ScriptClock(self.keyspace)
-        self.parts[QUARANTINE] = self.quarantine = Quarantine()
-        self._answers_all = answers_all
-        self.parts[RECEIPTS] = self.receipts = Receipts(self._run_transaction)
-        self.parts[ORIGINS] = self.origins = Origins(self._run_group)
+        self.memory = MemoryState(self.runner)
+        self.components: dict[bytes, Component] = {USERS: self.users, MEMORY: self.memory}
+        self.components[SCRIPT_CLOCK] = ScriptClock(self.keyspace)
+        self.components[QUARANTINE] = self.quarantine = Quarantine()
+        self._collect_replies = collect_replies
+        self.components[RECEIPTS] = self.idempotency = IdempotencyCache(self._run_transaction)
+        self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_group)
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""
-        self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Asker]]]] = {}
+        self._prepared: dict[int, tuple[bytes, Sequence[Sequence[Requester]]]] = {}
 
-    def _note_alarms(self) -> None:
-        self.runner.refuse(self.alarms.refusal())
+    def _alarms_changed(self) -> None:
+        self.runner.set_refusal(self.alarms.refusal())
         self.on_alarms()
 
     @property
@@ -139,13 +139,13 @@ class StateMachine:
         return self.runner.refusal
 
     # ------------------------------------------------------------ apply
-    def prepare(self, entry: bytes, askers: Sequence[Sequence[Asker]]) -> None:
+    def prepare(self, entry: bytes, requests: Sequence[Sequence[Requester]]) -> None:
         """Register the requests that await the replies of ``entry``, one sequence per group.
 
         They are kept until :meth:`forget`, because the entry may be applied from another copy read from the log, or
         never.
         """
-        self._prepared[id(entry)] = (entry, askers)
+        self._prepared[id(entry)] = (entry, requests)
 
     def forget(self, entry: bytes) -> None:
         """Drop the requests of a prepared entry whose outcome is known."""
@@ -170,9 +170,9 @@ class StateMachine:
         if index <= before:
             msg = f"entry {index} would be applied after entry {before}"
             raise InvariantError(msg)
-        stamp_ms = max(self.stamp_ms, stamp_of(entry))
+        stamp_ms = max(self.stamp_ms, timestamp_of(entry))
         found = list(groups(memoryview(entry)))
-        self.index = self.watches.index = self.waiting.index = index
+        self.index = self.watches.index = self.blocked.index = index
         self.cluster_version = max(self.cluster_version, entry[1])
         self.keyspace.now_ms = self.stamp_ms = stamp_ms
         self.keyspace.local = False
@@ -201,10 +201,10 @@ class StateMachine:
         return Stepper(quarantine, self.stamp_ms, aborted, on_step, self._is_retry)
 
     def _is_retry(self, kind: int, commands: Sequence[Argv]) -> bool:
-        words = commands[0]
+        args = commands[0]
         if kind == WAITING:
-            return self.waiting.is_retry(words)
-        return words[0] == RECEIPTS and words[1] in self.receipts.by_name
+            return self.blocked.is_retry(args)
+        return args[0] == RECEIPTS and args[1] in self.idempotency.by_name
 
     def _locate(self) -> Position | None:
         """Return the position of the command that raised, if the runner saw it and it is unique in its group."""
@@ -219,69 +219,74 @@ class StateMachine:
 
     def _apply_entry(self, entry: bytes, found: Sequence[Group]) -> list[GroupResult]:
         runner, stepper = self.runner, self.runner.stepper
-        keeps_house = stepper is None or stepper.admit_housekeeping()
-        if keeps_house:
+        housekeeping = stepper is None or stepper.admit_housekeeping()
+        if housekeeping:
             self.expired_keys += self._expiry.before(self.keyspace, entry[1])
-            self._pass_time()
+            self._expire_state()
         prepared = self._prepared.get(id(entry))
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
         # Another copy of an entry that was prepared here may need replies too.
-        answers = self._answers_all or bool(self._prepared)
+        needs_replies = self._collect_replies or bool(self._prepared)
         gate = None if self.refusal is None and not runner.observers else runner
         context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
-        context.full, context.monitor = runner.full, self.monitor
+        context.out_of_memory, context.monitor = runner.full, self.monitor
         context.native_locks = self.native_locks and self.cluster_version == V1
-        if runner.serve is not None and keeps_house:
-            runner.serve(context)  # clients blocked on a key that has expired
+        if runner.serve_blocked is not None and housekeeping:
+            runner.serve_blocked(context)  # clients blocked on a key that has expired
         results = [
-            self._run_group(context, group, None if known is None else known[place], answers)
-            for place, group in enumerate(found)
+            self._run_group(context, group, None if known is None else known[position], needs_replies)
+            for position, group in enumerate(found)
         ]
         if stepper is not None:
             stepper.move_to(HOUSEKEEPING)
-        if keeps_house:
+        if housekeeping:
             if self._expiry.has_backlog:
                 self.expired_keys += self._expiry.after(self.keyspace)
-                if runner.serve is not None:
-                    runner.serve(context)
+                if runner.serve_blocked is not None:
+                    runner.serve_blocked(context)
             if entry[1] < V4:
-                self.audit.after(self.index, self.waiting.sum + sum([one.sum for one in self.parts.values()]))
+                self.verifier.after_entry(
+                    self.index,
+                    self.blocked.checksum + sum([component.checksum for component in self.components.values()]),
+                )
         self.origins.finish()
         return results
 
-    def _run_group(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> GroupResult:
+    def _run_group(
+        self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool
+    ) -> GroupResult:
         runner = self.runner
         self._group = group
         self._ordinal += 1
         skipped = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
         if group.kind == FORWARDED:  # never skipped as a whole: a later copy of the batch would be applied
-            return self.origins.run(context, group, askers, answers)
+            return self.origins.run(context, group, requests, needs_replies)
         if skipped is not None:
             return skipped
-        if group.kind != PLAIN or group.run is not None or (askers is None and answers):
+        if group.kind != PLAIN or group.run is not None or (requests is None and needs_replies):
             return self._apply_group(context, group, commands_in(group), self._ordinal)
-        if askers is not None:
-            return runner.answer_apart(context, askers)
+        if requests is not None:
+            return runner.run_requests(context, requests)
         context.db_index = group.database
-        runner.answer(context, group.data, group.commands, 0, 0)
+        runner.run_encoded(context, group.data, group.commands, 0, 0)
         return None
 
     def confirm_abort(self, index: int) -> bool:
         """Apply an abort record for entry ``index``. Return False if this state was built without honouring it."""
         return self.quarantine.confirm(index)
 
-    def _pass_time(self) -> None:
+    def _expire_state(self) -> None:
         now_ms = self.stamp_ms
         if self.sessions.by_id:
             self.sessions.collect(now_ms)
-        if self.receipts.by_name:
-            self.receipts.collect(now_ms)
+        if self.idempotency.by_name:
+            self.idempotency.collect(now_ms)
         if self.watches.by_key:
             self.watches.collect(now_ms)
-        if self.waiting.next_expiry_ms is not None:
-            self.waiting.pass_time(now_ms)
+        if self.blocked.next_expiry_ms is not None:
+            self.blocked.expire_timeouts(now_ms)
 
-    def examine(self, group: Group) -> list[Argv] | None:
+    def validate_group(self, group: Group) -> list[Argv] | None:
         """Validate a group from another node before it enters the log, and return its commands.
 
         Return None if all of them are fast-path commands, which need no further checks. Raise InvariantError for a
@@ -306,7 +311,7 @@ class StateMachine:
         if group.kind == WAITING:
             check_waiting(commands)
         if group.kind == ORDER:
-            addressed(self.parts, commands)
+            target_component(self.components, commands)
         return commands
 
     def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
@@ -325,21 +330,21 @@ class StateMachine:
                 self.watches.register(group.database, key, self.index, self.stamp_ms)
             return self.index
         if kind == WAITING:
-            return self.waiting.apply(context, commands, ordinal)
+            return self.blocked.apply(context, commands, ordinal)
         if kind == DIGEST:
-            self.audit.compare(*group.numbers)
+            self.verifier.compare(*group.numbers)
             return None
         if kind == TICK:
             return self.index
         if kind == ALARM:
             changed = self.alarms.apply(_alarm_of(commands), self.stamp_ms)
-            self._note_alarms()
+            self._alarms_changed()
             return changed
         if kind == MODES:
             return self._change_modes(modes_of(commands))
         if kind == ORDER:
             try:
-                return addressed(self.parts, commands).apply(context, commands[0][1:])
+                return target_component(self.components, commands).apply(context, commands[0][1:])
             except CommandError as error:
                 return error
         msg = f"group of kind {kind} in entry {self.index}"
@@ -347,7 +352,7 @@ class StateMachine:
 
     def _change_modes(self, wanted: Iterable[int]) -> GroupResult:
         try:
-            self.eventual = become_eventual(self.keyspace, self.eventual, wanted)
+            self.eventual = make_eventual(self.keyspace, self.eventual, wanted)
         except CommandError as error:
             return error
         self.on_modes()
@@ -358,7 +363,7 @@ class StateMachine:
         if stepper is not None and (skipped := stepper.admit(commands)) is not None:
             return skipped
         self.runner.growth.admit(context, commands)
-        aborted = self.runner.abort(commands)
+        aborted = self.runner.transaction_refusal(commands)
         if aborted is not None:
             return aborted
         if not all(map(self.watches.unchanged, group.watches)):
@@ -374,13 +379,13 @@ class StateMachine:
                     context.publish(argv[0].upper(), argv[1], argv[2])
                 replies.append(context.index)  # the client's node replaces it by the number of subscribers
             else:
-                replies += self.runner.run_together(context, (argv,))
+                replies += self.runner.run_atomically(context, (argv,))
         self.runner.growth.settle(context, commands)
-        if self.runner.serve is not None:
-            self.runner.serve(context)
+        if self.runner.serve_blocked is not None:
+            self.runner.serve_blocked(context)
         return replies
 
-    def _apply_run(self, context: Context, group: Group, run: Run, commands: list[Argv]) -> GroupResult:
+    def _apply_run(self, context: Context, group: Group, run: SessionRequest, commands: list[Argv]) -> GroupResult:
         try:
             known = self.sessions.find(run, self.stamp_ms)
         except CommandError as error:
@@ -399,37 +404,37 @@ class StateMachine:
                 "read large values without a session"
             )
         encoded = encode(reply, 2), encode(reply, 3)
-        self.sessions.keep(run, encoded)
+        self.sessions.store_reply(run, encoded)
         return encoded
 
-    def begin_anew(self) -> None:
+    def reset_for_new_cluster(self) -> None:
         """Drop the state that is tied to the old cluster, so that a new cluster can start from this data.
 
         Sessions and watches refer to the old log, the blocked clients are gone, and the old nodes will never clear
         their alarms.
         """
         self.alarms = Alarms()
-        self._note_alarms()
+        self._alarms_changed()
         self.quarantine.restore(b"", self.keyspace)
         self.sessions = Sessions()
         self.watches = Watches(self.keyspace)
-        self.watches.hook()
+        self.watches.update_hooks()
         for database in self.keyspace.databases:
             database.awaited = None
-        self.waiting = Waiting(self.keyspace, self.runner, self.sessions, self.waiting.listener)
+        self.blocked = BlockedClients(self.keyspace, self.runner, self.sessions, self.blocked.listener)
 
     # ------------------------------------------------------------ reads
-    def reading(self, now_ms: int, rng: Random) -> Context:
+    def read_context(self, now_ms: int, rng: Random) -> Context:
         """Return a context for read-only commands. ``now_ms`` decides which keys have expired.
 
-        Replies are valid only while :attr:`Keyspace.met_ms` is not above :attr:`stamp_ms`. Otherwise they depend on a
+        Replies are valid only while :attr:`Keyspace.observed_expiry_ms` is not above :attr:`stamp_ms`. Otherwise they depend on a
         time that the log has not reached, and a write in flight may still be ordered before that time.
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
-        self.keyspace.met_ms = 0
+        self.keyspace.observed_expiry_ms = 0
         self.keyspace.local = True
         gate = None if self.refusal is None else self.runner
-        return Context(self.keyspace, 0, self.index, rng, gate, refused=self.refused, monitor=self.monitor)
+        return Context(self.keyspace, 0, self.index, rng, gate, on_denied=self.refused, monitor=self.monitor)
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:
         """Run read-only commands on the current state."""
@@ -438,15 +443,15 @@ class StateMachine:
 
     def read(self, database: int, commands: Sequence[Argv], now_ms: int, rng: Random) -> list[Reply]:
         """Run read-only commands in a new :meth:`read_context`."""
-        return self.run(self.reading(now_ms, rng), database, commands)
+        return self.run(self.read_context(now_ms, rng), database, commands)
 
     @property
     def next_expiry_ms(self) -> int | None:
         """A lower bound on the time of the next key expiry or blocking timeout, or None if there is none."""
         due = [self.quarantine.next_expiry_ms]
         if not self.quarantine.refuses(HOUSEKEEPING_COMMAND):
-            due += [self.waiting.next_expiry_ms, *(one.next_expiry_ms for one in self.keyspace.expiring())]
-        return min((one for one in due if one is not None), default=None)
+            due += [self.blocked.next_expiry_ms, *(database.next_expiry_ms for database in self.keyspace.expiring())]
+        return min((item for item in due if item is not None), default=None)
 
     def digest(self) -> tuple[str, int]:
         """Return the hex digest of the whole state and its log index. The cost depends on what changed since the last
@@ -455,16 +460,16 @@ class StateMachine:
         return self._digest.full(), self.index
 
     # ------------------------------------------------------------ change listeners
-    def listen(self, listener: Listener, *, wanted: bool) -> None:
+    def listen(self, listener: ChangeListener, *, wanted: bool) -> None:
         """Add or remove a listener for key changes. Writes take a slower path while any listener is registered."""
-        others = [one for one in self.watches.listeners if one is not listener]
+        others = [change_listener for change_listener in self.watches.listeners if change_listener is not listener]
         self.watches.listeners = [*others, listener] if wanted else others
-        self.watches.hook()
+        self.watches.update_hooks()
 
     def observe(self, observer: Observer, *, wanted: bool) -> None:
         """Add or remove an observer: a listener that is also notified of the commands that cause the changes."""
         self.listen(observer, wanted=wanted)
-        others = [one for one in self.runner.observers if one is not observer]
+        others = [item for item in self.runner.observers if item is not observer]
         self.runner.observers = [*others, observer] if wanted else others
 
     # ------------------------------------------------------------ RDB export
@@ -479,31 +484,37 @@ class StateMachine:
         """
         self.keyspace.now_ms = self.stamp_ms
         found = others or {}
-        databases = [found.get(number, one) for number, one in enumerate(self.keyspace.databases)]
+        databases = [found.get(number, database) for number, database in enumerate(self.keyspace.databases)]
         libraries = self.keyspace.library.functions.values() if functions else ()
-        yield from rdb.dump([] if empty else databases, facts, libraries, modules=modules)
+        yield from writer.dump([] if empty else databases, facts, libraries, modules=modules)
 
     # ------------------------------------------------------------ snapshots
     def dump(self) -> Iterator[bytes]:
         """Yield a snapshot of the whole state, in chunks."""
-        yield encode_state(self._state())
+        yield encode_header(self._state())
         self.keyspace.now_ms = self.stamp_ms  # and not the time of the last read, which no other replica knows
         yield from dump(self.keyspace)
 
-    def _state(self) -> State:
+    def _state(self) -> SnapshotHeader:
         sessions = [
-            (identity, one.ttl_ms, one.used_ms, one.acknowledged, [(n, *reply) for n, reply in one.replies.items()])
-            for identity, one in self.sessions.by_id.items()
+            (
+                identity,
+                session.ttl_ms,
+                session.used_ms,
+                session.acknowledged,
+                [(n, *reply) for n, reply in session.replies.items()],
+            )
+            for identity, session in self.sessions.by_id.items()
         ]
         watches = [
-            (database, key, one.changed_index, one.registered_ms, one.expired)
-            for (database, key), one in self.watches.by_key.items()
+            (database, key, watch.changed_index, watch.registered_ms, watch.expired)
+            for (database, key), watch in self.watches.by_key.items()
         ]
-        alarms = [(one.node, one.kind, one.reason, one.since_ms) for one in self.alarms.standing]
-        return State(
-            VERSION, self.index, self.stamp_ms, sessions, watches, self.audit.round_of(self.index), alarms, list(self.eventual),
-            *self.keyspace.library.state(), self.waiting.packed(),
-            {name: packed for name, one in self.parts.items() if (packed := one.packed())}, self.cluster_version,
+        alarms = [(alarm.node, alarm.kind, alarm.reason, alarm.since_ms) for alarm in self.alarms.active]
+        return SnapshotHeader(
+            VERSION, self.index, self.stamp_ms, sessions, watches, self.verifier.round_of(self.index), alarms, list(self.eventual),
+            *self.keyspace.library.state(), self.blocked.packed(),
+            {name: packed for name, component in self.components.items() if (packed := component.packed())}, self.cluster_version,
         )  # fmt: skip
 
     def load(self, chunks: Iterable[bytes]) -> None:
@@ -515,11 +526,11 @@ class StateMachine:
         self.adopt(staging)
 
     @staticmethod
-    def stage() -> Staging:
+    def stage() -> StagedSnapshot:
         """Return an empty staged snapshot, to be fed the output of :meth:`dump` and then finished."""
-        return Staging()
+        return StagedSnapshot()
 
-    def adopt(self, staging: Staging) -> None:
+    def adopt(self, staging: StagedSnapshot) -> None:
         """Swap in a finished staged snapshot. ``staging`` receives the old keyspace, which the caller must release."""
         state, keyspace = staging.state, staging.keyspace
         assert state is not None
@@ -531,52 +542,52 @@ class StateMachine:
         self.watches = Watches(keyspace, self.watches.listeners)
         for database, key, changed_index, registered_ms, expired in state.watches:
             self.watches.by_key[database, key] = Watch(changed_index, registered_ms, expired)
-        self.watches.hook()
+        self.watches.update_hooks()
         keyspace.library.restore(state.scripts, state.functions)
-        self.waiting = Waiting(keyspace, self.runner, self.sessions, self.waiting.listener)
-        self.waiting.restore(state.waiting)
-        if self.waiting.listener is not None:
-            self.waiting.listener.replaced()
-        self.eventual = become_eventual(keyspace, (), state.eventual)
+        self.blocked = BlockedClients(keyspace, self.runner, self.sessions, self.blocked.listener)
+        self.blocked.restore(state.waiting)
+        if self.blocked.listener is not None:
+            self.blocked.listener.replaced()
+        self.eventual = make_eventual(keyspace, (), state.eventual)
         self.on_modes()
         self.index, self.stamp_ms, self.cluster_version = state.index, state.stamp_ms, state.cluster_version
         self._digest = StateDigest(keyspace)
-        self.audit.restart(self._digest, state.index)
-        for name, part in self.parts.items():
+        self.verifier.restart(self._digest, state.index)
+        for name, part in self.components.items():
             part.restore(state.parts.get(name, b""), keyspace)
-        for one in self.watches.listeners:
-            one.replaced()
-        self.alarms = Alarms(tuple(Alarm(*one) for one in state.alarms))
-        self._note_alarms()
+        for listener in self.watches.listeners:
+            listener.replaced()
+        self.alarms = Alarms(tuple(Alarm(*alarm) for alarm in state.alarms))
+        self._alarms_changed()
 
     # ------------------------------------------------------------ after a failed apply
-    def discard(self) -> Staging:
+    def discard(self) -> StagedSnapshot:
         """Detach the half-changed keyspace and return it for the caller to release. Users and settings stay
         in force.
         """
-        staging = Staging()
+        staging = StagedSnapshot()
         staging.keyspace, self.keyspace = self.keyspace, staging.keyspace
         self._digest = StateDigest(self.keyspace)
-        if self.waiting.listener is not None:
-            self.waiting.listener.replaced()
-        for one in self.watches.listeners:
-            one.replaced()
+        if self.blocked.listener is not None:
+            self.blocked.listener.replaced()
+        for listener in self.watches.listeners:
+            listener.replaced()
         return staging
 
     @classmethod
     def for_replay(cls) -> StateMachine:
         """Return an empty machine that computes no digests and encodes no replies."""
-        return cls(digest_interval=0, answers_all=False)
+        return cls(digest_interval=0, collect_replies=False)
 
     def scratch(self) -> StateMachine:
         """Return an empty machine without listeners that interprets old entries as this machine does."""
-        made = StateMachine.for_replay()
-        made.native_locks = self.native_locks
-        return made
+        machine = StateMachine.for_replay()
+        machine.native_locks = self.native_locks
+        return machine
 
     def take_over(self, scratch: StateMachine) -> None:
         """Replace this machine's state with that of ``scratch``, which must not be used afterwards."""
-        staging = Staging()
+        staging = StagedSnapshot()
         staging.state, staging.keyspace = scratch._state(), scratch.keyspace
         self.adopt(staging)
 

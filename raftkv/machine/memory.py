@@ -1,7 +1,7 @@
 """The replicated memory state: the settings changed by CONFIG SET, and whether memory is full.
 
 Key sizes and access statistics differ between replicas, so apply must not depend on them. The leader decides in advance
-(:mod:`raftkv.server.memory`) and writes control commands to the log (:mod:`raftkv.machine.parts`):
+(:mod:`raftkv.server.memory`) and writes control commands to the log (:mod:`raftkv.machine.components`):
 
 ==================================  ====================================================================================
 ``SET name value ...``              set cluster-wide settings; an empty value restores each node's local setting
@@ -25,8 +25,8 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
+from raftkv.machine.components import control_group
 from raftkv.machine.forced_eviction import choose_victims
-from raftkv.machine.parts import order
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
@@ -37,25 +37,25 @@ ANY: Final = b"ANY"
 EXPIRING: Final = b"EXPIRING"
 
 
-def setting(values: Mapping[str, str]) -> Group:
+def settings_group(values: Mapping[str, str]) -> Group:
     """Build the group that changes memory settings. Its result is the index of its entry."""
-    return order(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
+    return control_group(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
 
 
-def evicting(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
+def evict_group(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
     """Build the group that evicts keys. Its result is the number of keys removed."""
-    return order(MEMORY, b"EVICT", b"%d" % revision, EXPIRING if expiring else ANY, *keys, database=database)
+    return control_group(MEMORY, b"EVICT", b"%d" % revision, EXPIRING if expiring else ANY, *keys, database=database)
 
 
-def filling(*, full: bool) -> Group:
+def full_group(*, full: bool) -> Group:
     """Build the group that starts or stops refusing commands that may use memory."""
-    return order(MEMORY, b"FULL", b"%d" % full)
+    return control_group(MEMORY, b"FULL", b"%d" % full)
 
 
-def capping(revision: int, ceiling: int | None, evictable: bytes = NONE) -> Group:
+def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -> Group:
     """Build the group that sets or removes the growth ceiling. ``evictable`` is NONE, ANY or EXPIRING."""
     words = () if ceiling is None else (b"%d" % ceiling, evictable)
-    return order(MEMORY, b"CEILING", b"%d" % revision, *words)
+    return control_group(MEMORY, b"CEILING", b"%d" % revision, *words)
 
 
 class _Packed(msgspec.Struct, array_like=True):
@@ -67,8 +67,8 @@ class _Packed(msgspec.Struct, array_like=True):
     """
 
 
-class Memory:
-    """The replicated memory settings, full flag and growth ceiling. Implements :class:`raftkv.machine.parts.Part`."""
+class MemoryState:
+    """The replicated memory settings, full flag and growth ceiling. Implements :class:`raftkv.machine.components.Component`."""
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
@@ -93,41 +93,41 @@ class Memory:
         return None if growth.ceiling is None else growth.ceiling - growth.grown
 
     @property
-    def sum(self) -> int:
+    def checksum(self) -> int:
         return self.revision + self._runner.full + abs(self.headroom or 0)
 
-    def apply(self, context: Context, words: Argv) -> Reply:
-        match words:
+    def apply(self, context: Context, args: Argv) -> Reply:
+        match args:
             case [b"EVICT", revision, b"ANY" | b"EXPIRING" as which, *keys]:
                 if which == b"EXPIRING":
                     keys = list(filter(context.db.expiries.__contains__, keys))
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
             case [b"FULL", b"0" | b"1" as full]:
-                context.full = full == b"1"
-                self._runner.fill(full=context.full)
+                context.out_of_memory = full == b"1"
+                self._runner.set_full(full=context.out_of_memory)
                 return context.index
             case [b"CEILING", revision, ceiling, b"NONE" | b"ANY" | b"EXPIRING" as which]:
                 if revision == b"%d" % self.revision:
-                    self._cap(parse_int(ceiling), which)
+                    self._set_ceiling(parse_int(ceiling), which)
                 return context.index
             case [b"CEILING", revision]:
                 if revision == b"%d" % self.revision:
-                    self._cap(None)
+                    self._set_ceiling(None)
                 return context.index
             case [b"SET", *pairs] if len(pairs) % 2 == 0:
                 revision_before = self.revision
                 self._set(self.settings | dict(zip(pairs[::2], pairs[1::2], strict=True)))
                 if self.revision != revision_before:
-                    self._cap(None)  # the ceiling was derived from the old limit and policy
+                    self._set_ceiling(None)  # the ceiling was derived from the old limit and policy
                 return context.index
-        raise CommandError(f"no order about memory begins with {[word[:32] for word in words[:3]]}")
+        raise CommandError(f"no order about memory begins with {[word[:32] for word in args[:3]]}")
 
     def _set(self, settings: Mapping[bytes, bytes]) -> None:
         self.settings = {name: value for name, value in sorted(settings.items()) if value}
         self.revision = xxh3_64_intdigest(msgspec.msgpack.encode(self.settings)) if self.settings else 0
         self.on_settings()
 
-    def _cap(self, ceiling: int | None, evictable: bytes = NONE) -> None:
+    def _set_ceiling(self, ceiling: int | None, evictable: bytes = NONE) -> None:
         self.evictable = evictable
         self._runner.growth.set_ceiling(ceiling, None if evictable == NONE else self._evict_forced)
 
@@ -143,13 +143,13 @@ class Memory:
     def _evict(self, context: Context, keys: list[bytes]) -> int:
         """Delete keys and return how many existed. Observers see this as a command named EVICTED."""
         runner = self._runner
-        for one in runner.observers:
-            one.begin()
+        for observer in runner.observers:
+            observer.begin()
         gone = context.db.delete_all(keys)
-        for one in runner.observers:
-            one.end(context, [b"EVICTED"])
-        if runner.serve is not None:
-            runner.serve(context)
+        for observer in runner.observers:
+            observer.end(context, [b"EVICTED"])
+        if runner.serve_blocked is not None:
+            runner.serve_blocked(context)
         self.evicted_keys += gone
         return gone
 
@@ -167,7 +167,7 @@ class Memory:
         except msgspec.DecodeError as error:
             msg = f"the memory state of the snapshot is damaged: {error}"
             raise InvariantError(msg) from error
-        self._runner.fill(full=state.full)
+        self._runner.set_full(full=state.full)
         ceiling, self._runner.growth.grown, evictable = state.growth or (None, 0, NONE)
-        self._cap(ceiling, evictable)
+        self._set_ceiling(ceiling, evictable)
         self._set(state.settings)

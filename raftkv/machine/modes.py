@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 EVENTUAL: Final = b"EVENTUAL"
 
 
-class Elsewhere(Database):
+class EventualPlaceholder(Database):
     """Stands in for an eventual database in the state machine, and refuses all access to keys."""
 
     __slots__ = ()
@@ -54,20 +54,20 @@ def modes_group(databases: Iterable[int]) -> Group:
 
 def check(commands: Sequence[Argv]) -> list[int]:
     """Return the database numbers in a MODES group. Raise InvariantError if the group is malformed."""
-    words = commands[0] if len(commands) == 1 else []
-    numbers = [int(word) for word in words[1:] if word.isdigit() and int(word) < DATABASES]
-    if words[:1] != [EVENTUAL] or len(numbers) != len(words) - 1:
-        msg = f"malformed MODES group: it has {len(commands)} commands and begins with {words[:3]!r}"
+    args = commands[0] if len(commands) == 1 else []
+    numbers = [int(word) for word in args[1:] if word.isdigit() and int(word) < DATABASES]
+    if args[:1] != [EVENTUAL] or len(numbers) != len(args) - 1:
+        msg = f"malformed MODES group: it has {len(commands)} commands and begins with {args[:3]!r}"
         raise InvariantError(msg)
     return numbers
 
 
-def become_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
+def make_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
     """Make the ``wanted`` databases eventual and return all eventual ones. Raise CommandError if one has keys."""
     new = sorted(set(wanted) - set(known))
     for number in new:
         if keyspace.databases[number].size:
             raise CommandError(f"database {number} holds keys: only an empty one can become eventual")
     for number in new:
-        keyspace.databases[number] = Elsewhere(keyspace)
+        keyspace.databases[number] = EventualPlaceholder(keyspace)
     return tuple(sorted({*known, *new}))

@@ -21,8 +21,8 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError
-from raftkv.machine.answers import Asker
 from raftkv.machine.batch import Group, groups_in
+from raftkv.machine.results import Requester
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 
@@ -33,7 +33,7 @@ ORIGINS_MAX: Final = 256
 evicted.
 """
 
-RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Asker] | None, bool], object]
+RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Requester] | None, bool], object]
 """Applies one group for the given requests. The flag says whether a result is needed if there are no requests."""
 
 
@@ -48,7 +48,7 @@ class Batch(Protocol):
     """A forwarded batch whose replies are awaited on this node."""
 
     @property
-    def owners(self) -> Sequence[Sequence[Asker]]:
+    def owners(self) -> Sequence[Sequence[Requester]]:
         """The requests that await each group of the batch."""
 
 
@@ -67,8 +67,8 @@ class LocalOrigin(Protocol):
         ...
 
 
-class Origins:
-    """The sessions of all origins. Implements :class:`raftkv.machine.parts.Part`."""
+class ForwardingSessions:
+    """The sessions of all origins. Implements :class:`raftkv.machine.components.Component`."""
 
     def __init__(self, run_group: RunGroup) -> None:
         self._run_group = run_group
@@ -78,28 +78,28 @@ class Origins:
         self._local_results: list[tuple[int, list[object]]] = []
 
     @property
-    def sum(self) -> int:
+    def checksum(self) -> int:
         return xxh3_64_intdigest(self.packed()) if self.last else 0
 
-    def run(self, context: Context, group: Group, askers: Sequence[Asker] | None, answers: bool) -> object:
+    def run(self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool) -> object:
         """Apply a FORWARDED group. On the leader that proposed it, ``requests`` holds one :class:`Batch`."""
         origin, sequence, previous = group.numbers
         skipped = self.admit(origin, sequence, previous)
         if skipped is not None:
             return skipped
-        if askers is not None:
-            return self._run_for(context, group, cast("Batch", askers[0]))
+        if requests is not None:
+            return self._run_for(context, group, cast("Batch", requests[0]))
         local = self.local
         batch = local.unanswered(sequence) if local is not None and local.origin == origin else None
         if batch is None:
-            return [self._run_group(context, one, None, answers) for one in groups_in(group)]
+            return [self._run_group(context, group, None, needs_replies) for group in groups_in(group)]
         results = self._run_for(context, group, batch)
         self._local_results.append((sequence, results))
         return results
 
     def _run_for(self, context: Context, group: Group, batch: Batch) -> list[object]:
         pairs = zip(groups_in(group), batch.owners, strict=True)
-        return [self._run_group(context, one, askers, True) for one, askers in pairs]
+        return [self._run_group(context, group, requests, True) for group, requests in pairs]
 
     def admit(self, origin: int, sequence: int, previous: int) -> Skipped | None:
         """Record a batch as applied, or return why it must be skipped."""
@@ -124,7 +124,7 @@ class Origins:
             for sequence, results in done:
                 self.local.applied(sequence, results)
 
-    def apply(self, _context: Context, _words: Argv) -> Reply:
+    def apply(self, _context: Context, _args: Argv) -> Reply:
         raise CommandError("forwarding sessions are changed by forwarded writes only")
 
     def packed(self) -> bytes:

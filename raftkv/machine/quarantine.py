@@ -24,11 +24,11 @@ from typing import Final
 import msgspec
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from raftkv.access.scripts import SCRIPTS, unwrapped
+from raftkv.access.scripts import SCRIPTS, unwrap_script
 from raftkv.commands.registry import Argv, Context, lookup
 from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import Group
-from raftkv.machine.parts import order
+from raftkv.machine.components import control_group
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 
@@ -54,15 +54,15 @@ class Strikes(msgspec.Struct, array_like=True):
         return self.count > self.width
 
 
-def clearing() -> Group:
+def clear_group() -> Group:
     """Build the group that ends the quarantine of all commands. Its result is the number of classes that were
     refused.
     """
-    return order(QUARANTINE, b"CLEAR")
+    return control_group(QUARANTINE, b"CLEAR")
 
 
 class Quarantine:
-    """Counts strikes and decides which commands are refused. Implements :class:`raftkv.machine.parts.Part`."""
+    """Counts strikes and decides which commands are refused. Implements :class:`raftkv.machine.components.Component`."""
 
     def __init__(self) -> None:
         self.strikes: dict[int, Strikes] = {}
@@ -70,15 +70,15 @@ class Quarantine:
         self._unconfirmed: dict[int, int] = {}
         """By log index: the number of aborts that this state has honoured and whose records it has not reached yet."""
         self._names: re.Pattern[bytes] | None = None
-        self.sum = 0
+        self.checksum = 0
 
     def strike(self, argv: Argv, now_ms: int) -> None:
         """Count the abort of ``argv``."""
         name, hashes = _classes(argv)
         for width, key in enumerate(hashes):
-            one = self.strikes.setdefault(key, Strikes(name, width))
-            one.count += 1
-            one.until_ms = now_ms + DURATION_MS
+            strikes = self.strikes.setdefault(key, Strikes(name, width))
+            strikes.count += 1
+            strikes.until_ms = now_ms + DURATION_MS
         self._changed()
 
     def refuses(self, argv: Argv) -> bool:
@@ -94,12 +94,12 @@ class Quarantine:
     def collect(self, now_ms: int) -> None:
         """Drop the classes whose quarantine has expired."""
         if (due := self.next_expiry_ms) is not None and due <= now_ms:
-            self.strikes = {key: one for key, one in self.strikes.items() if one.until_ms > now_ms}
+            self.strikes = {key: strikes for key, strikes in self.strikes.items() if strikes.until_ms > now_ms}
             self._changed()
 
     @property
     def next_expiry_ms(self) -> int | None:
-        return min((one.until_ms for one in self.strikes.values()), default=None)
+        return min((strikes.until_ms for strikes in self.strikes.values()), default=None)
 
     def expect_records(self, index: int, count: int) -> None:
         """Record that entry ``index`` was applied with ``count`` aborts, whose records come later in the log."""
@@ -115,15 +115,15 @@ class Quarantine:
         return left > 0
 
     def _changed(self) -> None:
-        names = {one.name for one in self.strikes.values()}
+        names = {strikes.name for strikes in self.strikes.values()}
         self._names = re.compile(b"|".join(map(re.escape, sorted(names))), re.IGNORECASE) if names else None
         packed = self.packed()
-        self.sum = xxh3_64_intdigest(packed) if packed else 0
+        self.checksum = xxh3_64_intdigest(packed) if packed else 0
 
-    def apply(self, _context: Context, words: Argv) -> Reply:
-        if words != [b"CLEAR"]:
+    def apply(self, _context: Context, args: Argv) -> Reply:
+        if args != [b"CLEAR"]:
             raise CommandError("the quarantine can only be cleared")
-        refused = sum(one.refuses for one in self.strikes.values())
+        refused = sum(strikes.refuses for strikes in self.strikes.values())
         self.strikes = {}
         self._changed()
         return refused
@@ -143,7 +143,7 @@ class Quarantine:
 
 def _classes(argv: Argv) -> tuple[bytes, list[int]]:
     """Return the name of a command, and the hashes of its classes from the narrowest to the widest."""
-    argv = unwrapped(argv)
+    argv = unwrap_script(argv)
     name = argv[0][:NAME_BYTES_MAX].upper()
     script = argv[1:2] if name in SCRIPTS else []
     try:
@@ -151,12 +151,12 @@ def _classes(argv: Argv) -> tuple[bytes, list[int]]:
     except Exception:  # noqa: BLE001 -- the bug that is being contained may be in the code that finds the keys
         keys = []
     classes = [argv[1:], script + keys, script, *([[]] if script else [])]
-    return name, [_hash(width, [name, *words]) for width, words in enumerate(classes)]
+    return name, [_hash(width, [name, *args]) for width, args in enumerate(classes)]
 
 
-def _hash(width: int, words: Sequence[bytes]) -> int:
+def _hash(width: int, args: Sequence[bytes]) -> int:
     hasher = xxh3_64(seed=width)
-    for word in words:
+    for word in args:
         hasher.update(b"%d:" % len(word))
         hasher.update(word)
     return hasher.intdigest()

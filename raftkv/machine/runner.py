@@ -13,24 +13,24 @@ from typing import TYPE_CHECKING, Final, Protocol
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
 from raftkv.fast import parse
-from raftkv.machine.alarms import first_denied, takes_space
-from raftkv.machine.answers import Answered, Apart, Asker, encoded
+from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.growth import GrowthLimit
+from raftkv.machine.results import EncodedReplies, PerRequestResults, Requester, encode_replies
 from raftkv.machine.stepper import Stepper
-from raftkv.machine.watches import Listener
+from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.replies import Reply
 
 if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 
-FEW: Final = 4
+GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
 
 
-class Observer(Listener, Protocol):
+class Observer(ChangeListener, Protocol):
     """A listener that is also notified of command boundaries. A change between commands is an expiry."""
 
     def concerns(self, raw: Buffer) -> bool:
@@ -54,15 +54,17 @@ class Runner:
         """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
         self.full = False
         """Whether memory is full. Commands that may use space are then refused, unless their context overrides it."""
-        self.refuse(None)
-        self.growth = GrowthLimit(self, lambda: self.fill(full=True))
-        self._brief = frozenset(
-            name for name, one in TABLE.items() if "fast" in one.flags or (one.write and one.group == "string")
+        self.set_refusal(None)
+        self.growth = GrowthLimit(self, lambda: self.set_full(full=True))
+        self._short_reply_commands = frozenset(
+            name
+            for name, command in TABLE.items()
+            if "fast" in command.flags or (command.write and command.group == "string")
         )
         """Commands whose replies copy no large value. A pipeline must not hold the replies of many others at once."""
         self.observers: Sequence[Observer] = ()
         """The registered observers. While there are none, observation costs nothing."""
-        self.serve: Callable[[Context], None] | None = None
+        self.serve_blocked: Callable[[Context], None] | None = None
         """Serves the blocked clients that a command has made ready, before the next command. None if no client is
         blocked.
         """
@@ -72,29 +74,31 @@ class Runner:
         self.failed: Argv | None = None
         """The outermost command that last raised anything but a CommandError."""
 
-    def refuse(self, refusal: CommandError | None) -> None:
+    def set_refusal(self, refusal: CommandError | None) -> None:
         """Set the error for commands that may use space, or None to run them again.
 
         The dispatch table is rebuilt here, so the hot path needs no check of its own.
         """
         self.refusal = refusal
-        self._open = refusal is None and not self.full
+        self._accepts_writes = refusal is None and not self.full
         self._direct = {
             name: (command.function, command.arity)
             for name, command in TABLE.items()
-            if command.scope == "data" and not command.subcommands and (self._open or not takes_space(command))
+            if command.scope == "data"
+            and not command.subcommands
+            and (self._accepts_writes or not takes_space(command))
         }
         """Handler and arity of the commands without subcommands, by common spellings: one lookup on the hot path."""
 
-    def fill(self, *, full: bool) -> None:
+    def set_full(self, *, full: bool) -> None:
         """Set whether memory is full."""
         if full != self.full:
             self.full = full
-            self.refuse(self.refusal)
+            self.set_refusal(self.refusal)
 
-    def abort(self, commands: Sequence[Argv]) -> CommandError | None:
+    def transaction_refusal(self, commands: Sequence[Argv]) -> CommandError | None:
         """Return the EXECABORT error for a transaction in which a command would be refused, otherwise None."""
-        if self._open or not first_denied(commands):
+        if self._accepts_writes or not any_takes_space(commands):
             return None
         return CommandError(f"Transaction discarded because of: {self.refusal or OutOfMemoryError()}", code="EXECABORT")
 
@@ -103,26 +107,26 @@ class Runner:
         """Run independent commands on the general path. A command's error is its reply."""
         stepper, growth = self.stepper, self.growth
         if (
-            self.serve is None
+            self.serve_blocked is None
             and stepper is None
             and (growth.ceiling is None or not growth.concerns(context, commands))
         ):
-            return self.run_together(context, commands)
+            return self.run_atomically(context, commands)
         replies: list[Reply] = []
         for argv in commands:
             if stepper is not None and (skipped := stepper.admit((argv,))) is not None:
                 replies.append(skipped)
                 continue
             growth.admit(context, (argv,))
-            replies += self.run_together(context, (argv,))
+            replies += self.run_atomically(context, (argv,))
             growth.settle(context, (argv,))
-            if self.serve is not None:
-                self.serve(context)
+            if self.serve_blocked is not None:
+                self.serve_blocked(context)
         return replies
 
-    def run_together(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+    def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run commands atomically: no blocked client is served between them, or between the commands of a script."""
-        serve, self.serve = self.serve, None
+        serve, self.serve_blocked = self.serve_blocked, None
         stepper, self.stepper = self.stepper, None
         counted = self.growth.ceiling is not None and self.growth.concerns(context, commands)
         run = partial(self.growth.measure, self._run) if counted else self._run
@@ -131,14 +135,14 @@ class Runner:
                 return run(context, commands)
             replies: list[Reply] = []
             for argv in commands:
-                for one in self.observers:
-                    one.begin()
+                for observer in self.observers:
+                    observer.begin()
                 replies += run(context, (argv,))
-                for one in self.observers:
-                    one.end(context, argv)
+                for observer in self.observers:
+                    observer.end(context, argv)
             return replies
         finally:
-            self.serve, self.stepper = serve, stepper  # the node survives a read that raises
+            self.serve_blocked, self.stepper = serve, stepper  # the node survives a read that raises
 
     def _run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         replies: list[Reply] = []
@@ -165,16 +169,16 @@ class Runner:
         command = lookup(argv)
         if self.refusal is not None and takes_space(command):
             return self.refusal
-        if context.full and takes_space(command):
+        if context.out_of_memory and takes_space(command):
             return OutOfMemoryError()
         if command.scope == "data":
             return command.function(context, argv)
         return CommandError(f"'{command.full_name.lower()}' cannot be part of a replicated batch")
 
     # ------------------------------------------------------------ RESP in, RESP out
-    def answer(
+    def run_encoded(
         self, context: Context, raw: Buffer, count: int, proto: int, room: int, *, writes: bool = True
-    ) -> Answered:
+    ) -> EncodedReplies:
         """Run the ``count`` canonical commands in ``raw`` and encode the replies in RESP ``proto`` (0 discards them).
 
         :meth:`Database.run` runs as many commands as it can on the fast path. The next command takes the general path,
@@ -187,9 +191,11 @@ class Runner:
         together = 1
         parts: list[bytes] = []
         errors: list[tuple[Argv, Reply]] = []
-        quick = not writes or (self._open and self.stepper is None and not (self.observers and self._is_observed(raw)))
+        use_fast_path = not writes or (
+            self._accepts_writes and self.stepper is None and not (self.observers and self._is_observed(raw))
+        )
         while count:
-            if quick and (self._open or not writes):  # a command may have filled the memory
+            if use_fast_path and (self._accepts_writes or not writes):  # a command may have filled the memory
                 wanted = proto if size <= room else 0
                 at, done, missed, part = context.db.run(raw, at, count, wanted, writes=writes)
                 if done:
@@ -205,71 +211,75 @@ class Runner:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= 2
             count -= len(commands)
-            brief = self._brief.issuperset([argv[0] for argv in commands])
+            brief = self._short_reply_commands.issuperset([argv[0] for argv in commands])
             for some in (commands,) if brief else ([argv] for argv in commands):
                 replies = self.run(context, some)
                 if proto:
-                    answered = self._encoded(some, replies, proto, room - size, writes=writes)
-                    parts.append(answered.replies)
-                    size += answered.size
-                    misses += answered.misses
-                    errors += answered.errors
+                    result = self._encoded(some, replies, proto, room - size, writes=writes)
+                    parts.append(result.replies)
+                    size += result.size
+                    misses += result.misses
+                    errors += result.errors
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
         if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
-            return Answered(b"", size, misses, errors)
-        return Answered(parts[0] if len(parts) == 1 else b"".join(parts), size, misses, errors)
+            return EncodedReplies(b"", size, misses, errors)
+        return EncodedReplies(parts[0] if len(parts) == 1 else b"".join(parts), size, misses, errors)
 
-    def answer_each(
+    def run_unpipelined(
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
         """Run one command per client on the fast path, stopping at the first that needs :meth:`run_encoded`.
 
         Return the encoded replies and the number of nil replies.
         """
-        if writes and (self.observers or not self._open or self.stepper is not None):
+        if writes and (self.observers or not self._accepts_writes or self.stepper is not None):
             return [], 0
         return context.db.run_each(rows, proto, writes=writes)
 
     def _is_observed(self, raw: Buffer) -> bool:
-        return any(one.concerns(raw) for one in self.observers)
+        return any(observer.concerns(raw) for observer in self.observers)
 
-    def answer_apart(self, context: Context, askers: Sequence[Asker], *, writes: bool = True) -> Apart:
+    def run_requests(
+        self, context: Context, requests: Sequence[Requester], *, writes: bool = True
+    ) -> PerRequestResults:
         """Run several requests for the same database, and return a separate result for each."""
-        context.db_index = askers[0].database
-        results = Apart()
-        together = len({(asker.encoded, asker.proto) for asker in askers}) == 1 and askers[0].encoded
-        rows = [asker.raw for asker in askers] if together else []
-        while len(results) < len(askers):
-            asker = askers[len(results)]
-            if together and asker.parsed is None and asker.count == 1:
-                replies, _ = self.answer_each(context, rows[len(results) :], asker.proto, writes=writes)
+        context.db_index = requests[0].database
+        results = PerRequestResults()
+        together = len({(request.encoded, request.proto) for request in requests}) == 1 and requests[0].encoded
+        rows = [request.raw for request in requests] if together else []
+        while len(results) < len(requests):
+            request = requests[len(results)]
+            if together and request.parsed is None and request.count == 1:
+                replies, _ = self.run_unpipelined(context, rows[len(results) :], request.proto, writes=writes)
                 results += replies
                 if replies:
                     continue
-            results.append(self.answer_one(context, asker, writes=writes))
+            results.append(self.run_request(context, request, writes=writes))
         return results
 
-    def answer_one(self, context: Context, asker: Asker, *, writes: bool) -> Answered | list[Reply]:
+    def run_request(self, context: Context, request: Requester, *, writes: bool) -> EncodedReplies | list[Reply]:
         """Run one request. A few commands that were already parsed take the general path."""
-        parsed = asker.parsed
-        if not asker.encoded:
+        parsed = request.parsed
+        if not request.encoded:
             return self.run(context, parsed or [])
-        if parsed is None or (len(parsed) > FEW and not _SCRIPTS.issuperset([argv[0] for argv in parsed])):
-            return self.answer(context, asker.raw, asker.count, asker.proto, asker.room, writes=writes)
-        return self._encoded(parsed, self.run(context, parsed), asker.proto, asker.room, writes=writes)
+        if parsed is None or (len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset([argv[0] for argv in parsed])):
+            return self.run_encoded(
+                context, request.raw, request.count, request.proto, request.max_reply_bytes, writes=writes
+            )
+        return self._encoded(parsed, self.run(context, parsed), request.proto, request.max_reply_bytes, writes=writes)
 
     def _encoded(
         self, commands: Sequence[Argv], replies: list[Reply], proto: int, room: int, *, writes: bool
-    ) -> Answered:
+    ) -> EncodedReplies:
         """Encode replies. A failure does not count as a failed apply: only the client's node encodes, and the state is
         sound.
         """
         try:
-            return encoded(commands, replies, proto, room)
+            return encode_replies(commands, replies, proto, room)
         except Exception as error:
             if not writes or self.on_reply_error is None:
                 raise
             self.on_reply_error(error)
         lost = UnknownOutcomeError("internal error: the command was executed, but its reply could not be encoded")
-        return encoded(commands, [lost] * len(commands), proto, room)
+        return encode_replies(commands, [lost] * len(commands), proto, room)

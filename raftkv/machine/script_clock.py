@@ -20,17 +20,17 @@ class ScriptClock:
         self._library = keyspace.library
 
     @property
-    def sum(self) -> int:
+    def checksum(self) -> int:
         """The time in microseconds, or 0 until a script of cluster version 4 calls TIME."""
         return self._library.time_us
 
-    def apply(self, _context: Context, _words: Argv, /) -> Reply:
+    def apply(self, _context: Context, _args: Argv, /) -> Reply:
         """Raise CommandError: this component has no control commands."""
         raise CommandError("the script clock takes no orders")
 
     def packed(self) -> bytes:
         """Serialize the time for a snapshot."""
-        return self.sum.to_bytes(_BYTES) if self.sum else b""
+        return self.checksum.to_bytes(_BYTES) if self.checksum else b""
 
     def restore(self, packed: bytes, keyspace: Keyspace) -> None:
         """Load the time from a snapshot. Raise InvariantError if the data is damaged."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.errors import CommandError
-from raftkv.machine.batch import SESSION_ID_BYTES, Run
+from raftkv.machine.batch import SESSION_ID_BYTES, SessionRequest
 
 SESSIONS_MAX: Final = 65_536
 """The maximum number of sessions. Opening another evicts the least recently used."""
@@ -56,7 +56,7 @@ class Sessions:
         self.by_id[identity] = Session(ttl_ms, now_ms)
         return identity.hex().encode()
 
-    def find(self, run: Run, now_ms: int) -> tuple[bytes, bytes] | None:
+    def find(self, run: SessionRequest, now_ms: int) -> tuple[bytes, bytes] | None:
         """Return the reply of an earlier attempt, or None if the request must run now.
 
         Raises SessionError if that can no longer be determined, and CommandError if too many replies are
@@ -70,7 +70,7 @@ class Sessions:
         session.used_ms = now_ms
         if run.acknowledged > session.acknowledged:
             session.acknowledged = run.acknowledged
-            for sequence in [one for one in session.replies if one <= run.acknowledged]:
+            for sequence in [reply for reply in session.replies if reply <= run.acknowledged]:
                 del session.replies[sequence]
         known = session.replies.get(run.sequence)
         if known is not None:
@@ -83,16 +83,16 @@ class Sessions:
             raise CommandError(msg)
         return None
 
-    def has_answered(self, run: Run) -> bool:
+    def has_reply(self, run: SessionRequest) -> bool:
         """Return whether a reply to the request is stored, so that a retry would not run it again."""
         session = self.by_id.get(run.session)
         return session is not None and run.sequence in session.replies
 
-    def keep(self, run: Run, reply: tuple[bytes, bytes]) -> None:
+    def store_reply(self, run: SessionRequest, reply: tuple[bytes, bytes]) -> None:
         """Store the reply to a request."""
         self.by_id[run.session].replies[run.sequence] = reply
 
-    def answer(self, run: Run, reply: tuple[bytes, bytes], now_ms: int) -> None:
+    def store_late_reply(self, run: SessionRequest, reply: tuple[bytes, bytes], now_ms: int) -> None:
         """Store the delayed reply to a blocking request, unless the session has expired meanwhile."""
         session = self.by_id.pop(run.session, None)
         if session is not None:
@@ -100,7 +100,7 @@ class Sessions:
             session.used_ms = now_ms
             session.replies[run.sequence] = reply
 
-    def forget(self, run: Run) -> None:
+    def discard_reply(self, run: SessionRequest) -> None:
         """Discard the stored reply to a request that was undone, so that a retry runs it again."""
         session = self.by_id.get(run.session)
         if session is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.errors import InvariantError
-from raftkv.store.dump import END_BYTES, ends_with
+from raftkv.store.dump import END_BYTES, parse_end_frame
 
 _HEAD_BYTES: Final = 4 + 5 + 9 + 9 + 9
 """The length prefix, the array marker, and three numbers of at most nine bytes: version, index and timestamp."""
@@ -30,7 +30,7 @@ class StateSummary:
         """Return the last entry's timestamp in ms and the key count. Raise InvariantError if the snapshot is
         incomplete.
         """
-        keys, _ = ends_with(self._tail)
+        keys, _ = parse_end_frame(self._tail)
         try:
             at = 4 + (1 if self._head[4] >> 4 == 0x9 else 3)
             for _ in range(2):

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from raftkv.machine.batch import Watched
+from raftkv.machine.batch import WatchedKey
 from raftkv.store.keyspace import Keyspace
 
 WATCHES_MAX: Final = 65_536
@@ -31,7 +31,7 @@ class Watch:
     """Whether the key had already expired when it was watched, though it may not have been removed yet."""
 
 
-class Listener(Protocol):
+class ChangeListener(Protocol):
     """Is notified of every key that an entry changes. A listener must not change any state itself."""
 
     def changed(self, database: int, key: bytes) -> None: ...
@@ -43,7 +43,7 @@ class Listener(Protocol):
 class Watches:
     """The watched keys by (database, key), oldest registration first."""
 
-    def __init__(self, keyspace: Keyspace, listeners: Sequence[Listener] = ()) -> None:
+    def __init__(self, keyspace: Keyspace, listeners: Sequence[ChangeListener] = ()) -> None:
         self._keyspace = keyspace
         self.listeners = listeners
         self.by_key: dict[tuple[int, bytes], Watch] = {}
@@ -52,8 +52,8 @@ class Watches:
 
     def register(self, database: int, key: bytes, index: int, now_ms: int) -> None:
         """Watch ``key`` from entry ``index`` on."""
-        place = (database, key)
-        watch = self.by_key.pop(place, None)
+        db_key = (database, key)
+        watch = self.by_key.pop(db_key, None)
         expired = self._expired(database, key)
         if watch is None:
             while len(self.by_key) >= WATCHES_MAX:
@@ -62,10 +62,10 @@ class Watches:
         if expired and not watch.expired:
             watch.changed_index = index  # earlier watchers must see the expiry, even before the key is removed
         watch.registered_ms, watch.expired = now_ms, expired
-        self.by_key[place] = watch
-        self.hook()
+        self.by_key[db_key] = watch
+        self.update_hooks()
 
-    def unchanged(self, watched: Watched) -> bool:
+    def unchanged(self, watched: WatchedKey) -> bool:
         """Return whether the key is unchanged since the watch was registered."""
         watch = self.by_key.get((watched.database, watched.key))
         if watch is None or watch.changed_index > watched.index:
@@ -76,7 +76,7 @@ class Watches:
         at_ms = self._keyspace[database].expiries.get(key)
         return at_ms is not None and at_ms <= self._keyspace.now_ms
 
-    def hook(self) -> None:
+    def update_hooks(self) -> None:
         """Make every database report its changes if any key is watched or a listener is registered.
 
         The callback is bound to the database number, because SWAPDB swaps databases but leaves each number its
@@ -90,20 +90,20 @@ class Watches:
         watch = self.by_key.get((database, key))
         if watch is not None:
             watch.changed_index = self.index
-        for one in self.listeners:
-            one.changed(database, key)
+        for listener in self.listeners:
+            listener.changed(database, key)
 
     def collect(self, now_ms: int) -> None:
         """Remove expired registrations."""
         changed = False
         while self.by_key:
-            place = next(iter(self.by_key))
-            if self.by_key[place].registered_ms + TTL_MS > now_ms:
+            db_key = next(iter(self.by_key))
+            if self.by_key[db_key].registered_ms + TTL_MS > now_ms:
                 break
-            del self.by_key[place]
+            del self.by_key[db_key]
             changed = True
         if changed:
-            self.hook()
+            self.update_hooks()
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,20 +6,39 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from persistence.backup import Backup, BackupInfo, EventualPart, Origin, save_backup, show_time, stream_backup
+from persistence.backup import (
+    Backup,
+    BackupHeader,
+    BackupInfo,
+    EventualPart,
+    format_timestamp,
+    save_backup,
+    stream_backup,
+)
 from persistence.errors import PersistenceError
 from persistence.files import Files, OsFiles
 from raftkv.errors import RaftKVError
 from raftkv.machine.summary import StateSummary
 
-__all__ = ["BackupInfo", "EventualPart", "Origin", "info", "opened", "save", "show_time", "stream", "told", "verify"]
+__all__ = [
+    "BackupHeader",
+    "BackupInfo",
+    "EventualPart",
+    "format_timestamp",
+    "info",
+    "open_backup",
+    "save",
+    "stream",
+    "translate_errors",
+    "verify",
+]
 
 Read = Callable[[int, int], bytes]
 """``read(offset, length)`` returns between 1 and ``length`` bytes of a snapshot."""
 
 
 @contextmanager
-def told(path: str) -> Iterator[None]:
+def translate_errors(path: str) -> Iterator[None]:
     """Convert PersistenceError and OSError into a RaftKVError that names the file."""
     try:
         yield
@@ -29,31 +48,31 @@ def told(path: str) -> Iterator[None]:
         raise RaftKVError(f"cannot use {error.filename or path}: {error.strerror or error}") from error
 
 
-def save(path: str, origin: Origin, read: Read, files: Files | None = None) -> BackupInfo:
+def save(path: str, origin: BackupHeader, read: Read, files: Files | None = None) -> BackupInfo:
     """Write a verified backup atomically to ``path``, which must not exist. Raises RaftKVError."""
     files = files or OsFiles()
     if files.exists(path):
         raise RaftKVError(f"{path} exists; nothing was written. Choose another name, or remove it")
-    with told(path):
+    with translate_errors(path):
         return save_backup(files, str(Path(path).parent), path, origin, read, StateSummary())
 
 
-def stream(write: Callable[[bytes], None], origin: Origin, read: Read) -> BackupInfo:
+def stream(write: Callable[[bytes], None], origin: BackupHeader, read: Read) -> BackupInfo:
     """Write a backup to a pipe. The receiver must check it with ``raftkv backup verify``. Raises RaftKVError."""
-    with told("the output"):
+    with translate_errors("the output"):
         return stream_backup(write, origin, read, StateSummary())
 
 
 def info(path: str, files: Files | None = None) -> BackupInfo:
     """Return a backup's header and trailer without reading its content. Raises RaftKVError."""
-    with opened(path, files) as backup:
+    with open_backup(path, files) as backup:
         return backup.info
 
 
 def verify(path: str, files: Files | None = None) -> BackupInfo:
     """Read and decompress a whole backup. Raises a RaftKVError with the file and offset of any corruption."""
     summary = StateSummary()
-    with opened(path, files) as backup:
+    with open_backup(path, files) as backup:
         for piece in backup:
             summary.feed(piece)
         for _ in backup.eventual_content():
@@ -65,9 +84,9 @@ def verify(path: str, files: Files | None = None) -> BackupInfo:
 
 
 @contextmanager
-def opened(path: str, files: Files | None = None) -> Iterator[Backup]:
+def open_backup(path: str, files: Files | None = None) -> Iterator[Backup]:
     """Open a backup. Errors while opening or reading it are raised as RaftKVError."""
-    with told(path):
+    with translate_errors(path):
         file = (files or OsFiles()).open_read(path)
         try:
             yield Backup(file)

@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from raftkv.commands.glob import compile_glob
-from raftkv.offline.entries import word_text
+from raftkv.offline.entries import argument_text
 from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rebuild import SINGLE, element_bytes, elements_of, live, score_text
+from raftkv.store.rdb.rebuild import SCALAR_TYPES, element_bytes, elements_of, live_items, score_text
 
 SHOWN_BYTES = 40
 """The number of bytes shown of a value or element."""
@@ -18,7 +18,7 @@ ALL_KEYS = b"*"
 
 
 @dataclass(frozen=True, slots=True)
-class Side:
+class KeySummary:
     """A summary of a key's value in one of the two states."""
 
     kind: str
@@ -37,13 +37,13 @@ class Difference:
     database: int
     key: bytes
     change: Literal["added", "removed", "changed"]
-    before: Side | None
-    after: Side | None
+    before: KeySummary | None
+    after: KeySummary | None
 
     @property
     def name(self) -> str:
         r"""The key as text; bytes that are not UTF-8 become ``\xNN``."""
-        return word_text(self.key, None)
+        return argument_text(self.key, None)
 
     def fields(self) -> dict[str, Any]:
         r"""Return the difference as a JSON-ready dict. Key bytes that are not UTF-8 become ``\xNN``."""
@@ -51,7 +51,7 @@ class Difference:
 
 
 @dataclass(slots=True)
-class Counts:
+class DiffCounts:
     """The number of keys per database and outcome, filled in while :func:`differences` is iterated."""
 
     added: dict[int, int] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class Counts:
 def differences(
     a: Iterable[Database],
     b: Iterable[Database],
-    counts: Counts,
+    counts: DiffCounts,
     pattern: bytes = ALL_KEYS,
     skipped: Collection[int] = (),
 ) -> Iterator[Difference]:
@@ -81,10 +81,12 @@ def differences(
     containers.
     """
     matches = compile_glob(pattern) if pattern != ALL_KEYS else _any  # the matcher's ``*`` leaves out the empty key
-    for number, (one, other) in enumerate(zip(a, b, strict=True)):
+    for number, (database, other) in enumerate(zip(a, b, strict=True)):
         if number in skipped:
             continue
-        before, after = ({key: rest for key, *rest in live(database) if matches(key)} for database in (one, other))
+        before, after = (
+            {key: rest for key, *rest in live_items(database) if matches(key)} for database in (database, other)
+        )
         for key in sorted(before.keys() | after.keys()):
             old, new = before.get(key), after.get(key)
             if old is None or new is None:
@@ -95,7 +97,7 @@ def differences(
             else:
                 change = "changed"
             counts.count(change, number)
-            yield Difference(number, key, change, _side(old), _side(new))
+            yield Difference(number, key, change, _summarize(old), _summarize(new))
 
 
 def _any(_key: bytes) -> bool:
@@ -108,28 +110,28 @@ def _same(old: list[Any], new: list[Any]) -> bool:
         return False
     if type_name(value) == "set":
         return set(value) == set(other)  # the set type's own == also compares order, which matters for SPOP
-    if type_name(value) in SINGLE:
+    if type_name(value) in SCALAR_TYPES:
         return elements_of(value) == elements_of(other)
     return bool(value == other)
 
 
-def _side(found: list[Any] | None) -> Side | None:
+def _summarize(found: list[Any] | None) -> KeySummary | None:
     if found is None:
         return None
     value, expire_at_ms = found
     kind, elements = type_name(value), elements_of(value)
-    shown = [_text(one) for one in elements[:ELEMENTS_SHOWN]]
+    shown = [_text(element) for element in elements[:ELEMENTS_SHOWN]]
     if len(elements) > ELEMENTS_SHOWN:
         shown.append("...")
-    text = shown[0] if kind in SINGLE else "[" + ", ".join(shown) + "]"
-    return Side(kind, len(elements), sum(map(element_bytes, elements)), text, expire_at_ms)
+    text = shown[0] if kind in SCALAR_TYPES else "[" + ", ".join(shown) + "]"
+    return KeySummary(kind, len(elements), sum(map(element_bytes, elements)), text, expire_at_ms)
 
 
 def _text(element: Any) -> str:
     if isinstance(element, bytes):
-        return f'"{word_text(element, SHOWN_BYTES)}"'
+        return f'"{argument_text(element, SHOWN_BYTES)}"'
     if isinstance(element[-1], bytes) and len(element) > 2:  # a command that rebuilds a stream
-        return " ".join(word_text(word, SHOWN_BYTES) for word in element)
+        return " ".join(argument_text(word, SHOWN_BYTES) for word in element)
     name, value = element
     show: Callable[[Any], str] = _text if isinstance(value, bytes) else lambda score: score_text(score).decode()
     return f"{_text(name)}: {show(value)}"

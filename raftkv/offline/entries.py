@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raftkv.consensus.aborts import ABORT, AbortRecord
-from raftkv.consensus.configuration import CONFIGURATION, Configuration
+from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration
+from raftkv.consensus.repair.aborts import ABORT, AbortRecord
 from raftkv.errors import InvariantError
 from raftkv.machine.batch import (
     ALARM,
@@ -25,13 +25,13 @@ from raftkv.machine.batch import (
     commands_in,
     groups,
     groups_in,
-    stamp_of,
+    timestamp_of,
 )
 
 BATCH: Final = 0
 NO_OP: Final = 1
-WORD_BYTES_SHOWN: Final = 32
-WORDS_SHOWN: Final = 8
+ARGUMENT_BYTES_SHOWN: Final = 32
+ARGUMENTS_SHOWN: Final = 8
 COMMANDS_SHOWN: Final = 4
 """The number of commands shown per group, unless full output is requested."""
 
@@ -79,7 +79,7 @@ def time_text(stamp_ms: int) -> str:
         return f"{stamp_ms} ms"
 
 
-def word_text(word: bytes, limit: int | None = WORD_BYTES_SHOWN) -> str:
+def argument_text(word: bytes, limit: int | None = ARGUMENT_BYTES_SHOWN) -> str:
     r"""Format an argument as text. Non-UTF-8 bytes become ``\xNN``, and a truncated argument shows its full size."""
     if limit is None or len(word) <= limit:
         return word.decode("utf-8", "backslashreplace")
@@ -87,8 +87,8 @@ def word_text(word: bytes, limit: int | None = WORD_BYTES_SHOWN) -> str:
 
 
 def _batch(payload: bytes, *, whole: bool) -> dict[str, Any]:
-    stamp_ms = stamp_of(payload)
-    shown = [_group(one, whole=whole) for one in groups(payload)]
+    stamp_ms = timestamp_of(payload)
+    shown = [_group(group, whole=whole) for group in groups(payload)]
     return {"entry": "batch", "stamp_ms": stamp_ms, "time": time_text(stamp_ms), "groups": shown}
 
 
@@ -99,7 +99,7 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         shown |= {"session": run.session.hex(), "sequence": run.sequence, "acknowledged": run.acknowledged}
     if group.watches:
         shown["watched"] = [
-            {"db": one.database, "key": word_text(one.key), "index": one.index} for one in group.watches
+            {"db": key.database, "key": argument_text(key.key), "index": key.index} for key in group.watches
         ]
     if group.kind == OPEN:
         shown["ttl_ms"] = group.numbers[0]
@@ -108,45 +108,45 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
     elif group.kind == FORWARDED:
         origin, sequence, previous = group.numbers
         shown |= {"origin": f"{origin:015x}", "sequence": sequence, "previous": previous}
-        shown["groups"] = [_group(one, whole=whole) for one in groups_in(group)]
+        shown["groups"] = [_group(group, whole=whole) for group in groups_in(group)]
     if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING, ORDER}:
         commands = commands_in(group)
         kept = commands if whole else commands[:COMMANDS_SHOWN]
-        shown |= {"count": len(commands), "commands": [_words(words, whole=whole) for words in kept]}
+        shown |= {"count": len(commands), "commands": [_arguments(argv, whole=whole) for argv in kept]}
     return shown
 
 
-def _words(words: Sequence[bytes], *, whole: bool) -> list[str]:
+def _arguments(argv: Sequence[bytes], *, whole: bool) -> list[str]:
     if whole:
-        return [word_text(word, None) for word in words]
-    shown = [word_text(word) for word in words[:WORDS_SHOWN]]
-    return shown if len(words) <= WORDS_SHOWN else [*shown, f"...({len(words)}words)"]
+        return [argument_text(word, None) for word in argv]
+    shown = [argument_text(word) for word in argv[:ARGUMENTS_SHOWN]]
+    return shown if len(argv) <= ARGUMENTS_SHOWN else [*shown, f"...({len(argv)}words)"]
 
 
 def _configuration(configuration: Configuration) -> dict[str, Any]:
-    return {"entry": "configuration", "members": configuration.listed(), **members(configuration)}
+    return {"entry": "configuration", "members": configuration.describe_members(), **members(configuration)}
 
 
 def members(configuration: Configuration) -> dict[str, Any]:
     """Return a configuration's voters, learners and removed disks as a JSON-ready dict."""
     return {
-        "voters": [_member(configuration, one) for one in configuration.voters],
-        "learners": [_member(configuration, one) for one in configuration.ids if one not in configuration.voters],
+        "voters": [_member(configuration, voter) for voter in configuration.voters],
+        "learners": [_member(configuration, item) for item in configuration.ids if item not in configuration.voters],
         "removed_disks": list(configuration.removed),
     }
 
 
 def _member(configuration: Configuration, node_id: str) -> dict[str, str]:
-    one = configuration.get(node_id)
-    assert one is not None  # node_id comes from this configuration
-    return {"id": one.node_id, "address": one.address, "disk": one.disk}
+    member = configuration.get(node_id)
+    assert member is not None  # node_id comes from this configuration
+    return {"id": member.node_id, "address": member.address, "disk": member.disk}
 
 
 def one_line(found: dict[str, Any]) -> str:
     """Format a result of :func:`explain` as one line."""
     kind = found["entry"]
     if kind == "batch":
-        return f"{found['time']} " + "; ".join(f"{_head(one)}{' | '.join(_commands(one))}" for one in _flat(found))
+        return f"{found['time']} " + "; ".join(f"{_head(item)}{' | '.join(_commands(item))}" for item in _flat(found))
     if kind == "abort":
         return f"abort: entry {found['aborted_index']}, {found['position']}"
     if kind == "configuration":
@@ -159,14 +159,14 @@ def all_lines(found: dict[str, Any]) -> list[str]:
     if found["entry"] != "batch":
         return [one_line(found)]
     lines = [str(found["time"])]
-    for one in _flat(found):
-        lines += [_head(one) + text for text in _commands(one) or [""]]
+    for item in _flat(found):
+        lines += [_head(item) + text for text in _commands(item) or [""]]
     return lines
 
 
 def _flat(found: dict[str, Any]) -> list[dict[str, Any]]:
     """Return an entry's groups, with each forwarded batch followed by its nested groups."""
-    return [one for group in found["groups"] for one in (group, *group.get("groups", ()))]
+    return [item for group in found["groups"] for item in (group, *group.get("groups", ()))]
 
 
 def _head(group: dict[str, Any]) -> str:
@@ -175,7 +175,7 @@ def _head(group: dict[str, Any]) -> str:
     if "session" in group:
         head = f"session {group['session'][:8]} #{group['sequence']} {head}"
     if "watched" in group:
-        head += "watching " + ",".join(quoted(one["key"]) for one in group["watched"]) + " "
+        head += "watching " + ",".join(quoted(item["key"]) for item in group["watched"]) + " "
     if kind == "open session":
         return f"{head}for {group['ttl_ms']} ms"
     if kind == "forwarded":
@@ -186,12 +186,12 @@ def _head(group: dict[str, Any]) -> str:
 
 
 def _commands(group: dict[str, Any]) -> list[str]:
-    shown = [" ".join(map(quoted, words)) for words in group.get("commands", [])]
+    shown = [" ".join(map(quoted, argv)) for argv in group.get("commands", [])]
     left = group.get("count", 0) - len(shown)
     return [*shown, f"and {left:,} more"] if left else shown
 
 
 def quoted(word: str) -> str:
     """Return ``word`` unchanged, or its repr if it is empty or contains separators or unprintable characters."""
-    plain = word.isprintable() and not any(one.isspace() or one in "|;" for one in word)
+    plain = word.isprintable() and not any(item.isspace() or item in "|;" for item in word)
     return word if word and plain else repr(word)

@@ -10,9 +10,9 @@ from persistence.errors import CorruptionError
 from persistence.files import Files
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.eventual.saved import dump, entry_of, load, replay
-from raftkv.eventual.stamps import REPLICA_BYTES
+from raftkv.eventual.disk_format import dump, encode_entry, load, replay
 from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import REPLICA_BYTES
 
 LOG: Final = "eventual-log"
 """The name of the log directory, which exists only if the node has eventual databases."""
@@ -23,19 +23,21 @@ RESTORED: Final = SnapshotMeta(2, TERM, b"")
 """A restored log begins after entry 1, so that :func:`recover` notices when its snapshot is damaged or missing."""
 
 
-def recover(store: Store, place: Path, options: LogOptions, files: Files | None) -> tuple[Log, SnapshotStore, int]:
+def recover(store: Store, data_dir: Path, options: LogOptions, files: Files | None) -> tuple[Log, SnapshotStore, int]:
     """Load an empty ``store`` from disk, and return the open log, the snapshot store and the last snapshot index.
 
     Raises CorruptionError.
     """
-    log = Log.open(str(place / LOG), options, files)
+    log = Log.open(str(data_dir / LOG), options, files)
     try:
-        snapshots = SnapshotStore(str(place / SNAPSHOTS), files)
+        snapshots = SnapshotStore(str(data_dir / SNAPSHOTS), files)
         found = snapshots.load_newest(lambda chunks: load(store, chunks))
         covered = found.index if found is not None else 0
         if log.first_index > covered + 1:
             raise CorruptionError(
-                str(place / SNAPSHOTS), 0, f"the log begins at entry {log.first_index}, and no snapshot reaches that far"
+                str(data_dir / SNAPSHOTS),
+                0,
+                f"the log begins at entry {log.first_index}, and no snapshot reaches that far",
             )
         for index in range(max(covered + 1, log.first_index), log.last_index + 1):
             replay(store, log.entry(index)[0])
@@ -43,7 +45,7 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
             # A power cut lost entries that the snapshot covers. A new entry with one of their indexes would never be
             # replayed.
             log.clear()
-            log.append(covered, TERM, entry_of([], store.format))
+            log.append(covered, TERM, encode_entry([], store.format))
             log.sync()
     except BaseException:
         log.close()
@@ -51,7 +53,7 @@ def recover(store: Store, place: Path, options: LogOptions, files: Files | None)
     return log, snapshots, covered
 
 
-def loaded(chunks: Iterable[bytes], now_ms: int) -> Store:
+def store_from_snapshot(chunks: Iterable[bytes], now_ms: int) -> Store:
     """Build a store from a snapshot's content. Raises InvariantError, and propagates errors from ``chunks``."""
     store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
     load(store, chunks)
@@ -59,25 +61,25 @@ def loaded(chunks: Iterable[bytes], now_ms: int) -> Store:
     return store
 
 
-def install(store: Store, place: Path, files: Files) -> None:
+def install(store: Store, data_dir: Path, files: Files) -> None:
     """Write the snapshot and the log from which a node starts with this store. Raises PersistenceError, OSError."""
-    writer = SnapshotStore(str(place / SNAPSHOTS), files).begin(RESTORED)
+    writer = SnapshotStore(str(data_dir / SNAPSHOTS), files).begin(RESTORED)
     for chunk in dump(store):
         writer.write(chunk)
     writer.commit()
-    with Log.open(str(place / LOG), files=files) as log:
-        log.append(RESTORED.index, RESTORED.term, entry_of([], store.format))
+    with Log.open(str(data_dir / LOG), files=files) as log:
+        log.append(RESTORED.index, RESTORED.term, encode_entry([], store.format))
     if log.failed is not None:
         raise log.failed
 
 
-def looked_at(place: Path, files: Files, now_ms: int) -> Store:
+def store_from_directory(data_dir: Path, files: Files, now_ms: int) -> Store:
     """Load a stopped node's eventual databases. Recovery writes to ``files``, so pass an overlay to avoid changes.
 
     Raises CorruptionError, OSError, RaftKVError.
     """
     store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
-    log, _, _ = recover(store, place, LogOptions(), files)
+    log, _, _ = recover(store, data_dir, LogOptions(), files)
     log.close()
     store.keyspace.now_ms = now_ms
     return store

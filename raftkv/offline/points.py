@@ -1,7 +1,7 @@
 """Loads a point in a cluster's history into memory from a backup, an archive, a snapshot or a stopped node.
 
 Entries go through the same :meth:`StateMachine.apply` as on a replica, so the result is the state that the replicas
-had. The leader's digests (:mod:`raftkv.machine.audit`) are not verified, because their interval is a setting of the
+had. The leader's digests (:mod:`raftkv.machine.digest_verifier`) are not verified, because their interval is a setting of the
 original cluster. The whole state must fit in memory.
 """
 
@@ -15,23 +15,23 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from persistence.archive import BaseFile, Place, Run, entries_after, header_of, runs
-from persistence.backup import Backup, is_backup, show_time
+from persistence.archive import BaseFile, LogPosition, Run, entries_after, header_of, runs
+from persistence.backup import Backup, format_timestamp, is_backup
 from persistence.directory import IDENTITY, DataDirectory
-from persistence.entries import Archived
+from persistence.entries import ArchivedEntry
 from persistence.errors import PersistenceError
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
-from persistence.points import DAMAGED_BASE, Range, ranges, route
+from persistence.points import DAMAGED_BASE_ADVICE, RestoreRange, plan_restore, restore_ranges
 from persistence.snapshots import SnapshotStore
 from persistence.wal import Log
-from raftkv.consensus.aborts import ABORT, Aborts
 from raftkv.consensus.journal import REGULAR
-from raftkv.consensus.survivor import examine
+from raftkv.consensus.membership.survivor import examine
+from raftkv.consensus.repair.aborts import ABORT, Aborts
 from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
-from raftkv.machine.batch import stamp_of
+from raftkv.machine.batch import timestamp_of
 from raftkv.machine.machine import StateMachine
-from raftkv.offline.backup import told
+from raftkv.offline.backup import translate_errors
 from raftkv.offline.state import load_snapshot
 from raftkv.store.keyspace import Database
 
@@ -47,7 +47,7 @@ READ_ENTRIES = 256
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RestoreTarget:
     """The requested restore point, by index or by time. With neither, the newest point."""
 
     index: int | None = None
@@ -61,20 +61,20 @@ class Target:
     def __str__(self) -> str:
         if self.index is not None:
             return f"entry {self.index}"
-        return "the newest point" if self.stamp_ms is None else show_time(self.stamp_ms)
+        return "the newest point" if self.stamp_ms is None else format_timestamp(self.stamp_ms)
 
-    def includes(self, entry: Archived) -> bool:
+    def includes(self, entry: ArchivedEntry) -> bool:
         """Return whether ``entry`` is at or before the target."""
         if self.index is not None:
             return entry.index <= self.index
         return self.stamp_ms is None or entry.stamp_ms <= self.stamp_ms
 
 
-NEWEST = Target()
+NEWEST = RestoreTarget()
 
 
 @dataclass(slots=True)
-class Point:
+class RestoredState:
     """The state after entry ``index``."""
 
     source: str
@@ -91,7 +91,7 @@ class Point:
     """Identifies the backup that the eventual databases came from."""
 
     @property
-    def left_out(self) -> tuple[int, ...]:
+    def missing_databases(self) -> tuple[int, ...]:
         """Eventual databases whose keys the source does not hold."""
         return self.machine.eventual if self.eventual is None else ()
 
@@ -99,7 +99,7 @@ class Point:
     def databases(self) -> list[Database]:
         """All databases, including the eventual ones."""
         views = {} if self.eventual is None else self.eventual.views
-        return [views.get(number, one) for number, one in enumerate(self.machine.keyspace.databases)]
+        return [views.get(number, database) for number, database in enumerate(self.machine.keyspace.databases)]
 
 
 def parse_time(text: str) -> int:
@@ -116,9 +116,7 @@ def parse_time(text: str) -> int:
     except ValueError:
         raise RaftKVError(f"{text!r} is not a time; write 2026-11-21T14:03:07Z, or seconds since the epoch") from None
     if found.tzinfo is None:
-        raise RaftKVError(
-            f"{text!r} has no time zone; write {found.isoformat()}Z for UTC, or an offset such as +01:00"
-        )
+        raise RaftKVError(f"{text!r} has no time zone; write {found.isoformat()}Z for UTC, or an offset such as +01:00")
     return (found - EPOCH) // timedelta(milliseconds=1)
 
 
@@ -131,7 +129,7 @@ def parse_index(text: str) -> int | None:
     return int(text)
 
 
-def parse_point(text: str) -> tuple[str, Target]:
+def parse_point(text: str) -> tuple[str, RestoreTarget]:
     """Split ``PATH``, ``PATH@index`` or ``PATH@time`` into (path, target). Digits alone mean an index.
 
     Raises RaftKVError.
@@ -141,31 +139,31 @@ def parse_point(text: str) -> tuple[str, Target]:
         return text, NEWEST
     index = parse_index(point)
     if index is not None:
-        return path, Target(index=index)
-    return path, Target(stamp_ms=parse_time(point))
+        return path, RestoreTarget(index=index)
+    return path, RestoreTarget(stamp_ms=parse_time(point))
 
 
-def load_point(text: str, files: Files | None = None) -> Point:
+def load_point(text: str, files: Files | None = None) -> RestoredState:
     """Load the state from a backup, a snapshot file, a stopped node's directory, or an archive (``PATH[@point]``).
 
     Raises RaftKVError if the state cannot be loaded.
     """
     files = files or OsFiles()
     path, target = (text, NEWEST) if files.exists(text) else parse_point(text)
-    with told(path):
+    with translate_errors(path):
         if files.exists(join(path, IDENTITY)):
-            return _without_target(_of_node(path, files), target)
+            return _reject_target(_from_node(path, files), target)
         if not _is_file(files, path):
-            return of_archive(path, target, files)
+            return from_archive(path, target, files)
         file = files.open_read(path)
         try:
             if is_backup(file):
-                return _without_target(_of_backup(Backup(file), path), target)
+                return _reject_target(_from_open_backup(Backup(file), path), target)
         finally:
             file.close()
         loaded = load_snapshot(path, files)
-        found = Point(path, "", loaded.meta.index, loaded.meta.term, loaded.machine)
-        return _without_target(found, target)
+        found = RestoredState(path, "", loaded.meta.index, loaded.meta.term, loaded.machine)
+        return _reject_target(found, target)
 
 
 def _is_file(files: Files, path: str) -> bool:
@@ -176,92 +174,100 @@ def _is_file(files: Files, path: str) -> bool:
     return False
 
 
-def _without_target(found: Point, target: Target) -> Point:
+def _reject_target(found: RestoredState, target: RestoreTarget) -> RestoredState:
     if target != NEWEST:
         raise RaftKVError(f"{found.source} holds a single point; selecting {target} requires an archive")
     return found
 
 
 # ------------------------------------------------------------------ backups and archives
-def of_backup(path: str, files: Files | None = None) -> Point:
+def from_backup(path: str, files: Files | None = None) -> RestoredState:
     """Load the state in a backup. Raises RaftKVError."""
     files = files or OsFiles()
-    with told(path):
+    with translate_errors(path):
         file = files.open_read(path)
         try:
-            return _of_backup(Backup(file), path)
+            return _from_open_backup(Backup(file), path)
         finally:
             file.close()
 
 
-def _of_backup(backup: Backup, path: str) -> Point:
+def _from_open_backup(backup: Backup, path: str) -> RestoredState:
     machine, origin = StateMachine.for_replay(), backup.origin
-    point = Point(path, origin.cluster_id, origin.index, origin.term, machine)
+    point = RestoredState(path, origin.cluster_id, origin.index, origin.term, machine)
     try:
         machine.load(backup)
         if origin.eventual is not None:
-            from raftkv.offline.eventual import loaded
+            from raftkv.offline.eventual import store_from_snapshot
 
-            point.eventual = loaded(backup.eventual_content(), origin.taken_ms)
+            point.eventual = store_from_snapshot(backup.eventual_content(), origin.taken_ms)
             point.eventual_id = f"{origin.node_id} {origin.taken_ms}"
     except InvariantError as error:
         raise RaftKVError(f"{path}: {error.message}") from error
     return point
 
 
-def of_archive(path: str, target: Target = NEWEST, files: Files | None = None, aborts: Aborts | None = None) -> Point:
+def from_archive(
+    path: str, target: RestoreTarget = NEWEST, files: Files | None = None, aborts: Aborts | None = None
+) -> RestoredState:
     """Load the state at ``target`` from an archive, starting at the nearest base backup. Raises RaftKVError.
 
     ``aborts`` supplies abort records that may not be archived yet. Archived abort records are added to it.
     """
     files = files or OsFiles()
-    with told(path):
-        way = route(path, files, to_index=target.index, to_ms=target.stamp_ms)
-        start = _start(way.base, way.cluster_id, path, files)
-        return _go_on(start, path, way.run, target, files, aborts)
+    with translate_errors(path):
+        plan = plan_restore(path, files, to_index=target.index, to_ms=target.stamp_ms)
+        start = _load_base(plan.base, plan.cluster_id, path, files)
+        return _replay_run(start, path, plan.run, target, files, aborts)
 
 
-def _start(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> Point:
+def _load_base(base: BaseFile | None, cluster_id: str, path: str, files: Files) -> RestoredState:
     if base is None:
-        return Point(path, cluster_id, 0, 0, StateMachine.for_replay())
+        return RestoredState(path, cluster_id, 0, 0, StateMachine.for_replay())
     try:
-        found = of_backup(base.path, files)
+        found = from_backup(base.path, files)
     except RaftKVError as error:
-        raise RaftKVError(f"{error.message}; {DAMAGED_BASE}") from error
+        raise RaftKVError(f"{error.message}; {DAMAGED_BASE_ADVICE}") from error
     if found.cluster_id != cluster_id:
-        raise RaftKVError(f"{base.path} belongs to cluster {found.cluster_id!r}, but the archived entries belong to {cluster_id!r}")
+        raise RaftKVError(
+            f"{base.path} belongs to cluster {found.cluster_id!r}, but the archived entries belong to {cluster_id!r}"
+        )
     return found
 
 
-def of_backup_and_archive(backup: str, archive: str, target: Target = NEWEST, files: Files | None = None) -> Point:
+def from_backup_and_archive(
+    backup: str, archive: str, target: RestoreTarget = NEWEST, files: Files | None = None
+) -> RestoredState:
     """Load a backup and apply the archived entries that follow it. Raises RaftKVError."""
     files = files or OsFiles()
-    with told(archive):
-        found = ranges(archive, files)
-    start = of_backup(backup, files)
-    for one in found:
-        if one.cluster_id != start.cluster_id:
+    with translate_errors(archive):
+        found = restore_ranges(archive, files)
+    start = from_backup(backup, files)
+    for restore_range in found:
+        if restore_range.cluster_id != start.cluster_id:
             raise RaftKVError(
-                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {one.cluster_id!r}: they do not go together"
+                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {restore_range.cluster_id!r}: they do not go together"
             )
     early = target.index is not None and target.index < start.index
     early = early or (target.stamp_ms is not None and target.stamp_ms < start.machine.stamp_ms)
     if early:
         raise RaftKVError(
-            f"{target} is before {backup}, which was taken at entry {start.index} ({show_time(start.machine.stamp_ms)}); take an older "
+            f"{target} is before {backup}, which was taken at entry {start.index} ({format_timestamp(start.machine.stamp_ms)}); take an older "
             "backup, or the archive alone"
         )
     if target.index == start.index:
         return start
-    return _go_on(start, archive, _run_after(start, archive, found, target, files), target, files)
+    return _replay_run(start, archive, _run_after(start, archive, found, target, files), target, files)
 
 
-def _run_after(start: Point, archive: str, found: list[Range], target: Target, files: Files) -> Run:
+def _run_after(
+    start: RestoredState, archive: str, found: list[RestoreRange], target: RestoreTarget, files: Files
+) -> Run:
     """Return the newest run that continues from ``start`` and contains ``target``.
 
     Raises RaftKVError if there is a gap before the target.
     """
-    known = {one.run.number: one for one in found}
+    known = {restore_range.run.number: restore_range for restore_range in found}
     held = "; ".join(map(str, found)) or "nothing"
     everything = runs(archive, files)
     for run in reversed(everything):
@@ -284,23 +290,27 @@ def _run_after(start: Point, archive: str, found: list[Range], target: Target, f
     raise RaftKVError(f"{archive} does not lead from entry {start.index} to {target}; it holds {held}{hint}")
 
 
-def _go_on(start: Point, path: str, run: Run, target: Target, files: Files, aborts: Aborts | None = None) -> Point:
-    aborts, place = aborts or Aborts(), Place(start.index, start.term)
-    with told(path):
+def _replay_run(
+    start: RestoredState, path: str, run: Run, target: RestoreTarget, files: Files, aborts: Aborts | None = None
+) -> RestoredState:
+    aborts, position = aborts or Aborts(), LogPosition(start.index, start.term)
+    with translate_errors(path):
         # An abort record may lie beyond the target. Damage matters only before it, where the second pass reports it.
         with suppress(PersistenceError):
-            for entry in entries_after(files, run, place, start.cluster_id):
+            for entry in entries_after(files, run, position, start.cluster_id):
                 aborts.add(entry.index, entry.payload)
-        return _apply(start, path, entries_after(files, run, place, start.cluster_id), target, aborts)
+        return _apply(start, path, entries_after(files, run, position, start.cluster_id), target, aborts)
 
 
-def _apply(start: Point, source: str, entries: Iterator[Archived], target: Target, aborts: Aborts) -> Point:
+def _apply(
+    start: RestoredState, source: str, entries: Iterator[ArchivedEntry], target: RestoreTarget, aborts: Aborts
+) -> RestoredState:
     machine, index, term = start.machine, start.index, start.term
     for entry in entries:
         if not target.includes(entry):
             if not machine.stamp_ms and target.stamp_ms is not None:
                 raise RaftKVError(
-                    f"{target} is before {source}, whose first timestamp is {show_time(entry.stamp_ms)}"
+                    f"{target} is before {source}, whose first timestamp is {format_timestamp(entry.stamp_ms)}"
                 )
             break
         index, term = entry.index, entry.term
@@ -319,19 +329,19 @@ def _apply(start: Point, source: str, entries: Iterator[Archived], target: Targe
 
 
 # ------------------------------------------------------------------ a stopped node
-def _of_node(path: str, files: Files) -> Point:
+def _from_node(path: str, files: Files) -> RestoredState:
     with DataDirectory.open_stopped(path, files) as directory:
         if lost := directory.lost_log:
             raise RaftKVError(
                 f"{directory.log_path}: {lost}; only the snapshots in {directory.snapshot_path} remain; each can be loaded directly"
             )
-        layer = OverlayFiles(files)
+        overlay = OverlayFiles(files)
         try:
-            newest = (store := SnapshotStore(directory.snapshot_path, layer)).newest()
-            with Log.open(directory.log_path, files=layer) as log:
+            newest = (store := SnapshotStore(directory.snapshot_path, overlay)).newest()
+            with Log.open(directory.log_path, files=overlay) as log:
                 holding = examine(log, newest.meta if newest else None)
                 machine = StateMachine.for_replay()
-                start = Point(path, directory.identity.cluster_id, 0, 0, machine)
+                start = RestoredState(path, directory.identity.cluster_id, 0, 0, machine)
                 if newest is not None:
                     machine.load(store.read(newest))
                     start.index, start.term = newest.index, newest.term
@@ -342,19 +352,19 @@ def _of_node(path: str, files: Files) -> Point:
                     )
                     aborts = Aborts()
                     aborts.add_all(log.beginning_with(ABORT, start.index + 1))
-                    start = _apply(start, path, _of_log(log, start.index + 1), NEWEST, aborts)
+                    start = _apply(start, path, _log_entries(log, start.index + 1), NEWEST, aborts)
                 if not start.index:
                     raise RaftKVError(f"{path} holds no entry and no snapshot")
                 if machine.eventual:
-                    from raftkv.offline.eventual import looked_at
+                    from raftkv.offline.eventual import store_from_directory
 
-                    start.eventual = looked_at(Path(path), layer, machine.stamp_ms)
+                    start.eventual = store_from_directory(Path(path), overlay, machine.stamp_ms)
                 return start
         finally:
-            layer.close()
+            overlay.close()
 
 
-def _of_log(log: Log, first: int) -> Iterator[Archived]:
+def _log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:
     slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
     for payload, index, term in chain.from_iterable(slices):
-        yield Archived(index, term, stamp_of(payload) if payload[:1] == bytes([REGULAR]) else 0, payload)
+        yield ArchivedEntry(index, term, timestamp_of(payload) if payload[:1] == bytes([REGULAR]) else 0, payload)

@@ -4,7 +4,7 @@ Inspection uses an in-memory overlay, so the disk is not modified. Recovery has 
 next, ordered so that a crash at any moment is safe:
 
 1. Mark the identity as moving to a new cluster. No node can then start on the directory, and the command can be rerun.
-2. Append a configuration in which this node is the only member (:mod:`raftkv.consensus.survivor`).
+2. Append a configuration in which this node is the only member (:mod:`raftkv.consensus.membership.survivor`).
 3. Mark the move as finished in the identity.
 
 If the log were written first, a crash could leave a node that elects itself under the *old* cluster id while old
@@ -18,19 +18,19 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from persistence.directory import DataDirectory, explain
+from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import CorruptionError, PersistenceError
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
 from persistence.snapshots import SnapshotInfo, SnapshotStore
 from persistence.wal import Log
 from raftkv.config import SETTINGS
-from raftkv.consensus.configuration import Configuration, Member
-from raftkv.consensus.soundness import never_held_a_term
-from raftkv.consensus.survivor import Holding, examine, go_alone
+from raftkv.consensus.membership.configuration import Configuration, Member
+from raftkv.consensus.membership.survivor import SurvivorState, examine, force_new_cluster
+from raftkv.consensus.repair.integrity import never_held_a_term
 from raftkv.errors import ConfigError, InvariantError, RaftKVError
 
-OTHER_SURVIVOR: Final = "recover another survivor if there is one, or restore this directory from a copy"
+OTHER_SURVIVOR_ADVICE: Final = "recover another survivor if there is one, or restore this directory from a copy"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class MemberReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class SurvivorReport:
     """The state of one surviving node. Compare survivors by ``last_term`` and ``last_index`` (None if unknown)."""
 
     last_term: int | None
@@ -108,10 +108,10 @@ class StoppedNode:
         except PersistenceError as error:
             raise RaftKVError(str(error)) from error
         try:
-            self.report = self._look()
+            self.report = self._inspect()
         except OSError as error:
             self.close()
-            raise RaftKVError(str(explain(error, path))) from error
+            raise RaftKVError(str(to_directory_error(error, path))) from error
         except BaseException:
             self.close()
             raise
@@ -129,7 +129,7 @@ class StoppedNode:
         self.close()
 
     # ------------------------------------------------------------ inspection
-    def _look(self) -> Report:
+    def _inspect(self) -> SurvivorReport:
         aside = self._directory.identity.aside
         if aside:
             raise RaftKVError(
@@ -152,24 +152,31 @@ class StoppedNode:
             try:
                 holding = examine(log, newest.meta if newest else None)
             except (InvariantError, CorruptionError) as error:
-                return self._report(log, newest, None, damage, f"{_text(error)}; {OTHER_SURVIVOR}")
+                return self._report(log, newest, None, damage, f"{_text(error)}; {OTHER_SURVIVOR_ADVICE}")
             unusable = (
-                "" if holding.last_index else "the directory holds no entry and no snapshot: there is nothing to recover"
+                ""
+                if holding.last_index
+                else "the directory holds no entry and no snapshot: there is nothing to recover"
             )
             return self._report(log, newest, holding, damage, unusable)
         finally:
             files.close()
 
     def _report(
-        self, log: Log | None, newest: SnapshotInfo | None, holding: Holding | None, damage: list[str], unusable: str
-    ) -> Report:
+        self,
+        log: Log | None,
+        newest: SnapshotInfo | None,
+        holding: SurvivorState | None,
+        damage: list[str],
+        unusable: str,
+    ) -> SurvivorReport:
         identity = self._directory.identity
         configuration = holding.configuration if holding else Configuration()
-        given_up = configuration
+        dropped = configuration
         if holding and identity.next_cluster_id and configuration.ids == (identity.node_id,):
-            given_up = holding.before  # the interrupted recovery already wrote its configuration
+            dropped = holding.before  # the interrupted recovery already wrote its configuration
         own = configuration.get(identity.node_id)
-        return Report(
+        return SurvivorReport(
             last_term=holding.last_term if holding else None,
             last_index=holding.last_index if holding else None,
             node_id=identity.node_id,
@@ -181,7 +188,7 @@ class StoppedNode:
             configuration_index=configuration.index,
             members=tuple(map(_member_report, configuration.members)),
             is_member=not configuration.members or (own is not None and own.disk in {"", identity.disk_id}),
-            others=tuple(_member_report(one) for one in given_up.members if one.node_id != identity.node_id),
+            others=tuple(_member_report(member) for member in dropped.members if member.node_id != identity.node_id),
             damage=tuple(damage),
             unusable=unusable,
         )
@@ -206,16 +213,16 @@ class StoppedNode:
             kind.read(chosen)
         except ValueError:
             raise ConfigError(f"--cluster-id is {chosen!r}; allowed: {kind.allowed}") from None
-        self._refuse_own_cluster(chosen)
+        self._reject_old_cluster_id(chosen)
         return chosen
 
-    def _refuse_own_cluster(self, chosen: str) -> None:
+    def _reject_old_cluster_id(self, chosen: str) -> None:
         if chosen == self.report.cluster_id:
             raise ConfigError(
                 f"--cluster-id is {chosen}, the old one: old members that come back could mix with the new; choose another"
             )
 
-    def refuse(self, *, even_if_not_a_member: bool) -> None:
+    def check_recoverable(self, *, even_if_not_a_member: bool) -> None:
         """Raise RaftKVError if this directory cannot or should not become a new cluster."""
         report = self.report
         if report.unusable:
@@ -234,7 +241,7 @@ class StoppedNode:
         RaftKVError, either nothing changed or the command can be rerun, as the message explains. Raises ConfigError if
         the directory already belongs to ``cluster_id``, for example when a completed recovery is rerun.
         """
-        self._refuse_own_cluster(cluster_id)
+        self._reject_old_cluster_id(cluster_id)
         report, directory = self.report, self._directory
         disk_id = report.disk_id if report.is_member and report.disk_id else new_disk_id
         try:
@@ -242,13 +249,13 @@ class StoppedNode:
             with Log.open(directory.log_path, files=self._files) as log:
                 directory.begin_move(cluster_id, disk_id)
                 directory.begin_log(log.salt)
-                index = go_alone(log, newest.meta if newest else None, report.node_id, disk_id)
+                index = force_new_cluster(log, newest.meta if newest else None, report.node_id, disk_id)
             if log.failed is not None:
                 raise log.failed
             directory.finish_move()
         except (PersistenceError, OSError) as error:
             raise RaftKVError(
-                f"interrupted: {error}. Whatever was done, no node starts on {directory.path} in a wrong state: mend the "
+                f"interrupted: {error}. No node will start on {directory.path} in an inconsistent state: fix the "
                 "cause and run the same command again"
             ) from error
         return index
@@ -261,7 +268,7 @@ def _unusable_log(error: CorruptionError, newest: SnapshotInfo | None) -> str:
         if newest
         else ""
     )
-    return f"the log cannot be trusted, acknowledged entries may be among what is damaged ({error}); {OTHER_SURVIVOR}{last}"
+    return f"the log cannot be trusted, the damage may include acknowledged entries ({error}); {OTHER_SURVIVOR_ADVICE}{last}"
 
 
 def _text(error: Exception) -> str:

@@ -1,7 +1,7 @@
 """Diagnoses a damaged data directory and moves its data aside, so that the node's peers can readmit it.
 
 This runs automatically at startup (setting ``repair``) or through ``raftkv repair``. See
-:mod:`raftkv.consensus.readmission` for the protocol between nodes, :mod:`persistence.directory` for the order of disk
+:mod:`raftkv.consensus.membership.readmission` for the protocol between nodes, :mod:`persistence.directory` for the order of disk
 operations, and docs/repair.md for the operator's guide.
 """
 
@@ -16,19 +16,19 @@ from pathlib import Path
 from typing import Final, Self
 
 from persistence import inspect
-from persistence.directory import DataDirectory, explain
+from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import DirectoryError, PersistenceError
 from persistence.files import Files, OsFiles, join
 from persistence.overlay import OverlayFiles
 from persistence.records import ENTRY, Record
 from persistence.snapshots import SnapshotInfo, SnapshotStore
 from persistence.wal import Log
-from raftkv.config_values import split_address
-from raftkv.consensus.configuration import CONFIGURATION, Configuration, unwrap
-from raftkv.consensus.soundness import UnsoundError, check_sound, sound_log
+from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration, unwrap
+from raftkv.consensus.repair.integrity import UnsoundError, check_intact, open_intact_log
 from raftkv.errors import InvariantError, RaftKVError
+from raftkv.util.setting_types import split_address
 
-KEPT: Final = 2
+DAMAGED_DIRS_KEPT: Final = 2
 """The number of ``damaged-N`` directories kept. Older ones are deleted."""
 
 
@@ -51,7 +51,7 @@ class KnownMember:
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class Diagnosis:
     """The diagnosis of a data directory: the damage found, and the data that is still readable."""
 
     path: str
@@ -72,39 +72,39 @@ class Finding:
     """The addresses of the other members, from all readable configurations."""
 
     @property
-    def helpers(self) -> tuple[str, ...]:
+    def other_voters(self) -> tuple[str, ...]:
         """The other voters, one of which must readmit this node."""
-        return tuple(one.node_id for one in self.members if one.voter and one.node_id != self.node_id)
+        return tuple(member.node_id for member in self.members if member.voter and member.node_id != self.node_id)
 
 
-def examine(directory: DataDirectory, files: Files | None = None) -> Finding:
+def examine(directory: DataDirectory, files: Files | None = None) -> Diagnosis:
     """Diagnose a directory without modifying it. Raises UnknownVersionError for unsupported formats, or OSError."""
-    layer = OverlayFiles(files or OsFiles())
+    overlay = OverlayFiles(files or OsFiles())
     try:
-        store = SnapshotStore(directory.snapshot_path, layer)
+        store = SnapshotStore(directory.snapshot_path, overlay)
         newest = store.newest()
         unsound = ""
         damage: list[Damage] = []
         try:
-            log = sound_log(directory, lambda: Log.open(directory.log_path, files=layer))
-            check_sound(log, newest.index if newest else 0, store)
+            log = open_intact_log(directory, lambda: Log.open(directory.log_path, files=overlay))
+            check_intact(log, newest.index if newest else 0, store)
         except UnsoundError as error:
             unsound = str(error)
             damage.append(Damage(error.path, error.offset, error.reason))
-        damage += (one for one in _gaps(directory.log_path, layer) if all(one.offset != it.offset for it in damage))
+        damage += (gap for gap in _gaps(directory.log_path, overlay) if all(gap.offset != it.offset for it in damage))
         damage += (Damage(join(store.directory, name), None, reason) for name, reason in store.damaged.items())
-        return _finding(directory, unsound, damage, newest, layer)
+        return _diagnosis(directory, unsound, damage, newest, overlay)
     finally:
-        layer.close()
+        overlay.close()
 
 
 def _gaps(log: str, files: Files) -> Iterator[Damage]:
-    for segment in inspect.look(log, files).segments if _is_there(log, files) else ():
+    for segment in inspect.look(log, files).segments if _directory_exists(log, files) else ():
         if segment.needed:
             yield from (Damage(join(log, segment.name), gap.start, gap.reason) for gap in segment.gaps)
 
 
-def _is_there(log: str, files: Files) -> bool:
+def _directory_exists(log: str, files: Files) -> bool:
     try:
         files.listdir(log)
     except FileNotFoundError:  # missing, or a link into an unmounted file system
@@ -112,9 +112,9 @@ def _is_there(log: str, files: Files) -> bool:
     return True
 
 
-def _finding(
+def _diagnosis(
     directory: DataDirectory, unsound: str, damage: list[Damage], newest: SnapshotInfo | None, files: Files
-) -> Finding:
+) -> Diagnosis:
     found = [(newest.term, held) for held in (unwrap(newest.meta.extra)[0],) if held] if newest else []
     indices = []
     for record, body in _entries(directory.log_path, files):
@@ -122,10 +122,10 @@ def _finding(
         if body[:1] == bytes([CONFIGURATION]):
             with suppress(InvariantError):
                 found.append((record.term, Configuration.decode(body, record.entry_index)))
-    found.sort(key=lambda one: (one[0], one[1].index))
+    found.sort(key=lambda item: (item[0], item[1].index))
     latest = found[-1][1] if found else Configuration()
     own = directory.node_id
-    return Finding(
+    return Diagnosis(
         path=directory.path,
         node_id=own,
         cluster_id=directory.identity.cluster_id,
@@ -136,45 +136,48 @@ def _finding(
         first_index=min(indices, default=0),
         last_index=max(indices, default=0),
         snapshot_index=newest.index if newest else 0,
-        members=tuple(KnownMember(one.node_id, one.address, one.voter) for one in latest.members),
+        members=tuple(KnownMember(member.node_id, member.address, member.voter) for member in latest.members),
         addresses={
-            one.node_id: one.address for _, held in found for one in held.members if one.address and one.node_id != own
+            member.node_id: member.address
+            for _, held in found
+            for member in held.members
+            if member.address and member.node_id != own
         },
     )
 
 
 def _entries(log: str, files: Files) -> Iterator[tuple[Record, bytes]]:
-    if _is_there(log, files):
-        for _, one, body in inspect.records(log, files):
-            if isinstance(one, Record) and one.kind == ENTRY:
-                yield one, body
+    if _directory_exists(log, files):
+        for _, item, body in inspect.records(log, files):
+            if isinstance(item, Record) and item.kind == ENTRY:
+                yield item, body
 
 
-def refuse_alone(finding: Finding, peers: Mapping[str, str]) -> None:
+def require_other_voter(diagnosis: Diagnosis, peers: Mapping[str, str]) -> None:
     """Raise RaftKVError if no other voter could restore the node's data. ``peers`` comes from the settings."""
-    others = finding.helpers if finding.members else tuple(one for one in peers if one != finding.node_id)
+    others = diagnosis.other_voters if diagnosis.members else tuple(peer for peer in peers if peer != diagnosis.node_id)
     if not others:
         raise RaftKVError(
-            f"{finding.unsound}. {finding.node_id} is the only voter according to the readable part of its log: no other node has the "
+            f"{diagnosis.unsound}. {diagnosis.node_id} is the only voter according to the readable part of its log: no other node has the "
             "damaged data. Restore a backup (raftkv restore) or a copy of the directory, or continue with the intact data (raftkv "
             "recover, docs/recovery.md). Nothing was changed"
         )
 
 
-def set_aside(directory: DataDirectory, finding: Finding, new_disk_id: str) -> str:
+def set_aside(directory: DataDirectory, diagnosis: Diagnosis, new_disk_id: str) -> str:
     """Move the node's data aside so that the node waits for readmission, and return the data's new path.
 
     Raises PersistenceError or OSError; then either nothing changed, or the next start or ``raftkv repair`` completes
     the move.
     """
-    for one in (directory.log_path, directory.snapshot_path):
-        if Path(one).is_mount():  # check first: a move of a mount point could never be completed
+    for item in (directory.log_path, directory.snapshot_path):
+        if Path(item).is_mount():  # check first: a move of a mount point could never be completed
             raise DirectoryError(
-                f"{finding.unsound}. {one} is a mount point, and cannot be set aside: unmount it, keep what is on it, and run "
+                f"{diagnosis.unsound}. {item} is a mount point, and cannot be set aside: unmount it, keep what is on it, and run "
                 f"raftkv repair {directory.path}; then mount an empty file system there. Nothing was changed"
             )
-    path = directory.set_aside(new_disk_id, json.dumps(asdict(finding), indent=1).encode())
-    for old in directory.asides()[:-KEPT]:
+    path = directory.set_aside(new_disk_id, json.dumps(asdict(diagnosis), indent=1).encode())
+    for old in directory.damaged_dirs()[:-DAMAGED_DIRS_KEPT]:
         shutil.rmtree(old, ignore_errors=True)  # anything left over is deleted next time
     return path
 
@@ -188,32 +191,32 @@ class StoppedNode:
         If a move was completed, ``aside_path`` is set and the repair is done. Raises RaftKVError if ``path`` is not a
         data directory, is in use, or cannot be accessed.
         """
-        self.aside = ""
+        self.aside_path = ""
         self._path = path
-        with self._explained():
+        with self._translate_errors():
             self._directory = DataDirectory.open_stopped(path, files)
             try:
                 if self._directory.identity.aside:
                     self._directory.finish_setting_aside()
-                    self.aside = self._directory.asides()[-1]
-                self.finding = examine(self._directory, files)
+                    self.aside_path = self._directory.damaged_dirs()[-1]
+                self.diagnosis = examine(self._directory, files)
             except BaseException:
                 self._directory.close()
                 raise
 
     def set_aside(self, new_disk_id: str) -> None:
         """Move the data aside and store its new path in ``aside_path``. Raises RaftKVError."""
-        with self._explained():
-            self.aside = set_aside(self._directory, self.finding, new_disk_id)
+        with self._translate_errors():
+            self.aside_path = set_aside(self._directory, self.diagnosis, new_disk_id)
 
     @contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except PersistenceError as error:
             raise RaftKVError(str(error)) from error
         except OSError as error:
-            raise RaftKVError(str(explain(error, self._path))) from error
+            raise RaftKVError(str(to_directory_error(error, self._path))) from error
 
     def __enter__(self) -> Self:
         return self
@@ -226,7 +229,7 @@ def known_members(directory: DataDirectory) -> dict[str, str]:
     """Return the peers' addresses from the newest damage report, or an empty dict if it is unreadable."""
     found = {}
     with suppress(OSError, ValueError, TypeError, AttributeError, KeyError):
-        for node_id, address in json.loads(directory.notes())["addresses"].items():
+        for node_id, address in json.loads(directory.damage_report())["addresses"].items():
             split_address(address)
             found[str(node_id)] = str(address)
     return found

@@ -6,7 +6,7 @@ incomplete directory. The directory contains:
 * One snapshot of the restored state, with the new members as its configuration. It has no disk ids (the leader
   registers them on first contact), so it is identical on every node restored from the same point.
 * A log that continues from the snapshot: a hard state with the point's term and no vote, and two no-op entries that end
-  at the point's index and term, as in :mod:`raftkv.consensus.survivor`.
+  at the point's index and term, as in :mod:`raftkv.consensus.membership.survivor`.
 * The eventual databases with their timestamps, if the source has them. A node picks a new replica id at each start, so
   it never reissues one of those timestamps.
 
@@ -25,26 +25,26 @@ from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
-from persistence.directory import DataDirectory, Identity, refuse_content
+from persistence.directory import DataDirectory, Identity, require_empty
 from persistence.errors import PersistenceError
 from persistence.files import Files, OsFiles
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log
-from raftkv.consensus.configuration import Configuration, Member, wrap
-from raftkv.consensus.snapshots import NO_OP
+from raftkv.consensus.membership.configuration import Configuration, Member, wrap
+from raftkv.consensus.snapshots.manager import NO_OP
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.machine.modes import become_eventual
-from raftkv.offline.backup import told
-from raftkv.offline.points import Point
+from raftkv.machine.modes import make_eventual
+from raftkv.offline.backup import translate_errors
+from raftkv.offline.points import RestoredState
 
 INDEX_MIN = 2
 """The lowest restorable index, because the new log needs one entry before the restored one."""
-PROOF_DIGITS = 12
+STATE_HASH_DIGITS = 12
 SNAPSHOT_LEVEL = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoreResult:
     """The result of a restore."""
 
     cluster_id: str
@@ -55,7 +55,7 @@ class Restored:
     eventual_keys: int = 0
 
 
-def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, str]) -> str:
+def new_cluster_id(wanted: str, random: str, point: RestoredState, members: dict[str, str]) -> str:
     """Return the id of the new cluster. Raises RaftKVError if ``wanted`` is missing or equals the old id.
 
     With several members, ``wanted`` is required. It must be the same on all members and new for each restore. A hash of
@@ -68,8 +68,10 @@ def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, st
         )
     chosen = wanted or f"c-{random}"
     if len(members) > 1:
-        about = f"{point.cluster_id} {point.index} {point.term} {point.machine.digest()[0]} {sorted(members.items())}"
-        chosen += "." + sha256((about + point.eventual_id).encode()).hexdigest()[:PROOF_DIGITS]
+        fingerprint = (
+            f"{point.cluster_id} {point.index} {point.term} {point.machine.digest()[0]} {sorted(members.items())}"
+        )
+        chosen += "." + sha256((fingerprint + point.eventual_id).encode()).hexdigest()[:STATE_HASH_DIGITS]
     if point.cluster_id in (wanted, chosen):
         raise RaftKVError(
             f"--cluster-id is {point.cluster_id}, the id that the data comes from: old nodes could mix with the new; choose another"
@@ -80,15 +82,15 @@ def new_cluster_id(wanted: str, random: str, point: Point, members: dict[str, st
 def check_destination(path: str, files: Files | None = None) -> None:
     """Raise RaftKVError if no data directory can be created at ``path``. Call this before the slow state load."""
     files = files or OsFiles()
-    with told(path):
+    with translate_errors(path):
         if files.exists(path):
-            refuse_content(path, files)
+            require_empty(path, files)
         elif not files.exists(parent := str(Path(path).absolute().parent)):
             raise RaftKVError(f"cannot make {path}: there is no directory {parent}; create it")
 
 
 def restore(
-    point: Point,
+    point: RestoredState,
     path: str,
     *,
     node_id: str,
@@ -96,7 +98,7 @@ def restore(
     cluster_id: str,
     disk_id: str,
     files: Files | None = None,
-) -> Restored:
+) -> RestoreResult:
     """Create the data directory of ``node_id`` at ``path``. ``members`` maps ids to addresses (empty if unknown).
 
     Raises RaftKVError. Any directory left behind cannot be started, and must be emptied before a retry.
@@ -107,32 +109,32 @@ def restore(
     if node_id not in members:
         raise RaftKVError(f"{node_id} is not among the members: {', '.join(members)}")
     machine = point.machine
-    machine.begin_anew()
+    machine.reset_for_new_cluster()
     views = {} if point.eventual is None else point.eventual.views
     try:  # a stale snapshot may be from before a database became eventual
-        machine.eventual = become_eventual(machine.keyspace, machine.eventual, views)
+        machine.eventual = make_eventual(machine.keyspace, machine.eventual, views)
     except CommandError as error:
         raise RaftKVError(
             f"at entry {point.index} a database holds linearizable keys that is eventual in the backup; restore a later "
             "point, or use --no-eventual"
         ) from error
     digest, _ = machine.digest()
-    configuration = Configuration.of(Member(one, address) for one, address in members.items())
+    configuration = Configuration.of(Member(item, address) for item, address in members.items())
     extra = wrap(Configuration(configuration.members, point.index), NO_OP)
-    with told(path):
+    with translate_errors(path):
         identity = Identity(node_id, point.cluster_id, disk_id, next_cluster_id=cluster_id)
         with DataDirectory.create(path, identity, files) as directory:
             try:
-                _fill(directory, point, SnapshotMeta(point.index, point.term, extra), files)
+                _write_state(directory, point, SnapshotMeta(point.index, point.term, extra), files)
             except (PersistenceError, OSError) as error:
                 raise RaftKVError(
                     f"interrupted: {error}. No node starts on {path} until it is complete; fix the cause, empty it, and restore again"
                 ) from error
-    keys = sum(one.size for one in machine.keyspace.databases)
-    return Restored(cluster_id, digest, keys, sum(view.size for view in views.values()))
+    keys = sum(database.size for database in machine.keyspace.databases)
+    return RestoreResult(cluster_id, digest, keys, sum(view.size for view in views.values()))
 
 
-def _fill(directory: DataDirectory, point: Point, meta: SnapshotMeta, files: Files) -> None:
+def _write_state(directory: DataDirectory, point: RestoredState, meta: SnapshotMeta, files: Files) -> None:
     writer = SnapshotStore(directory.snapshot_path, files).begin(meta, SNAPSHOT_LEVEL)
     for chunk in point.machine.dump():
         writer.write(chunk)

@@ -15,11 +15,19 @@ from persistence.files import OsFiles
 from persistence.inspect import SnapshotView, look_at_snapshot, look_at_snapshots
 from persistence.snapshot_file import SUFFIX
 from raftkv.errors import RaftKVError
-from raftkv.offline.entries import explain, members, time_text, word_text
+from raftkv.offline.entries import argument_text, explain, members, time_text
 from raftkv.offline.state import SnapshotState, load_snapshot
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace, type_name
-from raftkv.store.rebuild import SINGLE, commands, element_bytes, elements_of, index_commands, live, pieces
+from raftkv.store.rdb.rebuild import (
+    SCALAR_TYPES,
+    commands,
+    element_bytes,
+    elements_of,
+    index_commands,
+    live_items,
+    pieces,
+)
 
 _SNAPSHOTS: Final = "snapshots"
 LARGEST_SHOWN: Final = 10
@@ -39,32 +47,32 @@ def snapshot_directory(path: Path) -> Path:
     raise RaftKVError(f"{path}: no such directory; give a node's data directory, or the directory snapshots in it")
 
 
-def listing(path: Path) -> list[dict[str, Any]]:
+def list_snapshots(path: Path) -> list[dict[str, Any]]:
     """List the snapshots in a directory by header, oldest first, or describe a single file. Raises RaftKVError."""
-    with _read(path):
+    with _translate_errors(path):
         if path.is_file():
-            return [_shown(look_at_snapshot(str(path), OsFiles(), everything=False))]
-        return [_shown(one) for one in look_at_snapshots(str(snapshot_directory(path)), OsFiles())]
+            return [_to_dict(look_at_snapshot(str(path), OsFiles(), everything=False))]
+        return [_to_dict(view) for view in look_at_snapshots(str(snapshot_directory(path)), OsFiles())]
 
 
-def verified(path: Path) -> list[dict[str, Any]]:
+def verify_snapshots(path: Path) -> list[dict[str, Any]]:
     """List snapshots as :func:`list_snapshots` does, but verify and decompress each fully. Raises RaftKVError."""
-    files = [Path(one["file"]) for one in listing(path)]
+    files = [Path(snapshot["file"]) for snapshot in list_snapshots(path)]
     if not files:
         raise RaftKVError(f"{path}: there is no snapshot")
-    with _read(path):
-        return [_shown(look_at_snapshot(str(one), OsFiles(), everything=True)) for one in files]
+    with _translate_errors(path):
+        return [_to_dict(look_at_snapshot(str(file), OsFiles(), everything=True)) for file in files]
 
 
 @contextmanager
-def _read(path: Path) -> Iterator[None]:
+def _translate_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
         raise RaftKVError(f"cannot read {error.filename or path}: {error.strerror or error}") from error
 
 
-def _shown(one: SnapshotView) -> dict[str, Any]:
+def _to_dict(one: SnapshotView) -> dict[str, Any]:
     return {
         "file": one.path,
         "index": one.meta.index if one.meta else None,
@@ -78,10 +86,10 @@ def _shown(one: SnapshotView) -> dict[str, Any]:
 
 def newest(path: Path) -> Path:
     """Return ``path`` if it is a file, otherwise the newest snapshot in that directory. Raises RaftKVError."""
-    with _read(path):
+    with _translate_errors(path):
         if path.is_file():
             return path
-        names = sorted(one.name for one in snapshot_directory(path).iterdir() if one.name.endswith(SUFFIX))
+        names = sorted(path.name for path in snapshot_directory(path).iterdir() if path.name.endswith(SUFFIX))
         if not names:
             raise RaftKVError(f"{path}: there is no snapshot")
         return snapshot_directory(path) / names[-1]
@@ -89,7 +97,7 @@ def newest(path: Path) -> Path:
 
 # ---------------------------------------------------------------- info
 @dataclass(slots=True)
-class _Sums:
+class _Totals:
     """Totals for a group of keys."""
 
     keys: int = 0
@@ -103,7 +111,7 @@ class _Sums:
         self.bytes += size
         self.expiring += expires
 
-    def shown(self) -> dict[str, int]:
+    def to_dict(self) -> dict[str, int]:
         return {"keys": self.keys, "elements": self.elements, "bytes": self.bytes, "expiring": self.expiring}
 
 
@@ -111,24 +119,24 @@ class _Sums:
 class _Analysis:
     """Statistics of a keyspace. Sizes count key and value bytes only, without memory overhead."""
 
-    kinds: dict[tuple[int, str], _Sums] = field(default_factory=dict)
-    prefixes: dict[bytes, _Sums] = field(default_factory=dict)
+    kinds: dict[tuple[int, str], _Totals] = field(default_factory=dict)
+    prefixes: dict[bytes, _Totals] = field(default_factory=dict)
     largest: list[tuple[int, int, bytes, str, int]] = field(default_factory=list)
     expired: int = 0
 
-    def take(self, keyspace: Keyspace) -> None:
+    def add_keyspace(self, keyspace: Keyspace) -> None:
         for number, database in enumerate(keyspace.databases):
-            for key, value, expire_at_ms in live(database):
+            for key, value, expire_at_ms in live_items(database):
                 self._add(number, key, type_name(value), elements_of(value), expires=expire_at_ms is not None)
-            self.expired += database.size - sum(one.keys for (of, _), one in self.kinds.items() if of == number)
+            self.expired += database.size - sum(totals.keys for (of, _), totals in self.kinds.items() if of == number)
 
     def _add(self, number: int, key: bytes, kind: str, elements: list[Any], *, expires: bool) -> None:
         size = len(key) + sum(map(element_bytes, elements))
-        self.kinds.setdefault((number, kind), _Sums()).add(len(elements), size, expires=expires)
+        self.kinds.setdefault((number, kind), _Totals()).add(len(elements), size, expires=expires)
         prefix = key.partition(SEPARATOR)[0] + SEPARATOR if SEPARATOR in key else b""
         if prefix not in self.prefixes and len(self.prefixes) >= PREFIXES_MAX:
             prefix = OTHERS
-        self.prefixes.setdefault(prefix, _Sums()).add(len(elements), size, expires=expires)
+        self.prefixes.setdefault(prefix, _Totals()).add(len(elements), size, expires=expires)
         row = (size, number, key, kind, len(elements))
         if len(self.largest) < LARGEST_SHOWN:
             heapq.heappush(self.largest, row)
@@ -139,13 +147,13 @@ class _Analysis:
 def info(path: Path) -> dict[str, Any]:
     """Verify and load a snapshot, and summarize its file, members and keys. Raises RaftKVError."""
     file = newest(path)
-    view = verified(file)[0]
+    view = verify_snapshots(file)[0]
     if view["damage"]:
         raise RaftKVError(view["damage"])
     state = load_snapshot(str(file))
     found = _Analysis()
-    found.take(state.keyspace)
-    prefixes = sorted(found.prefixes.items(), key=lambda one: (-one[1].bytes, one[0]))[:PREFIXES_SHOWN]
+    found.add_keyspace(state.keyspace)
+    prefixes = sorted(found.prefixes.items(), key=lambda item: (-item[1].bytes, item[0]))[:PREFIXES_SHOWN]
     configuration = state.configuration
     return {
         **view,
@@ -156,15 +164,17 @@ def info(path: Path) -> dict[str, Any]:
         "members": members(configuration) if configuration else None,
         "sessions": len(state.machine.sessions.by_id),
         "watches": len(state.machine.watches.by_key),
-        "waiting_clients": len(state.machine.waiting),
-        "alarms": [{"node": one.node, "kind": one.kind, "reason": one.reason} for one in state.machine.alarms.standing],
+        "waiting_clients": len(state.machine.blocked),
+        "alarms": [
+            {"node": alarm.node, "kind": alarm.kind, "reason": alarm.reason} for alarm in state.machine.alarms.active
+        ],
         "expired": found.expired,
-        "types": [{"db": db, "type": kind, **sums.shown()} for (db, kind), sums in sorted(found.kinds.items())],
+        "types": [{"db": db, "type": kind, **sums.to_dict()} for (db, kind), sums in sorted(found.kinds.items())],
         "largest": [
-            {"db": db, "key": word_text(key), "type": kind, "elements": count, "bytes": size}
+            {"db": db, "key": argument_text(key), "type": kind, "elements": count, "bytes": size}
             for size, db, key, kind, count in sorted(found.largest, reverse=True)
         ],
-        "prefixes": [{"prefix": word_text(prefix), **sums.shown()} for prefix, sums in prefixes],
+        "prefixes": [{"prefix": argument_text(prefix), **sums.to_dict()} for prefix, sums in prefixes],
     }
 
 
@@ -189,21 +199,21 @@ def as_json(keyspace: Keyspace) -> Iterator[dict[str, Any]]:
     Non-UTF-8 bytes become ``{"base64": ...}``. Hashes and sorted sets become lists of pairs.
     """
     for number, database in enumerate(keyspace.databases):
-        for key, value, expire_at_ms in live(database):
+        for key, value, expire_at_ms in live_items(database):
             kind = type_name(value)
-            elements = [_json(one) for one in elements_of(value)]
+            elements = [_json(item) for item in elements_of(value)]
             yield {
                 "db": number,
                 "key": _json(key),
                 "type": kind,
                 "expire_at_ms": expire_at_ms,
-                "value": elements[0] if kind in SINGLE else elements,
+                "value": elements[0] if kind in SCALAR_TYPES else elements,
             }
 
 
 def _json(value: Any) -> Any:
     if isinstance(value, tuple):
-        return [_json(one) for one in value]
+        return [_json(item) for item in value]
     if isinstance(value, float):
         return value if math.isfinite(value) else str(value)
     try:

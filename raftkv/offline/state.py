@@ -8,7 +8,7 @@ from persistence.errors import CorruptSnapshotError
 from persistence.files import File, Files, OsFiles
 from persistence.snapshot_file import declared_bytes
 from persistence.snapshots import SnapshotContent, SnapshotMeta
-from raftkv.consensus.configuration import Configuration, unwrap
+from raftkv.consensus.membership.configuration import Configuration, unwrap
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.store.keyspace import Keyspace

@@ -22,16 +22,16 @@ _LOCKS: Final = Path("/proc/locks")
 def log_directory(path: Path) -> Path:
     """Return a data directory's log directory, or ``path`` if it is one. Raises RaftKVError if it is neither."""
     try:
-        for one in (path / _LOG, path):
-            if one.is_dir() and any(one.glob("*" + SUFFIX)):
-                return one
+        for item in (path / _LOG, path):
+            if item.is_dir() and any(item.glob("*" + SUFFIX)):
+                return item
         what = "no segments of a log" if path.is_dir() else "no such directory"
     except OSError as error:
         raise RaftKVError(f"cannot read {path}: {error.strerror or error}") from error
     raise RaftKVError(f"{path}: {what}; give a node's data directory, or the directory log in it")
 
 
-def holder(data: Path) -> int | None:
+def lock_holder(data: Path) -> int | None:
     """Return the pid that holds a data directory's lock according to /proc/locks, or None if none is listed."""
     try:
         at = (data / _LOCK).stat()
@@ -39,13 +39,13 @@ def holder(data: Path) -> int | None:
     except OSError:
         return None
     for line in lines:
-        words = line.split()
-        if "FLOCK" in words and words[-3].endswith(f":{at.st_ino}"):
-            return int(words[-4]) if words[-4].isdigit() else None
+        columns = line.split()
+        if "FLOCK" in columns and columns[-3].endswith(f":{at.st_ino}"):
+            return int(columns[-4]) if columns[-4].isdigit() else None
     return None
 
 
-def listing(path: Path) -> dict[str, Any]:
+def describe_log(path: Path) -> dict[str, Any]:
     """Describe the log's files, its state and any corruption. Raises RaftKVError."""
     directory = log_directory(path)
     try:
@@ -55,7 +55,7 @@ def listing(path: Path) -> dict[str, Any]:
     state = view.state
     return {
         "directory": str(directory),
-        "in_use_by": holder(directory.parent),
+        "in_use_by": lock_holder(directory.parent),
         "moving": view.moving,
         "first_index": state.first_index if state else None,
         "last_index": state.last_index if state else None,
@@ -66,8 +66,8 @@ def listing(path: Path) -> dict[str, Any]:
         "tail_bytes": view.tail_bytes,
         "records": view.records,
         "damage": _damage(view),
-        "segments": [_segment(one) for one in view.segments],
-        "others": [{"name": one.name, "kind": one.kind, "bytes": one.size_bytes} for one in view.others],
+        "segments": [_segment(view) for view in view.segments],
+        "others": [{"name": file.name, "kind": file.kind, "bytes": file.size_bytes} for file in view.others],
     }
 
 
@@ -100,7 +100,7 @@ def _damage(view: LogView) -> list[dict[str, Any]]:
     return [{"file": path, "offset": offset, "reason": reason} for (path, offset), reason in found.items()]
 
 
-def dumped(path: Path, low: int, high: int | None, *, whole: bool) -> Iterator[dict[str, Any]]:
+def dump_records(path: Path, low: int, high: int | None, *, whole: bool) -> Iterator[dict[str, Any]]:
     """Yield each decoded record and each corrupt range, oldest first. Raises RaftKVError."""
     directory = log_directory(path)
     try:

@@ -19,7 +19,7 @@ from raftkv.protocol.replies import (
     BigNumber,
     ByProtocol,
     Coordinate,
-    Named,
+    NamedPairs,
     NilArray,
     Pairs,
     Push,
@@ -28,7 +28,7 @@ from raftkv.protocol.replies import (
     SetReply,
     Verbatim,
 )
-from raftkv.steps import STEP, steps
+from raftkv.util.chunking import CHUNK_SIZE, in_chunks
 
 _Encode: TypeAlias = Callable[[Any], bytes]
 
@@ -107,7 +107,7 @@ def _map3(value: dict[Any, Any]) -> bytes:
     return b"%%%d\r\n" % len(value) + encode_many(_flat(value.items()), 3)
 
 
-def _named3(value: Named) -> bytes:
+def _named3(value: NamedPairs) -> bytes:
     return b"%%%d\r\n" % len(value) + encode_many(_flat(value), 3)
 
 
@@ -134,7 +134,7 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
         Push: _array2,
         dict: _map2,
         Pairs: _pairs2,
-        Named: _array2,
+        NamedPairs: _array2,
         ByProtocol: lambda value: encode(value.resp2, 2),
         Verbatim: lambda value: _bulk(value.text),
     },
@@ -151,7 +151,7 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
         Push: _push3,
         dict: _map3,
         Pairs: _array3,
-        Named: _named3,
+        NamedPairs: _named3,
         ByProtocol: lambda value: encode(value.resp3, 3),
         Verbatim: _verbatim3,
         BigNumber: lambda value: b"(%b\r\n" % value,
@@ -179,8 +179,8 @@ def encode(value: Reply, proto: int) -> bytes:
 
 def encode_many(values: Sequence[Reply], proto: int) -> bytes:
     """Encode replies back to back. Bulk strings and OK, by far the most common replies, are handled inline."""
-    if len(values) > STEP:
-        return b"".join([encode_many(part, proto) for part in steps(values)])
+    if len(values) > CHUNK_SIZE:
+        return b"".join([encode_many(part, proto) for part in in_chunks(values)])
     table = _ENCODERS[proto]
     parts: list[bytes] = []
     for value in values:

@@ -127,7 +127,7 @@ class ReferenceParser:
             self._line = data[before:]
             self.buffered += size - start
         except ProtocolError as error:
-            self._break(error)
+            self._fail(error)
         return b""
 
     def authenticated(self) -> None:
@@ -149,9 +149,9 @@ class ReferenceParser:
             self._line += data
             self.buffered += len(data)
             if self.buffered > self.limits.query_buffer:
-                self._break(ProtocolError("query buffer limit exceeded"))
+                self._fail(ProtocolError("query buffer limit exceeded"))
 
-    def _break(self, error: ProtocolError) -> None:
+    def _fail(self, error: ProtocolError) -> None:
         self.error = error
         self.buffered = self._missing = 0
         self._arguments, self._value, self._line, self._bulk = [], bytearray(), b"", -1
@@ -164,9 +164,9 @@ class ReferenceParser:
         if self._bulk >= 0:
             return self._argument(data, pos)
         if self._missing:
-            end = self._whole_arguments(data, pos)
+            end = self._read_complete_arguments(data, pos)
             if end > pos:
-                return end, self._taken()
+                return end, self._take_command()
             if data[pos] != _DOLLAR:
                 found = data[pos : pos + 1].decode("utf-8", "surrogateescape")
                 raise ProtocolError(f"expected '$', got '{found}'")
@@ -175,7 +175,7 @@ class ReferenceParser:
             return self._array_header(data, pos), []
         return self._inline(data, pos)
 
-    def _whole_arguments(self, data: bytes, pos: int) -> int:
+    def _read_complete_arguments(self, data: bytes, pos: int) -> int:
         """Consume the complete arguments at ``pos`` and return the end position.
 
         This is a fast path for commands with many arguments. It leaves anything irregular to the general code.
@@ -197,7 +197,7 @@ class ReferenceParser:
         self._missing = missing
         return pos
 
-    def _taken(self) -> list[bytes]:
+    def _take_command(self) -> list[bytes]:
         """Return the current command if all its arguments have arrived, otherwise an empty list."""
         if self._missing:
             return []
@@ -249,7 +249,7 @@ class ReferenceParser:
             self._arguments.append(data[pos : pos + self._bulk])
         self._bulk = -1
         self._missing -= 1
-        return stop, self._taken()
+        return stop, self._take_command()
 
     def _inline(self, data: bytes, pos: int) -> tuple[int, list[bytes]]:
         end = data.find(b"\n", pos, pos + self.limits.line + 1)

@@ -16,7 +16,7 @@ Python             RESP2                                    RESP3
 ``SetReply``       array                                    set
 ``Push``           array                                    push
 ``Pairs``          flat array                               array of two-element arrays
-``Named``          array of two-element arrays              map
+``NamedPairs``          array of two-element arrays              map
 ``Verbatim``       bulk string                              verbatim string
 ``BigNumber``      bulk string                              big number
 ``ByProtocol``     its ``resp2``                            its ``resp3``
@@ -76,7 +76,7 @@ class Pairs(list[tuple[Any, Any]]):
         super().__init__(items)
 
 
-class Named(list[tuple[Any, Any]]):
+class NamedPairs(list[tuple[Any, Any]]):
     """Name and value pairs as XREAD returns them: nested pairs in RESP2, a map in RESP3. A name may repeat."""
 
 

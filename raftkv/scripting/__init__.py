@@ -4,7 +4,7 @@ caller provides.
 
 from raftkv.scripting.engine import Engine
 from raftkv.scripting.program import SEED, Program
-from raftkv.scripting.shebang import Head, head_of_library, head_of_script
+from raftkv.scripting.shebang import Shebang, parse_library_shebang, parse_script_shebang
 from raftkv.scripting.v3 import Engine as EngineV3
 
-__all__ = ["SEED", "Engine", "EngineV3", "Head", "Program", "head_of_library", "head_of_script"]
+__all__ = ["SEED", "Engine", "EngineV3", "Program", "Shebang", "parse_library_shebang", "parse_script_shebang"]

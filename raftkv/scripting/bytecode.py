@@ -34,8 +34,8 @@ _DATA: Final = 63
 _JUMPS: Final = frozenset({_JMP, _FORLOOP, _FORPREP})
 _KEEP_A: Final = frozenset({_SETGLOBAL, _SETUPVAL, _SETTABLE, _JMP, _EQ, _LT, _LE, _TEST, _SETLIST, _CLOSE, _DATA})
 _SET_ONLY_A: Final = frozenset({*range(_SETGLOBAL), _NEWTABLE, *range(_ADD, _CONCAT), _TESTSET, _CLOSURE}) - {_LOADNIL}
-_NEED_OPERAND_KINDS: Final = frozenset({_SETTABLE, _CONCAT, _LT, _LE})
-_GUARDED: Final = _NEED_OPERAND_KINDS | {_TAILCALL, _SETGLOBAL}
+_NEED_OPERAND_TYPES: Final = frozenset({_SETTABLE, _CONCAT, _LT, _LE})
+_GUARDED: Final = _NEED_OPERAND_TYPES | {_TAILCALL, _SETGLOBAL}
 _NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
@@ -129,18 +129,18 @@ class _Function:
     def _read_constants(self, dump: bytes, at: int) -> int:
         (count,) = _INT.unpack_from(dump, at)
         start = at = at + 4
-        self._kinds: list[int] = []
+        self._constant_types: list[int] = []
         self._nil: int | None = None
         """The operand that refers to the constant ``nil``."""
         for _ in range(count):
             if dump[at] == 0:
-                self._nil = _CONSTANT + len(self._kinds)
+                self._nil = _CONSTANT + len(self._constant_types)
             if dump[at] == 4:
                 (size,) = _SIZE.unpack_from(dump, at + 1)
-                self._kinds.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
+                self._constant_types.append(_SHORT_STRING if size <= _SHORT_BYTES else _OTHER)
                 at += 9 + size
             else:
-                self._kinds.append(_NUMBER if dump[at] == 3 else _OTHER)
+                self._constant_types.append(_NUMBER if dump[at] == 3 else _OTHER)
                 at += 9 if dump[at] == 3 else 1 + dump[at]
         self._constants = dump[start:at]
         return at
@@ -176,7 +176,7 @@ class _Function:
 
     # ------------------------------------------------------------ guards
     def _constant(self, name: bytes) -> int:
-        return self._added.setdefault(name, len(self._kinds) + len(self._added))
+        return self._added.setdefault(name, len(self._constant_types) + len(self._added))
 
     def _global(self, register: int, name: bytes) -> int:
         return _abx(_GETGLOBAL, register, self._constant(name))
@@ -189,7 +189,7 @@ class _Function:
         free = self._registers
         guard = [self._global(free, b"(zero)")]
         for at in range(0, len(operands), 2):
-            pair = [_abc(_MOVE, free + 2 + place, one) for place, one in enumerate(operands[at : at + 2])]
+            pair = [_abc(_MOVE, free + 2 + place, operand) for place, operand in enumerate(operands[at : at + 2])]
             guard += (_abc(_MOVE, free + 1, free), self._global(free, b"(concat)"), *pair)
             guard.append(_abc(_CALL, free, 2 + len(pair), 2))
         return guard
@@ -230,25 +230,25 @@ class _Function:
     def _operand_guard(self, op: int, word: int, known: dict[int, int]) -> list[int]:
         a, b, c = word >> 6 & 255, word >> 23, word >> 14 & 511
         if op == _CONCAT:
-            operands = [one for one in range(b, c + 1) if known.get(one) != _SHORT_STRING]
+            operands = [number for number in range(b, c + 1) if known.get(number) != _SHORT_STRING]
             return self._concat_guard(operands) if operands else []
         if op == _SETTABLE:
             if b >= _CONSTANT:
                 return []
             return ([] if b in known else self._key_guard(a, b)) + (self._removal_guard(a) if c == self._nil else [])
-        return [] if self._kind(b, known) or self._kind(c, known) else self._compare_guard(b, c)
+        return [] if self._operand_type(b, known) or self._operand_type(c, known) else self._compare_guard(b, c)
 
     # ------------------------------------------------------------ which operands need no guard
-    def _kind(self, operand: int, known: dict[int, int]) -> int:
-        return self._kinds[operand - _CONSTANT] if operand >= _CONSTANT else known.get(operand, _OTHER)
+    def _operand_type(self, operand: int, known: dict[int, int]) -> int:
+        return self._constant_types[operand - _CONSTANT] if operand >= _CONSTANT else known.get(operand, _OTHER)
 
-    def _result_kind(self, op: int, word: int, known: dict[int, int]) -> int:
+    def _result_type(self, op: int, word: int, known: dict[int, int]) -> int:
         if op == _LOADK:
-            return self._kinds[word >> 14]
+            return self._constant_types[word >> 14]
         if op == _MOVE:
-            return self._kind(word >> 23, known)
+            return self._operand_type(word >> 23, known)
         if _ADD <= op <= _POW:
-            both = self._kind(word >> 23, known) == self._kind(word >> 14 & 511, known) == _NUMBER
+            both = self._operand_type(word >> 23, known) == self._operand_type(word >> 14 & 511, known) == _NUMBER
             return _NUMBER if both else _OTHER
         return _NUMBER if op == _LEN else _OTHER
 
@@ -273,11 +273,11 @@ class _Function:
             if pc in targets:
                 loops.pop(pc, None)
                 known = dict.fromkeys(loops.values(), _NUMBER)
-            if op in _NEED_OPERAND_KINDS:
+            if op in _NEED_OPERAND_TYPES:
                 guards[pc] = self._operand_guard(op, word, known)
             a = word >> 6 & 255
             if op in _SET_ONLY_A:
-                kind = self._result_kind(op, word, known)
+                kind = self._result_type(op, word, known)
                 if kind and a not in self._captured:
                     known[a] = kind
                 else:
@@ -291,7 +291,7 @@ class _Function:
     # ------------------------------------------------------------ output
     def _insert_guards(self) -> None:
         code, ops = self._code, self._ops
-        guards = {} if _NEED_OPERAND_KINDS.isdisjoint(ops) else self._operand_guards()
+        guards = {} if _NEED_OPERAND_TYPES.isdisjoint(ops) else self._operand_guards()
         for pc, op in enumerate(ops):
             if op == _TAILCALL:
                 start, guard = self._tail_call_guard(pc)
@@ -328,7 +328,7 @@ class _Function:
             [
                 self._head,
                 struct.pack(f"<Bi{len(self._code)}I", self._registers, len(self._code), *self._code),
-                _INT.pack(len(self._kinds) + len(self._added)),
+                _INT.pack(len(self._constant_types) + len(self._added)),
                 self._constants,
                 *[b"\x04%b%b\0" % (_SIZE.pack(len(name) + 1), name) for name in self._added],
                 _INT.pack(len(self._children)),

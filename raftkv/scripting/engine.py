@@ -27,7 +27,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as OK_REPLY
 from raftkv.protocol.replies import Reply
 from raftkv.scripting.bytecode import instrument
-from raftkv.scripting.program import SEED, Call, Declaration, Log, May, Program
+from raftkv.scripting.program import SEED, AclCheck, Call, Declaration, Log, Program
 from raftkv.scripting.values import (
     CHARGE,
     ENDED,
@@ -35,7 +35,7 @@ from raftkv.scripting.values import (
     OK,
     ROW,
     c_string,
-    command_words,
+    command_args,
     error_reply,
     from_lua,
     measure,
@@ -69,17 +69,17 @@ _FILES: Final = (
     "run",
 )
 _COMPILED_MAX: Final = 1000
-_STACK_WORDS_MAX: Final = 200
+_STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
 
-_WORD_STEPS: Final = 80
+_ARG_STEPS: Final = 80
 _ITEM_STEPS: Final = 45
 _BYTES_PER_STEP: Final = 8
-_FREE_WORDS: Final = 3
+_FREE_ARGS: Final = 3
 _FREE_BYTES: Final = 128
 """Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
 _LONG_BYTES: Final = 1024
-_DEBT_MAX: Final = 10_000
+_PENDING_STEPS_MAX: Final = 10_000
 """Charges accumulate in Python up to this many steps and are then passed to Lua together."""
 _ITEM_BYTES: Final = 16
 
@@ -149,9 +149,9 @@ class _State:
 class Engine:
     """The script interpreter of cluster version 4. Each state machine has its own instance."""
 
-    def __init__(self, call: Call, may: May, log: Log) -> None:
+    def __init__(self, call: Call, acl_check: AclCheck, log: Log) -> None:
         self._call = call
-        self._may = may
+        self._acl_check = acl_check
         self._log = log
         self._shared: _State | None = None
         self._private: _State | None = None
@@ -162,8 +162,8 @@ class Engine:
         self._replay: deque[Reply] = deque()
         self._lines_logged = self._lines_to_skip = 0
         self._examining = False
-        self._debt = 0
-        self._taken: list[Any] = []
+        self._pending_steps = 0
+        self._buffered: list[Any] = []
         """Values that Lua sent in advance, because they are too many for one call."""
         self._resp = 2
         self._fault: BaseException | None = None
@@ -184,7 +184,7 @@ class Engine:
             raise row
         return [(name, flags.split(), text) for name, flags, text in zip(row[::3], row[1::3], row[2::3], strict=True)]
 
-    def run(self, program: Program, words: list[bytes], count: int) -> Reply:
+    def run(self, program: Program, args: list[bytes], count: int) -> Reply:
         """Run a script and return its reply, or the error that it raised. The first ``count`` arguments are keys.
 
         Raise CommandError if the script does not compile. Any other exception comes from a command or from this
@@ -192,34 +192,34 @@ class Engine:
         """
         self._recorded_bytes = self._lines_logged = 0
         try:
-            result = self._enter(self._shared or self._shared_state(), program, words, count)
+            result = self._enter(self._shared or self._shared_state(), program, args, count)
             if type(result) is bytes or (type(result) is int and result < 1 << 62):
                 return result
             if result == _RESTART:
-                result = self._restart(program, words, count)
+                result = self._restart(program, args, count)
             return self._reply(program, result)
         except CommandError:
             raise
         except BaseException:
             self._shared = None  # the exception may have left it in an inconsistent state
-            self._taken.clear()
+            self._buffered.clear()
             raise
         finally:
             self._recorded.clear()
 
     def charge(self, steps: int) -> None:
         """Add to the cost of the command that the script is running."""
-        self._debt += steps
+        self._pending_steps += steps
         if self._private is None:
             self._recorded.append(_Charge(steps))
 
     def _new_state(self, *, private: bool) -> _State:
         host: dict[bytes, Callable[..., Any]] = {
             b"call": self._command,
-            b"take": self._take,
-            b"call_taken": lambda: self._command(*self._pop_taken()),
-            b"may_taken": lambda: self._shielded(self._check_acl, self._pop_taken()),
-            b"log": lambda level, text: self._shielded(self._write_log, level, text),
+            b"take": self._buffer,
+            b"call_taken": lambda: self._command(*self._pop_buffered()),
+            b"may_taken": lambda: self._call_guarded(self._check_acl, self._pop_buffered()),
+            b"log": lambda level, text: self._call_guarded(self._write_log, level, text),
             b"seed": lambda: 0 if self._examining else self._command(SEED),
             b"set_resp": self._set_resp,
         }
@@ -230,32 +230,32 @@ class Engine:
             self._shared = self._new_state(private=False)
         return self._shared
 
-    def _enter(self, state: _State, program: Program, words: list[bytes], count: int) -> Any:
+    def _enter(self, state: _State, program: Program, args: list[bytes], count: int) -> Any:
         chunk = state.chunk(program)
-        self._resp, self._debt = 2, 0
-        size = sum(map(len, words))
+        self._resp, self._pending_steps = 2, 0
+        size = sum(map(len, args))
         if self._examining:
             result = state.examine(chunk)
-        elif len(words) <= _STACK_WORDS_MAX:
-            result = state.run(chunk, program.function, size, count, *words)
+        elif len(args) <= _STACK_ARGS_MAX:
+            result = state.run(chunk, program.function, size, count, *args)
         else:
-            keys, arguments = state.table(words[:count]), state.table(words[count:])
+            keys, arguments = state.table(args[:count]), state.table(args[count:])
             result = state.run_tables(chunk, program.function, size, keys, arguments)
         if self._fault is not None:
             fault, self._fault = self._fault, None
             raise fault
         return result
 
-    def _restart(self, program: Program, words: list[bytes], count: int) -> Any:
+    def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
         if self._shared_state().settle() > LIMITS.shared_kib // 2:
             self._shared = None  # the compiled scripts alone use too much memory
-        self._taken.clear()
+        self._buffered.clear()
         self._replay.extend(self._recorded)
         self._recorded.clear()
         self._lines_to_skip = self._lines_logged
         try:
             self._private = self._new_state(private=True)
-            return self._enter(self._private, program, words, count)
+            return self._enter(self._private, program, args, count)
         finally:
             self._private, self._lines_to_skip = None, 0
             self._replay.clear()
@@ -266,9 +266,9 @@ class Engine:
         kind = result[0]
         if kind == OK:
             return OK_REPLY
-        taken = self._pop_taken()
+        buffered = self._pop_buffered()
         if kind == ROW:
-            return from_lua(iter([*taken, *result[1:]]))
+            return from_lua(iter([*buffered, *result[1:]]))
         if kind == ERROR:
             _, text, source, line = result
             text = c_string(text)
@@ -291,16 +291,16 @@ class Engine:
             size = 0
             for value in values:
                 if type(value) is not bytes:
-                    words = command_words(values)
-                    size = sum(map(len, words))
+                    args = command_args(values)
+                    size = sum(map(len, args))
                     break
                 size += len(value)
             else:
-                words = list(values)
-            if size > _FREE_BYTES or not 0 < len(words) <= _FREE_WORDS:
-                self._charge_for(words, size)
-            reply = self._replayed() if self._replay else self._execute(words)
-            if self._debt < _DEBT_MAX:
+                args = list(values)
+            if size > _FREE_BYTES or not 0 < len(args) <= _FREE_ARGS:
+                self._charge_for(args, size)
+            reply = self._next_recorded_reply() if self._replay else self._execute(args)
+            if self._pending_steps < _PENDING_STEPS_MAX:
                 kind = type(reply)
                 if kind is int or (kind is bytes and len(reply) <= _FREE_BYTES):
                     return reply
@@ -315,29 +315,29 @@ class Engine:
             self._fault = error
             return b"host", ENDED
 
-    def _charge_for(self, words: Sequence[bytes], size: int) -> None:
-        if not words:
+    def _charge_for(self, args: Sequence[bytes], size: int) -> None:
+        if not args:
             raise CommandError("Please specify at least one argument for this redis lib call")
-        self._debt += len(words) * _WORD_STEPS + size // _BYTES_PER_STEP
+        self._pending_steps += len(args) * _ARG_STEPS + size // _BYTES_PER_STEP
 
-    def _execute(self, words: list[bytes]) -> Reply:
+    def _execute(self, args: list[bytes]) -> Reply:
         try:
-            reply = self._call(words)
+            reply = self._call(args)
         except CommandError as error:
             reply = CommandError(error.message, code=error.code)  # without the frames that its traceback holds
         if self._private is None:
             self._recorded.append(reply)
         return reply
 
-    def _replayed(self) -> Reply:
+    def _next_recorded_reply(self) -> Reply:
         while type(reply := self._replay.popleft()) is _Charge:
-            self._debt += reply
+            self._pending_steps += reply
         return reply
 
     def _deliver(self, reply: Reply) -> tuple[Any, ...]:
         """Charge for a reply, check it against the memory limits, and convert it to Lua values."""
         items, size = measure(reply)
-        self._debt += items * _ITEM_STEPS + size // _BYTES_PER_STEP
+        self._pending_steps += items * _ITEM_STEPS + size // _BYTES_PER_STEP
         memory = size + items * _ITEM_BYTES
         self._recorded_bytes += memory
         if self._private is None and self._recorded_bytes > LIMITS.shared_kib * 1024:
@@ -345,12 +345,12 @@ class Engine:
         if memory > LIMITS.private_kib * 1024:
             return b"memory", ENDED
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
-        if self._debt < _DEBT_MAX and size <= _LONG_BYTES:
+        if self._pending_steps < _PENDING_STEPS_MAX and size <= _LONG_BYTES:
             return values
-        debt, self._debt = self._debt, 0
-        return (debt, CHARGE, memory, *values)
+        steps, self._pending_steps = self._pending_steps, 0
+        return (steps, CHARGE, memory, *values)
 
-    def _shielded(self, function: Callable[..., Any], *arguments: Any) -> Any:
+    def _call_guarded(self, function: Callable[..., Any], *arguments: Any) -> Any:
         try:
             return function(*arguments)
         except CommandError as error:
@@ -360,13 +360,13 @@ class Engine:
             return b"host", ENDED
 
     def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
-        words = command_words(values)
-        self._charge_for(words, sum(map(len, words)))
-        allowed = self._may(words)
+        args = command_args(values)
+        self._charge_for(args, sum(map(len, args)))
+        allowed = self._acl_check(args)
         if allowed is None:
             raise CommandError("Invalid command passed to redis.acl_check_cmd()")
-        debt, self._debt = self._debt, 0
-        return debt, CHARGE, 0, bool(allowed)
+        steps, self._pending_steps = self._pending_steps, 0
+        return steps, CHARGE, 0, bool(allowed)
 
     def _write_log(self, level: int, text: bytes) -> None:
         if self._lines_to_skip:
@@ -375,12 +375,12 @@ class Engine:
             self._lines_logged += 1
             self._log(level, text)
 
-    def _take(self, *values: Any) -> None:
-        self._taken += values
+    def _buffer(self, *values: Any) -> None:
+        self._buffered += values
 
-    def _pop_taken(self) -> list[Any]:
-        taken, self._taken = self._taken, []
-        return taken
+    def _pop_buffered(self) -> list[Any]:
+        buffered, self._buffered = self._buffered, []
+        return buffered
 
     def _set_resp(self, version: int) -> None:
         self._resp = version

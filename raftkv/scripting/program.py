@@ -9,7 +9,7 @@ from raftkv.protocol.replies import Reply
 
 Call = Callable[[list[bytes]], Reply]
 """Runs a command for a script. An error is either raised or returned as a CommandError."""
-May = Callable[[list[bytes]], int | None]
+AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from raftkv.errors import CommandError
 
 
-class Head(NamedTuple):
+class Shebang(NamedTuple):
     """A script or library, split into the declarations of its ``#!`` line and its body."""
 
     engine: bytes
@@ -22,40 +22,40 @@ class Head(NamedTuple):
 FLAGS: Final = frozenset({b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"})
 
 
-def head_of_script(code: bytes) -> Head:
+def parse_script_shebang(code: bytes) -> Shebang:
     """Parse the source code passed to EVAL. Raise CommandError if the shebang is invalid."""
     if not code.startswith(b"#!"):
-        return Head(b"lua", None, None, code)
+        return Shebang(b"lua", None, None, code)
     line, separator, rest = code.partition(b"\n")
     if not separator:
         raise CommandError("Invalid script shebang")
-    engine, *words = line.split() or [b""]
+    engine, *options = line.split() or [b""]
     if engine != b"#!lua":
         raise CommandError(f"Unexpected engine in script shebang: {_text(engine)}")
     flags: set[bytes] = set()
-    for word in words:
+    for word in options:
         if not word.startswith(b"flags="):
             raise CommandError(f"Unknown lua shebang option: {_text(word)}")
         for flag in word[6:].split(b","):
             if flag and flag not in FLAGS:
                 raise CommandError(f"Unexpected flag in script shebang: {_text(flag)}")
             flags.add(flag)
-    return Head(b"lua", None, frozenset(flags - {b""}), b"\n" + rest)
+    return Shebang(b"lua", None, frozenset(flags - {b""}), b"\n" + rest)
 
 
 _NAME: Final = re.compile(rb"[A-Za-z0-9_]+\Z")
 
 
-def head_of_library(code: bytes) -> Head:
+def parse_library_shebang(code: bytes) -> Shebang:
     """Parse the source code passed to FUNCTION LOAD. Raise CommandError if the shebang is missing or invalid."""
     if not code.startswith(b"#!"):
         raise CommandError("Missing library metadata")
     line, separator, rest = code.partition(b"\n")
     if not separator:
         raise CommandError("Invalid library metadata")
-    engine, *words = line[2:].split() or [b""]
+    engine, *options = line[2:].split() or [b""]
     name = None
-    for word in words:
+    for word in options:
         if not word.lower().startswith(b"name="):
             raise CommandError(f"Invalid metadata value given: {_text(word)}")
         if name is not None:
@@ -69,7 +69,7 @@ def head_of_library(code: bytes) -> Head:
         )
     if engine.lower() != b"lua":
         raise CommandError(f"Engine '{_text(engine)}' not found")
-    return Head(engine, name, None, b"\n" + rest)
+    return Shebang(engine, name, None, b"\n" + rest)
 
 
 def _text(word: bytes) -> str:

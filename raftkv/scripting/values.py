@@ -17,7 +17,7 @@ from raftkv.protocol.replies import (
     BigNumber,
     ByProtocol,
     Coordinate,
-    Named,
+    NamedPairs,
     NilArray,
     Pairs,
     Reply,
@@ -53,8 +53,8 @@ def measure(reply: Reply) -> tuple[int, int]:
     if _ONLY_BYTES.issuperset(map(type, reply)):
         return _TABLE_ITEMS + len(reply), sum(map(len, reply))
     items, size = _TABLE_ITEMS, 0
-    for one in reply:
-        more_items, more_size = (1, len(one)) if type(one) is bytes else measure(one)
+    for item in reply:
+        more_items, more_size = (1, len(item)) if type(item) is bytes else measure(item)
         items += more_items + 1
         size += more_size
     return items, size
@@ -102,25 +102,25 @@ def _aggregate(reply: Any, resp: int, table: Table) -> Any:
     if resp == 2:
         if isinstance(reply, dict | Pairs):
             reply = list(chain.from_iterable(reply.items() if isinstance(reply, dict) else reply))
-    elif isinstance(reply, dict | Named):
+    elif isinstance(reply, dict | NamedPairs):
         pairs = reply.items() if isinstance(reply, dict) else reply
-        return table({b"map": table({_value(key, resp, table): _value(one, resp, table) for key, one in pairs})})
+        return table({b"map": table({_value(key, resp, table): _value(item, resp, table) for key, item in pairs})})
     elif isinstance(reply, SetReply):
-        return table({b"set": table({_value(one, resp, table): True for one in reply})})
+        return table({b"set": table({_value(item, resp, table): True for item in reply})})
     if _PLAIN.issuperset(map(type, reply)):
         return table(reply)
-    return table([_value(one, resp, table) for one in reply])
+    return table([_value(item, resp, table) for item in reply])
 
 
-def command_words(values: Sequence[Any]) -> list[bytes]:
+def command_args(values: Sequence[Any]) -> list[bytes]:
     """Convert the arguments of ``redis.call`` to bytes, formatting numbers as Redis does.
 
     Raise CommandError for a value that is neither a string nor a number.
     """
-    return [value if type(value) is bytes else _number_word(value) for value in values]
+    return [value if type(value) is bytes else _format_number(value) for value in values]
 
 
-def _number_word(value: Any) -> bytes:
+def _format_number(value: Any) -> bytes:
     if type(value) is int and -(10**17) < value < 10**17:
         return b"%d" % value
     if type(value) in {int, float}:
@@ -176,7 +176,7 @@ def _map(pairs: list[tuple[Reply, Reply]]) -> Reply:
     """Build a map reply. It is a dict unless keys are aggregates or collide after conversion, as 1.1 and 1.2 do."""
     if _KEY_TYPES.issuperset([type(key) for key, _ in pairs]) and len(found := dict(pairs)) == len(pairs):
         return found
-    return ByProtocol(list(chain.from_iterable(pairs)), Named(pairs))
+    return ByProtocol(list(chain.from_iterable(pairs)), NamedPairs(pairs))
 
 
 def c_string(text: bytes) -> bytes:

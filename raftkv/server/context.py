@@ -5,25 +5,25 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raftkv.clock import Clock
 from raftkv.commands.registry import Argv, Command
 from raftkv.config import Settings
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied, Replicator
-from raftkv.server.access import Guard, Registrar
-from raftkv.server.analytics import Survey
-from raftkv.server.clients import Accounting, Client, ClientRegistry
-from raftkv.server.disk import Archiver, Backups, DiskState, Integrity, Saves
-from raftkv.server.feed import Feed
-from raftkv.server.memory import Budget
+from raftkv.server.access import AccessControl, AclReplicator
+from raftkv.server.analytics import AnalyticsCollector
+from raftkv.server.blocking import BlockedClients
+from raftkv.server.client_state import Accounting, Client, ClientRegistry
+from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, SaveTracker
+from raftkv.server.memory import MemoryBudget
 from raftkv.server.pubsub import PubSub
-from raftkv.server.replicas import Replicas
+from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.telemetry import Metrics, ProcessUsage, Progress, Slowlog, Statistics
 from raftkv.server.tls import NodeTls
 from raftkv.server.tracking import Tracking
-from raftkv.server.waits import Waiters
-from raftkv.server.writes import Forwarder, Partings, PeerCalls
+from raftkv.server.watch import WatchService
+from raftkv.server.writes import Forwarder, MemberDrain, PeerCalls
 from raftkv.store.keyspace import Database
+from raftkv.util.clock import Clock
 
 if TYPE_CHECKING:
     from raftkv.server.eventual import EventualDatabases
@@ -42,21 +42,21 @@ class Node(Protocol):
 
     machine: StateMachine
     clients: ClientRegistry
-    guard: Guard
+    access: AccessControl
     """Authentication and ACL checks."""
-    registrar: Registrar
+    acl_replicator: AclReplicator
     """Replicates ACL changes."""
     metrics: Metrics
     slowlog: Slowlog
     account: Accounting
     """Command statistics, key sampling and MONITOR."""
-    survey: Survey
+    survey: AnalyticsCollector
     """Key access analytics across all members."""
     started: float
     """Clock.monotonic() at start."""
     run_id: str
     """40 hex digits, new at every start."""
-    saves: Saves
+    saves: SaveTracker
     """Snapshots of this node."""
     integrity: Integrity
     """Digest comparisons, state repair and bad values."""
@@ -66,30 +66,30 @@ class Node(Protocol):
     """Requests to peers other than forwarded writes."""
 
     @property
-    def waiters(self) -> Waiters:
+    def blocked_clients(self) -> BlockedClients:
         """This node's clients that are blocked in a blocking command."""
         ...
 
     @property
-    def disk(self) -> DiskState:
+    def disk(self) -> DiskStatus:
         """The disk that holds the data directory."""
         ...
 
-    memory: Budget
+    memory: MemoryBudget
     """Memory usage and the ``maxmemory`` limit."""
     backups: Backups
     """Snapshots that are being read by backups."""
     archiver: Archiver | None
     """None when the node archives nothing."""
-    replicas: Replicas
+    replicas: RedisReplicas
     """Redis replicas that replicate from this node."""
     pubsub: PubSub
     """Pub/sub subscriptions and delivery."""
-    feed: Feed
+    watch_service: WatchService
     """RAFT.WATCH subscriptions to key changes."""
     tracking: Tracking
     """Invalidation for client-side caching."""
-    partings: Partings
+    member_drain: MemberDrain
     """Drains members before they are removed."""
     eventual: EventualDatabases | None
     """None if no eventual database exists or is configured."""
@@ -102,7 +102,7 @@ class Node(Protocol):
         """Return the client-facing host:port of a member (this node included), or an empty string if unknown."""
         ...
 
-    def order_alarm(self, words: Argv, done: Applied) -> None:
+    def propose_alarm(self, args: Argv, done: Applied) -> None:
         """Commit an ALARM group (:mod:`raftkv.machine.alarms`) from any node. ``done`` receives what it changed."""
         ...
 
@@ -110,7 +110,7 @@ class Node(Protocol):
         """CLIENT PAUSE: hold commands back until ``clock.monotonic()`` reaches ``until`` (0: unpause)."""
         ...
 
-    def cut_off(self, peers: set[str], ms: int) -> None:
+    def partition_from(self, peers: set[str], ms: int) -> None:
         """FAULT: drop the links to these members for ``ms`` milliseconds (0: until the next call)."""
         ...
 
@@ -146,9 +146,9 @@ class ServerContext:
 
     def run(self, command: Command, argv: Argv) -> Any:
         """Run a server command and record it in the audit log. Return its reply, or an awaitable of the reply."""
-        return self.node.guard.trail.run(self.client, command, argv, lambda: command.function(self, argv))
+        return self.node.access.audit_log.run(self.client, command, argv, lambda: command.function(self, argv))
 
-    def numbered(self, database: bytes) -> bytes:
+    def resolve_database(self, database: bytes) -> bytes:
         """Translate a database name to its number. Return any other value unchanged."""
         number = self.node.settings.databases.get(database.decode(errors="replace"))
         return database if number is None else b"%d" % number

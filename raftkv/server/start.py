@@ -1,7 +1,7 @@
 """The lifecycle of a server process, from settings to shutdown.
 
 The HTTP and client ports start listening first, because recovery can be slow and clients need to see its progress. The
-log and snapshot are then loaded on a thread (:mod:`raftkv.server.disk.opening`), the node is built from them, and the
+log and snapshot are then loaded on a thread (:mod:`raftkv.server.disk.startup`), the node is built from them, and the
 ports are handed over to it.
 """
 
@@ -19,24 +19,24 @@ from typing import TYPE_CHECKING, Final
 
 import uvloop
 
-from persistence.directory import DataDirectory, explain
+from persistence.directory import DataDirectory, to_directory_error
 from persistence.errors import PersistenceError
-from raftkv.clock import Clock, SystemClock
 from raftkv.config import Settings
-from raftkv.config_values import listening_hosts, split_address
 from raftkv.errors import ConfigError, RaftKVError
-from raftkv.server.access import Guard, begin
-from raftkv.server.clients import ClientRegistry
-from raftkv.server.connections import Door
-from raftkv.server.disk import ANSWER_S, EXIT_DISK, Disk, is_disk_error, open_disk
-from raftkv.server.http import HttpServer, make_starting_app
+from raftkv.server.access import AccessControl, load_bootstrap_users
+from raftkv.server.client_state import ClientRegistry
+from raftkv.server.connections import ClientListener
+from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_error, open_disk
+from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
-from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, tell_progress
+from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
+from raftkv.util.clock import Clock, SystemClock
+from raftkv.util.setting_types import listening_hosts, split_address
 
 if TYPE_CHECKING:
-    from raftkv.server.api import Api
-    from raftkv.server.eventual import Saved
+    from raftkv.server.eventual import EventualStorage
+    from raftkv.server.http_api import Api
 
 EXIT_STOPPED: Final = 0
 EXIT_REFUSED: Final = 2
@@ -94,10 +94,10 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         loop.add_signal_handler(number, stop.set)
     clock = SystemClock()
     progress, metrics, clients = Progress(clock.monotonic), Metrics(), ClientRegistry()
-    guard, beginning = Guard(settings, clock, clients, metrics), begin(settings)
-    guard.adopt(beginning.known.users | beginning.founders)
+    guard, bootstrap_users = AccessControl(settings, clock, clients, metrics), load_bootstrap_users(settings)
+    guard.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
-    door = Door(settings, clients, metrics, progress, guard, tls.port("clients"))
+    listener = ClientListener(settings, clients, metrics, progress, guard, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
     # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(
@@ -105,25 +105,25 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     )
     watcher = asyncio.create_task(tls.watch())
     terminal = sys.stderr if sys.stderr.isatty() else None
-    teller = asyncio.create_task(tell_progress(progress, logs.get_logger("raftkv.server"), terminal))
+    reporter = asyncio.create_task(report_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
-        await door.listen()
+        await listener.listen()
         await http.start(make_starting_app(settings.node_id, progress))
         api = await _start_api(settings, api_server)
         found = await _recover(settings, directory, clock, metrics, progress, stop)
         if found is None:
             return EXIT_STOPPED
         return await _run_node(
-            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, beginning, tls),
-            door,
+            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, bootstrap_users, tls),
+            listener,
             http,
             api,
             stop,
         )
     finally:
-        teller.cancel()
+        reporter.cancel()
         watcher.cancel()
-        door.close()
+        listener.close()
         await http.stop()
         await api_server.stop()
 
@@ -131,7 +131,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
 async def _start_api(settings: Settings, server: HttpServer) -> Api | None:
     if not settings.api_listen:
         return None
-    from raftkv.server.api import Api
+    from raftkv.server.http_api import Api
 
     api = Api(settings)
     await server.start(api)
@@ -140,15 +140,15 @@ async def _start_api(settings: Settings, server: HttpServer) -> Api | None:
 
 def _open(
     settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress
-) -> tuple[Disk, Saved | None]:
+) -> tuple[RecoveredDisk, EventualStorage | None]:
     """Load the stored state of the linearizable and the eventual databases."""
     disk = open_disk(settings, directory, clock, metrics, progress)
     if not (settings.eventual or disk.machine.eventual or Path(directory.path, "eventual-log").exists()):
         return disk, None
     try:
-        from raftkv.server.eventual import open_saved
+        from raftkv.server.eventual import open_storage
 
-        return disk, open_saved(settings, directory.path, clock.wall_ms)
+        return disk, open_storage(settings, directory.path, clock.wall_ms)
     except BaseException:
         disk.log.close()
         raise
@@ -161,7 +161,7 @@ async def _recover(
     metrics: Metrics,
     progress: Progress,
     stop: asyncio.Event,
-) -> tuple[Disk, Saved | None] | None:
+) -> tuple[RecoveredDisk, EventualStorage | None] | None:
     """Run :func:`_open` on a thread. Return None if ``stop`` is set first."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.create_task(stop.wait())
@@ -183,23 +183,25 @@ async def _recover(
     return disk, eventual
 
 
-async def _run_node(node: ServerNode, door: Door, http: HttpServer, api: Api | None, stop: asyncio.Event) -> int:
+async def _run_node(
+    node: ServerNode, listener: ClientListener, http: HttpServer, api: Api | None, stop: asyncio.Event
+) -> int:
     """Serve until ``stop`` is set or the disk fails, and return the exit code."""
     asyncio.get_running_loop().set_exception_handler(node.on_loop_error)
     try:
-        await node.start(door, http)
+        await node.start(listener, http)
         if api is not None:
             api.node = node
         gc.collect()
         gc.freeze()
-        ends = [asyncio.ensure_future(one.wait()) for one in (stop, node.disk_failed)]
+        ends = [asyncio.ensure_future(item.wait()) for item in (stop, node.disk_failed)]
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        for one in ends:
-            one.cancel()
+        for end in ends:
+            end.cancel()
         if node.disk_failed.is_set():
-            await asyncio.sleep(ANSWER_S)
+            await asyncio.sleep(REPLY_GRACE_S)
     finally:
-        door.close()
+        listener.close()
         if api is not None:
             api.node = None
         await node.stop()
@@ -212,20 +214,20 @@ def _explain(settings: Settings, error: OSError) -> str:
         for name, address in (
             ("listen", settings.listen), ("peer_listen", settings.peer_listen), ("http_listen", settings.http_listen),
         )
-        if not _free(address)
+        if not _can_bind(address)
     ]  # fmt: skip
     if taken:
         return f"cannot listen on {', '.join(taken)}: in use by another process or not an address of this machine"
     if is_disk_error(error):
-        return str(explain(error, str(settings.data_dir)))
+        return str(to_directory_error(error, str(settings.data_dir)))
     return f"cannot start: {error}"
 
 
-def _free(address: str) -> bool:
+def _can_bind(address: str) -> bool:
     host, port = split_address(address)
     try:
-        for one in listening_hosts(host):
-            with socket.create_server((one, port), family=socket.AF_INET6 if ":" in one else socket.AF_INET):
+        for item in listening_hosts(host):
+            with socket.create_server((item, port), family=socket.AF_INET6 if ":" in item else socket.AF_INET):
                 pass
     except OSError:
         return False

@@ -15,14 +15,14 @@ from typing import Any, Final, Protocol
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
-from raftkv.server.clients import CHANNEL, Caching, Client, ClientRegistry
+from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, TrackingOptions
 from raftkv.server.telemetry import contain, containment
 
 INVALIDATE: Final = b"__redis__:invalidate"
 """The channel on which a RESP2 connection receives redirected invalidation messages."""
 KEYS_MAX: Final = 1_000_000
 """Maximum tracked keys. Beyond this, the oldest key is invalidated for its readers."""
-TOLD_MAX: Final = 10_000
+MAX_INVALIDATIONS: Final = 10_000
 """A client with more pending invalidations than this is told to flush its whole cache."""
 
 
@@ -48,7 +48,7 @@ class Tracking:
         """The keys to invalidate for each client at the end of this loop iteration; None means all keys."""
 
     # ------------------------------------------------------------ registration
-    def start(self, client: Client, options: Caching) -> None:
+    def start(self, client: Client, options: TrackingOptions) -> None:
         """Enable tracking, or add prefixes. Raises CommandError if the options conflict with the current mode."""
         if client.tracking is not None:
             _check_change(client.tracking, options)
@@ -64,8 +64,8 @@ class Tracking:
     def stop(self, client: Client) -> None:
         """Disable tracking for a client. Its table entries are removed lazily, as the keys change."""
         client.tracking = None
-        for mine in (self.clients, self._broadcast, self._pending):
-            mine.pop(client.id, None)
+        for table in (self.clients, self._broadcast, self._pending):
+            table.pop(client.id, None)
         if not self.clients:
             self._readers.clear()
             self._changes.listen(self, wanted=False)
@@ -81,17 +81,17 @@ class Tracking:
     def read_elsewhere(self, client: Client, keys: Iterable[bytes]) -> None:
         """Invalidate keys immediately, because they may already have changed since the client read them."""
         for key in keys:
-            self._forget(client.id, key)
+            self._invalidate(client.id, key)
 
     # ------------------------------------------------------------ invalidation
     def changed(self, _database: int, key: bytes) -> None:
         """Invalidate a key that a log entry has changed. As in Redis, the database is ignored."""
         try:
             for client in self._readers.pop(key, ()):
-                self._forget(client, key)
+                self._invalidate(client, key)
             for client, prefixes in self._broadcast.items():
                 if key.startswith(prefixes):
-                    self._forget(client, key)
+                    self._invalidate(client, key)
         except Exception as error:  # noqa: BLE001 -- must not reach apply, and no cache may miss the change
             containment.handle("listener", error)
             self.replaced()
@@ -101,24 +101,24 @@ class Tracking:
         self._readers.clear()
         for client in self.clients:
             with contain("listener", self.clients[client].close):
-                self._plan(client)
+                self._schedule(client)
                 self._pending[client] = None
 
-    def _forget(self, client: int, key: bytes) -> None:
+    def _invalidate(self, client: int, key: bytes) -> None:
         if client in self.clients:
-            self._plan(client)
+            self._schedule(client)
             keys = self._pending[client]
             if keys is not None:
                 keys[key] = None
-                if len(keys) > TOLD_MAX:
+                if len(keys) > MAX_INVALIDATIONS:
                     self._pending[client] = None
 
-    def _plan(self, client: int) -> None:
+    def _schedule(self, client: int) -> None:
         if not self._pending:
-            self._soon(self._tell)
+            self._soon(self._flush)
         self._pending.setdefault(client, {})
 
-    def _tell(self) -> None:
+    def _flush(self) -> None:
         pending, self._pending = self._pending, {}
         for number, keys in pending.items():
             client = self.clients[number]
@@ -133,7 +133,7 @@ class Tracking:
                 client.push(encode(Push([b"tracking-redir-broken", redirect]), 3))
         elif target.proto == 3:
             target.push(encode(Push([b"invalidate", keys]), 3))
-        elif redirect and INVALIDATE in target.listens(CHANNEL):
+        elif redirect and INVALIDATE in target.subscribed(CHANNEL):
             target.push(encode(Push([b"message", INVALIDATE, keys]), 2))
 
     # ------------------------------------------------------------ statistics
@@ -153,9 +153,9 @@ class Tracking:
         return len({prefix for prefixes in self._broadcast.values() for prefix in prefixes})
 
 
-def _check_change(now: Caching, wanted: Caching) -> None:
+def _check_change(current: TrackingOptions, wanted: TrackingOptions) -> None:
     again = "before disabling tracking for this client, and then re-enabling it with a different mode."
-    if now.broadcast != wanted.broadcast:
+    if current.broadcast != wanted.broadcast:
         raise CommandError(f"You can't switch BCAST mode on/off {again}")
-    if (now.opt_in, now.opt_out) != (wanted.opt_in, wanted.opt_out) and (wanted.opt_in or wanted.opt_out):
+    if (current.opt_in, current.opt_out) != (wanted.opt_in, wanted.opt_out) and (wanted.opt_in or wanted.opt_out):
         raise CommandError(f"You can't switch OPTIN/OPTOUT mode {again}")

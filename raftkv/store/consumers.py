@@ -7,7 +7,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
-from raftkv.store.parts import damaged, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
 
 _PENDING: Final = Struct(">QQI")
 """The data after the ID in a PEL row: delivery time, delivery count and consumer number."""
@@ -26,13 +26,13 @@ UNKNOWN: Final = -1
 """The value of a group's entries-read counter when it cannot be determined."""
 
 
-class Pending(NamedTuple):
+class PendingEntry(NamedTuple):
     """An entry that was delivered and not acknowledged."""
 
     entry_id: bytes
     consumer: Consumer
     delivered_ms: int
-    times: int
+    delivery_count: int
 
 
 class Consumer:
@@ -85,7 +85,7 @@ class Group:
         self.consumers[consumer.name] = self._by_number[consumer.number] = consumer
         return consumer
 
-    def in_order(self) -> list[Consumer]:
+    def sorted_consumers(self) -> list[Consumer]:
         """Return all consumers, sorted by name."""
         return [self.consumers[name] for name in sorted(self.consumers)]
 
@@ -107,29 +107,29 @@ class Group:
         """Return the first and last pending IDs, or None if nothing is pending."""
         return self._pending.edges()
 
-    def find(self, entry_id: bytes) -> Pending | None:
+    def find(self, entry_id: bytes) -> PendingEntry | None:
         """Return the pending entry with this ID, or None."""
         rest = self._pending.get(entry_id)
-        return None if rest is None else self._explained(entry_id, rest)
+        return None if rest is None else self._decode_row(entry_id, rest)
 
-    def _explained(self, entry_id: bytes, rest: bytes) -> Pending:
+    def _decode_row(self, entry_id: bytes, rest: bytes) -> PendingEntry:
         delivered_ms, times, number = _PENDING.unpack(rest)
-        return Pending(entry_id, self._by_number[number], delivered_ms, times)
+        return PendingEntry(entry_id, self._by_number[number], delivered_ms, times)
 
-    def pending(self, start: bytes = FIRST, consumer: Consumer | None = None) -> Iterator[Pending]:
+    def pending(self, start: bytes = FIRST, consumer: Consumer | None = None) -> Iterator[PendingEntry]:
         """Yield the pending entries from ID ``start`` on, optionally of one consumer. The group must not change
         meanwhile.
         """
         if consumer is None:
             for row in self._pending.rows(start):
-                yield self._explained(row[:ID_BYTES], row[ID_BYTES:])
+                yield self._decode_row(row[:ID_BYTES], row[ID_BYTES:])
             return
         for entry_id in consumer.pending.rows(start):
             found = self.find(entry_id)
             assert found is not None  # both sides are changed together
             yield found
 
-    def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, times: int) -> None:
+    def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:
         """Mark an entry as pending for ``consumer``, taking it from any previous owner."""
         before = self._pending.get(entry_id)
         if before is not None:
@@ -138,7 +138,7 @@ class Group:
                 self._by_number[number].pending.remove(entry_id)
         if before is None or number != consumer.number:
             consumer.pending.put(entry_id)
-        self._pending.put(entry_id, _PENDING.pack(delivered_ms, times, consumer.number))
+        self._pending.put(entry_id, _PENDING.pack(delivered_ms, delivery_count, consumer.number))
 
     def acknowledge(self, entry_id: bytes) -> bool:
         """Remove an entry from the PEL. Return False if it was not pending."""
@@ -150,15 +150,15 @@ class Group:
 
     def memory(self) -> int:
         """Return the approximate size of the group in bytes."""
-        consumers = sum([_CONSUMER_BYTES + len(one.name) for one in self.consumers.values()])
+        consumers = sum([_CONSUMER_BYTES + len(consumer.name) for consumer in self.consumers.values()])
         return _GROUP_BYTES + consumers + (_PENDING_BYTES + ID_BYTES) * len(self)
 
     # ------------------------------------------------------------ snapshots
     def pack(self) -> bytes:
         """Serialize the group for a snapshot."""
         parts = [_GROUP.pack(self.last_id, self.read % _U64), self._pending.packed()]
-        for one in self.consumers.values():
-            parts += (one.name, _CONSUMER.pack(one.number, one.seen_ms), one.pending.packed())
+        for consumer in self.consumers.values():
+            parts += (consumer.name, _CONSUMER.pack(consumer.number, consumer.seen_ms), consumer.pending.packed())
         return pack_parts(parts)
 
     @classmethod
@@ -166,10 +166,10 @@ class Group:
         """Deserialize the output of :meth:`pack`. Raises InvariantError or struct.error if the data is corrupt."""
         (head, pending, *rest), _ = unpack_parts(raw)
         last_id, read = _GROUP.unpack(head)
-        made = cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
+        group = cls(last_id, UNKNOWN if read == UNKNOWN % _U64 else read, pending)
         for name, numbers, ids in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
             number, seen_ms = _CONSUMER.unpack(numbers)
-            made._add(Consumer(name, number, seen_ms, ids))
-        if sum(len(one.pending) for one in made.consumers.values()) != len(made):
-            raise damaged("a consumer group has pending entries that belong to no consumer")
-        return made
+            group._add(Consumer(name, number, seen_ms, ids))
+        if sum(len(consumer.pending) for consumer in group.consumers.values()) != len(group):
+            raise corrupt_snapshot("a consumer group has pending entries that belong to no consumer")
+        return group

@@ -26,10 +26,10 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest, xxh3_128_hexdigest
 
 from raftkv.documents.indexes import definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue
-from raftkv.store.dump import without_references
+from raftkv.store.dump import copy_without_refcounts
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.kinds import kind_of
 from raftkv.store.slots import SLOTS
+from raftkv.store.value_types import value_type_of
 
 _LONG_BYTES: Final = 64 * 1024
 """Strings of at least this length are hashed separately, to avoid concatenating a slot into one huge copy."""
@@ -49,8 +49,8 @@ def _kind_and_payload(value: Any) -> tuple[int, bytes]:
     """Return a type number and a payload, which is a short string itself or a 16-byte digest of any other value."""
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (_LONG_STRING, xxh3_128_digest(value))
-    kind = kind_of(value)
-    return kind.number, _digest_parts(list(kind.digested(value)))
+    kind = value_type_of(value)
+    return kind.number, _digest_parts(list(kind.digest_parts(value)))
 
 
 # ------------------------------------------------------------------ one slot
@@ -101,7 +101,7 @@ def _expiry_bytes(database: Database, keys: list[bytes]) -> bytes:
 
 
 # ------------------------------------------------------------------ the state
-def _beside_keys(keyspace: Keyspace) -> bytes:
+def _non_key_digest(keyspace: Keyspace) -> bytes:
     """Return a digest of the scripts, functions and index definitions, or empty bytes if there are none."""
     found = keyspace.library.digest()
     for index, database in enumerate(keyspace.databases if keyspace.has_documents else ()):
@@ -136,7 +136,7 @@ class StateDigest:
             for slot in dirty:
                 cached[slot] = _tolerant_digest(database, database.bucket(slot))
             parts += [struct.pack("<B", index), _little_endian(cached)]
-        return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(self._keyspace)]))
+        return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
     def window(self, start: int, count: int) -> bytes:
         """Return a 16-byte digest of slots ``start .. start+count-1`` in all databases, bypassing the cache.
@@ -150,10 +150,10 @@ class StateDigest:
                 digests = array("Q", [_tolerant_digest(database, database.bucket(slot)) for slot in slots])
                 if any(digests):
                     parts += [struct.pack("<B", index), _little_endian(digests)]
-        return xxh3_128_digest(b"".join([*parts, _beside_keys(self._keyspace)]))
+        return xxh3_128_digest(b"".join([*parts, _non_key_digest(self._keyspace)]))
 
 
-def joined(windows: Iterable[bytes]) -> bytes:
+def combine_windows(windows: Iterable[bytes]) -> bytes:
     """Combine several :meth:`StateDigest.window` digests, in order, into one 16-byte digest."""
     return xxh3_128_digest(b"".join(windows))
 
@@ -163,13 +163,13 @@ def scan(keyspace: Keyspace, bad: list[BadValue]) -> bytes:
 
     This is meant for a forked child: it avoids copy-on-write of the pages that hold strings.
     """
-    parts = [_beside_keys(keyspace)]
+    parts = [_non_key_digest(keyspace)]
     for index, database in enumerate(keyspace.databases):
         if database.size or database.expires_count:
             failed: dict[bytes, Exception] = {}
             digests = array("Q", bytes(8 * SLOTS))
             for slot in database.used_slots():
-                digests[slot] = _tolerant_digest(database, without_references(database.bucket(slot)), failed)
+                digests[slot] = _tolerant_digest(database, copy_without_refcounts(database.bucket(slot)), failed)
             parts += [struct.pack("<Bqq", index, database.size, database.expires_count), _little_endian(digests)]
             bad += [BadValue.of(index, key, error) for key, error in failed.items()][: BAD_VALUES_MAX - len(bad)]
     return _digest_parts(parts)
@@ -191,4 +191,4 @@ def digest_of(keyspace: Keyspace) -> str:
             for slot in database.used_slots():
                 digests[slot] = slot_digest(database, slot)
             parts += [struct.pack("<B", index), _little_endian(digests)]
-    return xxh3_128_hexdigest(b"".join([*parts, _beside_keys(keyspace)]))
+    return xxh3_128_hexdigest(b"".join([*parts, _non_key_digest(keyspace)]))

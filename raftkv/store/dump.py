@@ -38,8 +38,8 @@ from xxhash import xxh3_64_intdigest
 from raftkv.documents.indexes import Collections, Definition, definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, CommandError, InvariantError
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
-from raftkv.store.kinds import BY_NUMBER, kind_of
-from raftkv.store.parts import cut, damaged, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
+from raftkv.store.value_types import BY_NUMBER, value_type_of
 
 VERSION: Final = 3
 """The newest format version. A dump uses 3 only if it may hold documents, and 2 if it may hold streams, so that older
@@ -90,7 +90,7 @@ def _bad_values(keyspace: Keyspace) -> Iterator[BadValue]:
         for key, value in database.items() if database.size else ():
             try:
                 len(value)
-                len(kind_of(value).pack(value))
+                len(value_type_of(value).pack(value))
                 struct.pack("<q", database.expiries.get(key, 0))
             except MemoryError:
                 raise
@@ -135,7 +135,7 @@ def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
     )
 
 
-class _Block:
+class _KeysFrame:
     """Accumulates the columns of one ``K`` frame."""
 
     def __init__(self, index: int) -> None:
@@ -153,7 +153,7 @@ class _Block:
         if set(map(type, values)) == {bytes}:
             self._kinds += bytes(len(values))
         else:
-            kinds = [kind_of(value) for value in values]
+            kinds = [value_type_of(value) for value in values]
             self._kinds += bytes([kind.number for kind in kinds])
             values = [kind.pack(value) for kind, value in zip(kinds, values, strict=True)]
             self._all_strings = False
@@ -198,9 +198,9 @@ def _little_endian(column: array[int]) -> bytes:
 
 
 def _key_bodies(index: int, database: Database) -> Iterator[bytes]:
-    block = _Block(index)
+    block = _KeysFrame(index)
     for slot in database.used_slots():
-        bucket = without_references(database.bucket(slot))
+        bucket = copy_without_refcounts(database.bucket(slot))
         keys, values = list(bucket), list(bucket.values())
         start = 0
         while start < len(keys):
@@ -210,12 +210,12 @@ def _key_bodies(index: int, database: Database) -> Iterator[bytes]:
             start = stop
             if block.full:
                 yield block.body()
-                block = _Block(index)
+                block = _KeysFrame(index)
     if not block.empty:
         yield block.body()
 
 
-def without_references(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
+def copy_without_refcounts(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
     """Copy a slot's dict without touching the reference count of any key or value. Return the dict itself if that is
     impossible.
 
@@ -262,12 +262,12 @@ END_BYTES: Final = _END.size
 """The number of trailing bytes of a dump that :func:`parse_end_frame` needs."""
 
 
-def ends_with(tail: bytes) -> tuple[int, int]:
+def parse_end_frame(tail: bytes) -> tuple[int, int]:
     """Return (key count, expiry count) from the last :data:`END_BYTES` bytes of a dump. Raises InvariantError if they
     are not an end frame.
     """
     if len(tail) != _END.size or tail[:1] != b"E":
-        raise damaged("it does not end with an end frame")
+        raise corrupt_snapshot("it does not end with an end frame")
     _, keys, expiries = _END.unpack(tail)
     return keys, expiries
 
@@ -290,19 +290,19 @@ def load(chunks: Iterable[bytes]) -> Keyspace:
 
     Raises InvariantError if the data is corrupt or truncated, or has an unknown version.
     """
-    loading = Loading()
+    loader = IncrementalLoader()
     for chunk in chunks:
-        loading.feed(chunk)
-    return loading.finish()
+        loader.feed(chunk)
+    return loader.finish()
 
 
-class Loading:
+class IncrementalLoader:
     """An incremental version of :func:`load`. Both methods may raise InvariantError, after which the loader is
     unusable.
     """
 
     def __init__(self) -> None:
-        self._loader = _Loader()
+        self._loader = _FrameLoader()
         self._buffer = bytearray()
 
     def feed(self, chunk: bytes) -> None:
@@ -313,14 +313,14 @@ class Loading:
         with _without_gc():
             for body in _frames(self._buffer):
                 try:
-                    self._loader.take(body)
+                    self._loader.load_frame(body)
                 except (struct.error, ValueError, IndexError, KeyError, CommandError) as error:
-                    raise damaged(f"a frame does not parse ({error})") from error
+                    raise corrupt_snapshot(f"a frame does not parse ({error})") from error
 
     def finish(self) -> Keyspace:
         """Return the loaded keyspace after the last chunk."""
         if self._buffer:
-            raise damaged("it ends inside a frame")
+            raise corrupt_snapshot("it ends inside a frame")
         return self._loader.finish()
 
 
@@ -330,20 +330,20 @@ def _frames(buffer: bytearray) -> Iterator[bytes]:
     while len(buffer) - at >= _FRAME.size:
         length, checksum = _FRAME.unpack_from(buffer, at)
         if length > _FRAME_BODY_MAX:
-            raise damaged(f"a frame of {length} bytes")
+            raise corrupt_snapshot(f"a frame of {length} bytes")
         start = at + _FRAME.size
         if len(buffer) - start < length:
             break
         with memoryview(buffer) as view:
             body = bytes(view[start : start + length])
         if xxh3_64_intdigest(body) != checksum:
-            raise damaged("a checksum does not match")
+            raise corrupt_snapshot("a checksum does not match")
         at = start + length
         yield body
     del buffer[:at]
 
 
-class _Loader:
+class _FrameLoader:
     """Builds a keyspace from frame bodies and rejects frames that are out of order."""
 
     def __init__(self) -> None:
@@ -351,11 +351,11 @@ class _Loader:
         self._expiries: list[dict[bytes, int]] = [{} for _ in range(DATABASES)]
         self._begun = self._ended = False
 
-    def take(self, body: bytes) -> None:
+    def load_frame(self, body: bytes) -> None:
         """Load the body of one frame."""
         kind = body[:1]
         if self._ended or (kind == b"H") is self._begun:
-            raise damaged("frames are out of order")
+            raise corrupt_snapshot("frames are out of order")
         if kind == b"H":
             self._header(body)
         elif kind == b"K":
@@ -367,20 +367,20 @@ class _Loader:
         elif kind == b"E":
             self._end(body)
         else:
-            raise damaged(f"a frame of unknown kind {kind!r}")
+            raise corrupt_snapshot(f"a frame of unknown kind {kind!r}")
 
     def finish(self) -> Keyspace:
         """Return the keyspace. Raises InvariantError if the end frame is missing."""
         if not self._ended:
-            raise damaged("it ends before the end frame")
+            raise corrupt_snapshot("it ends before the end frame")
         return self._keyspace
 
     def _header(self, body: bytes) -> None:
         if len(body) < _HEADER.size:
-            raise damaged("the header is short")
+            raise corrupt_snapshot("the header is short")
         _, magic, version, now_ms = _HEADER.unpack_from(body)
         if magic != _MAGIC:
-            raise damaged("it does not begin with a raftkv header")
+            raise corrupt_snapshot("it does not begin with a raftkv header")
         if not 1 <= version <= VERSION:
             raise InvariantError(
                 f"snapshot version {version} is unknown to this program, which reads versions 1 to {VERSION}: "
@@ -407,11 +407,11 @@ class _Loader:
             at += count
         key_lengths = struct.unpack_from(f"<{count}I", body, at)
         value_lengths = struct.unpack_from(f"<{count}Q", body, at + 4 * count)
-        keys, at = cut(body, key_lengths, at + 12 * count)
+        keys, at = split_by_lengths(body, key_lengths, at + 12 * count)
         values: list[Any]
-        values, at = cut(body, value_lengths, at)
+        values, at = split_by_lengths(body, value_lengths, at)
         if at != len(body) or sum(table[slots:]) != count:
-            raise damaged("a table of keys has a wrong size")
+            raise corrupt_snapshot("a table of keys has a wrong size")
         if has_kinds:
             values = [BY_NUMBER[kind].unpack(raw) for kind, raw in zip(kinds, values, strict=True)]
         database = self._keyspace.databases[index]
@@ -419,16 +419,16 @@ class _Loader:
         for slot, (start, stop) in zip(table[:slots], pairwise(ends), strict=True):
             database.restore(slot, zip(keys[start:stop], values[start:stop], strict=True))
         if database.collections is not None:
-            database.collections.note_each(keys, database.raw)
+            database.collections.update_keys(keys, database.raw)
 
     def _expiry(self, body: bytes) -> None:
         _, index, count = _EXPIRY.unpack_from(body)
         at = _EXPIRY.size
         lengths = struct.unpack_from(f"<{count}I", body, at)
         times = struct.unpack_from(f"<{count}q", body, at + 4 * count)
-        keys, at = cut(body, lengths, at + 12 * count)
+        keys, at = split_by_lengths(body, lengths, at + 12 * count)
         if at != len(body):
-            raise damaged("a table of expiries has a wrong size")
+            raise corrupt_snapshot("a table of expiries has a wrong size")
         self._expiries[index].update(zip(keys, times, strict=True))
 
     def _end(self, body: bytes) -> None:
@@ -436,6 +436,8 @@ class _Loader:
         databases = self._keyspace.databases
         for database, found in zip(databases, self._expiries, strict=True):
             database.restore_expiries(found)
-        if keys != sum(one.size for one in databases) or expiries != sum(one.expires_count for one in databases):
-            raise damaged("the number of keys is not what the end frame says")
+        if keys != sum(database.size for database in databases) or expiries != sum(
+            database.expires_count for database in databases
+        ):
+            raise corrupt_snapshot("the number of keys is not what the end frame says")
         self._ended = True

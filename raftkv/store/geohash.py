@@ -21,15 +21,15 @@ LATITUDES: Final = (-85.05112878, 85.05112878)
 """The latitude limits of a square Mercator map."""
 STEPS: Final = 26
 RADIUS_M: Final = 6372797.560856
-_HALF_ROUND_M: Final = 20037726.37
+_MERCATOR_MAX_M: Final = 20037726.37
 _RADIAN: Final = math.pi / 180.0
 _PARTS: Final = 1 << STEPS
-_DOUBT: Final = 1e-9
+_BOUNDARY_MARGIN: Final = 1e-9
 """The relative distance from a shape's boundary within which containment is decided with exact math."""
 _NEIGHBOURS: Final = ((0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1))
 """The (north, east) offsets of a cell and its neighbours, in search order."""
 
-_NOWHERE: Final = (math.nan,) * 4
+_NO_BOUNDS: Final = (math.nan,) * 4
 """NaN bounds, for which every comparison is false, so that no cell is excluded."""
 
 Function = Callable[[float], float]
@@ -54,7 +54,7 @@ class Sphere(NamedTuple):
         return 2.0 * RADIUS_M * self.asin(min(math.sqrt(a), 1.0))
 
 
-QUICK: Final = Sphere(math.sin, math.cos, math.asin)
+FAST: Final = Sphere(math.sin, math.cos, math.asin)
 """Uses the C library, whose last bit can vary between machines. For replies only."""
 EXACT: Final = Sphere(trigonometry.sin, trigonometry.cos, trigonometry.asin)
 """Uses deterministic trigonometry, for stored results, which must be the same on all replicas."""
@@ -106,15 +106,15 @@ class Cell(NamedTuple):
         )
 
 
-def cell_at(place: tuple[float, float], steps: int = STEPS, latitudes: tuple[float, float] = LATITUDES) -> Cell:
+def cell_at(location: tuple[float, float], steps: int = STEPS, latitudes: tuple[float, float] = LATITUDES) -> Cell:
     """Return the cell that contains a location."""
-    (longitude, latitude), (west, east), (south, north) = place, LONGITUDES, latitudes
+    (longitude, latitude), (west, east), (south, north) = location, LONGITUDES, latitudes
     row = (latitude - south) / (north - south) * (1 << steps)
     column = (longitude - west) / (east - west) * (1 << steps)
     return Cell(steps, int(row), int(column))
 
 
-def place_of(score: float) -> tuple[float, float]:
+def decode_score(score: float) -> tuple[float, float]:
     """Decode a score into the (longitude, latitude) of its cell's center. Any float is accepted and converted
     as in C.
     """
@@ -132,39 +132,40 @@ def place_of(score: float) -> tuple[float, float]:
 class Shape(NamedTuple):
     """A search area: a circle or an axis-aligned box around a center. Lengths are in units of ``unit`` metres."""
 
-    place: tuple[float, float]
+    center: tuple[float, float]
     unit: float
     width: float
     height: float
     """The height of the box. For a circle, both width and height are the radius."""
     circle: bool
 
-    def distance_to(self, place: tuple[float, float], sphere: Sphere) -> float | None:
+    def distance_to(self, location: tuple[float, float], sphere: Sphere) -> float | None:
         """Return a location's distance from the center in metres, or None if it is outside the shape."""
         if self.circle:
-            distance = sphere.distance(self.place, place)
+            distance = sphere.distance(self.center, location)
             return None if distance > self.width * self.unit else distance
-        (longitude, latitude), (_, theirs) = self.place, place
-        if RADIUS_M * abs(latitude * _RADIAN - theirs * _RADIAN) > self.height * self.unit / 2:
+        (longitude, latitude), (_, other_latitude) = self.center, location
+        if RADIUS_M * abs(latitude * _RADIAN - other_latitude * _RADIAN) > self.height * self.unit / 2:
             return None
-        if sphere.distance(place, (longitude, theirs)) > self.width * self.unit / 2:
+        if sphere.distance(location, (longitude, other_latitude)) > self.width * self.unit / 2:
             return None
-        return sphere.distance(self.place, place)
+        return sphere.distance(self.center, location)
 
-    def holds(self, place: tuple[float, float]) -> bool:
+    def contains(self, location: tuple[float, float]) -> bool:
         """Return whether a location is inside, identically on every machine. Exact math is used only near the
         boundary.
         """
         inner, outer = (
-            self._replace(width=self.width * scale, height=self.height * scale) for scale in (1 - _DOUBT, 1 + _DOUBT)
+            self._replace(width=self.width * scale, height=self.height * scale)
+            for scale in (1 - _BOUNDARY_MARGIN, 1 + _BOUNDARY_MARGIN)
         )
-        if inner.distance_to(place, QUICK) is not None:
+        if inner.distance_to(location, FAST) is not None:
             return True
-        return outer.distance_to(place, QUICK) is not None and self.distance_to(place, EXACT) is not None
+        return outer.distance_to(location, FAST) is not None and self.distance_to(location, EXACT) is not None
 
     def _bounds(self, sphere: Sphere) -> tuple[float, float, float, float]:
         """Return the bounding box as (west, south, east, north)."""
-        longitude, latitude = self.place
+        longitude, latitude = self.center
         height, width = (self.unit * (side if self.circle else side / 2) for side in (self.height, self.width))
         up = height / RADIUS_M / _RADIAN
         widest = latitude - up if latitude < 0 else latitude + up
@@ -178,25 +179,25 @@ class Shape(NamedTuple):
         if radius == 0:
             return STEPS
         steps = -1
-        while radius < _HALF_ROUND_M:
+        while radius < _MERCATOR_MAX_M:
             radius *= 2
             steps += 1
-        latitude = abs(self.place[1])
+        latitude = abs(self.center[1])
         return min(max(steps - (latitude > 66) - (latitude > 80), 1), STEPS)
 
     def cells(self, sphere: Sphere) -> Iterator[Cell]:
         """Yield the cells that may contain locations inside the shape."""
-        middle = cell_at(self.place, self._steps())
-        west, south, east, north = self._bounds(sphere) if middle.steps > 1 else _NOWHERE
+        middle = cell_at(self.center, self._steps())
+        west, south, east, north = self._bounds(sphere) if middle.steps > 1 else _NO_BOUNDS
         reach = [middle.neighbour(*way).borders for way in _NEIGHBOURS[1:5]]
         if middle.steps > 1 and (
             reach[0][3] < north or reach[1][1] > south or reach[2][2] < east or reach[3][0] > west
         ):
-            middle = cell_at(self.place, middle.steps - 1)
-        mine, before = middle.borders, None
+            middle = cell_at(self.center, middle.steps - 1)
+        center_borders, before = middle.borders, None
         for up, right in _NEIGHBOURS:
             useless = (
-                (up < 0 and mine[1] < south) or (up > 0 and mine[3] > north) or (right < 0 and mine[0] < west) or (right > 0 and mine[2] > east)
+                (up < 0 and center_borders[1] < south) or (up > 0 and center_borders[3] > north) or (right < 0 and center_borders[0] < west) or (right > 0 and center_borders[2] > east)
             )  # fmt: skip
             cell = middle.neighbour(up, right)
             if (useless and middle.steps >= 2) or cell == before:

@@ -119,10 +119,10 @@ def registers_of(value: bytes | bytearray) -> bytes:
 
 def merged(one: bytes, other: bytes) -> bytes:
     """Return the elementwise maximum of two register arrays, computed at once on the byte lanes of a big integer."""
-    mine, theirs = int.from_bytes(one, "little"), int.from_bytes(other, "little")
-    not_less = (mine | _HIGH_BITS) - theirs & _HIGH_BITS
+    left, right = int.from_bytes(one, "little"), int.from_bytes(other, "little")
+    not_less = (left | _HIGH_BITS) - right & _HIGH_BITS
     kept = not_less - (not_less >> 7)
-    return (theirs ^ (mine ^ theirs) & kept).to_bytes(REGISTERS, "little")
+    return (right ^ (left ^ right) & kept).to_bytes(REGISTERS, "little")
 
 
 # ------------------------------------------------------------------ counting
@@ -152,11 +152,11 @@ def _tau(x: float) -> float:
 
 def estimate(registers: bytes) -> int:
     """Estimate the number of distinct elements from the registers."""
-    often = [registers.count(length) for length in range(_HASH_BITS + 2)]
-    z = REGISTERS * _tau((REGISTERS - often[-1]) / REGISTERS)
-    for number in often[-2:0:-1]:
+    histogram = [registers.count(length) for length in range(_HASH_BITS + 2)]
+    z = REGISTERS * _tau((REGISTERS - histogram[-1]) / REGISTERS)
+    for number in histogram[-2:0:-1]:
         z = (z + number) * 0.5
-    z += REGISTERS * _sigma(often[0] / REGISTERS)
+    z += REGISTERS * _sigma(histogram[0] / REGISTERS)
     if not z:
         return -(1 << 63)  # all registers are saturated: this is infinity cast to a C integer
     found = _ALPHA * REGISTERS * REGISTERS / z
@@ -207,7 +207,7 @@ class Sketch:
         zeros = hashed >> 14 | 1 << _HASH_BITS
         return self._raise(hashed & REGISTERS - 1, (zeros & -zeros).bit_length())
 
-    def raise_all(self, registers: bytes) -> None:
+    def merge_registers(self, registers: bytes) -> None:
         """Raise each register to at least its value in ``registers``."""
         for number, length in enumerate(registers):
             if is_dense(self._bytes):
@@ -216,7 +216,7 @@ class Sketch:
             if length:
                 self._raise(number, length)
 
-    def become_dense(self) -> None:
+    def convert_to_dense(self) -> None:
         """Convert to the dense encoding. Raises CommandError if the registers are corrupt."""
         if not is_dense(self._bytes):
             self._bytes[HEADER_BYTES:] = _packed(registers_of(self._bytes))
@@ -228,7 +228,7 @@ class Sketch:
             changed = self._raise_sparse(register, length)
             if changed is not None:
                 return changed
-            self.become_dense()
+            self.convert_to_dense()
         at, shift = HEADER_BYTES + 6 * register // 8, 6 * register % 8
         pair = int.from_bytes(self._bytes[at : at + 2], "little")
         if pair >> shift & 63 >= length:
@@ -250,10 +250,10 @@ class Sketch:
         value, width, size = _run_at(data, at)
         if value >= length:
             return False
-        made = _run(value, register - first) + _run(length, 1) + _run(value, first + width - register - 1)
-        if len(made) > size and len(data) + len(made) - size > SPARSE_BYTES_MAX:
+        replacement = _run(value, register - first) + _run(length, 1) + _run(value, first + width - register - 1)
+        if len(replacement) > size and len(data) + len(replacement) - size > SPARSE_BYTES_MAX:
             return None
-        data[at : at + size] = made
+        data[at : at + size] = replacement
         self._join(before)
         return True
 

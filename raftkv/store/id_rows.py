@@ -13,7 +13,7 @@ ID_BYTES: Final = 16
 FIRST: Final = bytes(ID_BYTES)
 """The smallest possible ID."""
 CHUNK_ROWS: Final = 256
-_BEHIND: Final = b"\xff" * (ID_BYTES + 1)
+_AFTER_ID: Final = b"\xff" * (ID_BYTES + 1)
 """An ID suffix that sorts after every row with that ID and before the next ID."""
 
 
@@ -39,9 +39,9 @@ class IdRows:
     def copy(self) -> IdRows:
         return IdRows(self.width, self.packed())
 
-    def _place(self, entry_id: bytes) -> tuple[int, int, bool]:
+    def _locate(self, entry_id: bytes) -> tuple[int, int, bool]:
         """Return (chunk number, offset, found) for the row with this ID, or for its insertion point."""
-        number = max(bisect_right(self._chunks, entry_id + _BEHIND) - 1, 0)
+        number = max(bisect_right(self._chunks, entry_id + _AFTER_ID) - 1, 0)
         chunk, width = self._chunks[number], self.width
         low, high = 0, len(chunk) // width
         if high and chunk[-width : ID_BYTES - width or None] < entry_id:
@@ -57,15 +57,15 @@ class IdRows:
 
     def get(self, entry_id: bytes) -> bytes | None:
         """Return the data that follows the ID in its row, or None if there is no such row."""
-        number, at, found = self._place(entry_id)
+        number, at, found = self._locate(entry_id)
         return bytes(self._chunks[number][at + ID_BYTES : at + self.width]) if found else None
 
     def __contains__(self, entry_id: bytes) -> bool:
-        return self._place(entry_id)[2]
+        return self._locate(entry_id)[2]
 
     def put(self, entry_id: bytes, rest: bytes = b"") -> None:
         """Insert a row, or replace the data of the row with this ID."""
-        number, at, found = self._place(entry_id)
+        number, at, found = self._locate(entry_id)
         chunk = self._chunks[number]
         chunk[at : at + self.width * found] = entry_id + rest
         self._count += not found
@@ -77,7 +77,7 @@ class IdRows:
 
     def remove(self, entry_id: bytes) -> bool:
         """Remove a row; False if there is none."""
-        number, at, found = self._place(entry_id)
+        number, at, found = self._locate(entry_id)
         if found:
             chunk = self._chunks[number]
             del chunk[at : at + self.width]
@@ -88,7 +88,7 @@ class IdRows:
 
     def rows(self, start: bytes = FIRST) -> Iterator[bytes]:
         """Yield the rows from ID ``start`` on. The table must not change during iteration."""
-        number, at, _ = self._place(start)
+        number, at, _ = self._locate(start)
         while number < len(self._chunks):
             chunk = self._chunks[number]
             for begin in range(at, len(chunk), self.width):

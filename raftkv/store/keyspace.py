@@ -27,13 +27,13 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
 from raftkv.documents.document import Document
 from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import ExpiryIndex, Ledger, delete_keys, patch, run, run_each, weigh
-from raftkv.store.kinds import kind_of
+from raftkv.fast import ExpiryIndex, MemoryAccounting, delete_keys, patch, run, run_each, weigh
 from raftkv.store.library import Library
+from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES, sizer_of
 from raftkv.store.sets import IndexedSet
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.store.stream import Stream
-from raftkv.store.weights import KEY_BYTES, NOTE_BYTES, weight_of
+from raftkv.store.value_types import value_type_of
 from raftkv.store.zset import ZSet
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSe
 """A stored value: string, list, hash, set, sorted set, stream or JSON document."""
 
 DATABASES: Final = 16
-REPLIES_ENOUGH: Final = 64 * 1024
+FAST_REPLY_BYTES_MAX: Final = 64 * 1024
 """The reply size at which one :meth:`Database.run` call stops. A command with a longer reply is left to the general
 path.
 """
@@ -54,15 +54,15 @@ path.
 _NO_KEYS: Final[list[dict[bytes, Any]]] = [{}] * SLOTS
 """The shared empty slots that fast-path reads use for a database that has not allocated its own."""
 
-SLOTS_A_STEP: Final = 512
-"""The number of slots freed per step when a database is cleared (see :mod:`raftkv.steps`)."""
+SLOTS_PER_STEP: Final = 512
+"""The number of slots freed per step when a database is cleared (see :mod:`raftkv.util.chunking`)."""
 EXPIRIES_PER_SLOT: Final = 64
 """The number of expiry entries that cost as much to free as one slot."""
 
 
 def type_name(value: Value) -> str:
     """Return the name that TYPE reports for ``value``, which may be an instance of a subclass of a value type."""
-    return kind_of(value).name
+    return value_type_of(value).name
 
 
 def copy_value(value: Any) -> Any:
@@ -70,11 +70,11 @@ def copy_value(value: Any) -> Any:
     return value if type(value) is bytes else value.copy()
 
 
-def _empty_like(ledger: Ledger) -> Ledger:
-    made = Ledger(ledger.now_ms)
-    made.now_ms, made.by_frequency = ledger.now_ms, ledger.by_frequency
-    made.log_factor, made.decay_ms = ledger.log_factor, ledger.decay_ms
-    return made
+def _empty_like(ledger: MemoryAccounting) -> MemoryAccounting:
+    fresh = MemoryAccounting(ledger.now_ms)
+    fresh.now_ms, fresh.by_frequency = ledger.now_ms, ledger.by_frequency
+    fresh.log_factor, fresh.decay_ms = ledger.log_factor, ledger.decay_ms
+    return fresh
 
 
 class Database:
@@ -119,7 +119,7 @@ class Database:
         """
         self.collections: Collections | None = None
         """The JSON indexes, which are updated on every key change, or None if there are none."""
-        self.ledger: Ledger | None = None
+        self.ledger: MemoryAccounting | None = None
         """This node's accounting of key sizes and accesses (:mod:`raftkv.store.usage`), or None if it is disabled."""
 
     # ---------------------------------------------------------------- look-up
@@ -133,7 +133,7 @@ class Database:
         if value is not None and self._expires:
             at_ms = self._expires.get(key)
             if at_ms is not None and at_ms <= self._keyspace.now_ms:
-                self._keyspace.meet(at_ms)
+                self._keyspace.observe_expiry(at_ms)
                 return None
         if self.ledger is not None:
             self.ledger.use(key, self._keyspace.local)
@@ -158,15 +158,17 @@ class Database:
     def __contains__(self, key: bytes) -> bool:
         return self.peek(key) is not None
 
-    def run(self, data: Buffer, at: int, most: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
+    def run(self, data: Buffer, at: int, max_commands: int, proto: int, *, writes: bool) -> tuple[int, int, int, bytes]:
         """Execute up to ``max_commands`` encoded commands from offset ``at`` with :func:`raftkv.fast.run`.
 
         Execution stops at the first command that the fast path cannot handle. Returns (next offset, commands executed,
         nil replies, encoded replies).
         """
-        told: list[bytes] = []
-        at, done, grown, misses, replies = run(data, at, most, proto, *self._parts(told, writes=writes))
-        self._grown(grown, told)
+        changed_keys: list[bytes] = []
+        at, done, grown, misses, replies = run(
+            data, at, max_commands, proto, *self._fast_path_args(changed_keys, writes=writes)
+        )
+        self._after_fast_path(grown, changed_keys)
         return at, done, misses, replies
 
     def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
@@ -175,12 +177,12 @@ class Database:
 
         Execution stops at the first row that is not a single command that the fast path can handle.
         """
-        told: list[bytes] = []
-        replies, grown, misses = run_each(rows, proto, *self._parts(told, writes=writes))
-        self._grown(grown, told)
+        changed_keys: list[bytes] = []
+        replies, grown, misses = run_each(rows, proto, *self._fast_path_args(changed_keys, writes=writes))
+        self._after_fast_path(grown, changed_keys)
         return replies, misses
 
-    def _parts(self, told: list[bytes], *, writes: bool) -> tuple[Any, ...]:
+    def _fast_path_args(self, changed_keys: list[bytes], *, writes: bool) -> tuple[Any, ...]:
         """Return the database internals that :mod:`raftkv.fast` needs. ``changed_keys`` is filled only if a watch or
         index exists.
         """
@@ -188,17 +190,17 @@ class Database:
             self._allocate()
         return (
             self._buckets or _NO_KEYS, self._expires, self._by_deadline, self._dirty if writes else None,
-            None if self.watched is None and self.collections is None else told,
-            self._keyspace.now_ms, IndexedSet, ZSet, REPLIES_ENOUGH, self.eventual,
+            None if self.watched is None and self.collections is None else changed_keys,
+            self._keyspace.now_ms, IndexedSet, ZSet, FAST_REPLY_BYTES_MAX, self.eventual,
             self.awaited, self.ledger,
         )  # fmt: skip
 
-    def _grown(self, keys: int, told: list[bytes]) -> None:
-        self.size += keys
+    def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
+        self.size += size_delta
         if self.collections is not None:
-            self.collections.note_each(told, self.raw)
+            self.collections.update_keys(changed_keys, self.raw)
         if self.watched is not None:
-            for key in told:
+            for key in changed_keys:
                 self.watched(key)
 
     def raw(self, key: bytes) -> Any:
@@ -218,7 +220,7 @@ class Database:
             self.ledger.changed.add(key)
         self._dirty[key_slot(key)] = 1
         if self.collections is not None:
-            self.collections.note_each((key,), self.raw)
+            self.collections.update_keys((key,), self.raw)
         if self.watched is not None:
             self.watched(key)
         if self.awaited is not None and key in self.awaited:
@@ -239,7 +241,7 @@ class Database:
             self.ledger.stored(key, value)
         self._dirty[slot] = 1
         if self.collections is not None:
-            self.collections.note_each((key,), self.raw)
+            self.collections.update_keys((key,), self.raw)
         if key in self._expires:
             self._drop_deadline(key)
         if self.watched is not None:
@@ -284,9 +286,9 @@ class Database:
         """Remove many keys. Return the number that existed, including expired ones."""
         before = self.size
         if before:
-            told: list[bytes] = []
-            done, grown = delete_keys(keys, 0, *self._parts(told, writes=True))
-            self._grown(grown, told)
+            changed_keys: list[bytes] = []
+            done, grown = delete_keys(keys, 0, *self._fast_path_args(changed_keys, writes=True))
+            self._after_fast_path(grown, changed_keys)
             for key in keys[done:]:
                 self.delete(key)
         return before - self.size
@@ -313,7 +315,7 @@ class Database:
         at_ms = self._expires.get(key)
         if at_ms is None or at_ms > self._keyspace.now_ms:
             return at_ms
-        self._keyspace.meet(at_ms)
+        self._keyspace.observe_expiry(at_ms)
         return None
 
     def set_expiry(self, key: bytes, at_ms: int) -> None:
@@ -377,7 +379,7 @@ class Database:
         """The deadlines by key, in ms since the epoch. Callers must not modify this dict."""
         return self._expires
 
-    def draw_expiring(self, count: int, rng: Random) -> list[bytes]:
+    def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a random sample of ``count`` keys that have a TTL, possibly with repeats, or all of them if there are
         no more.
         """
@@ -390,13 +392,13 @@ class Database:
     @property
     def key_bytes(self) -> int:
         """The bookkeeping overhead per key in bytes."""
-        return KEY_BYTES if self.ledger is None else KEY_BYTES + NOTE_BYTES
+        return KEY_BYTES if self.ledger is None else KEY_BYTES + ACCOUNTING_BYTES
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
         """Return the bytes that a key and its value use in this process, excluding :attr:`key_bytes` (see
-        :mod:`raftkv.store.weights`).
+        :mod:`raftkv.store.memory`).
         """
-        return weigh((key,)) + weight_of(value).measure(value, samples)
+        return weigh((key,)) + sizer_of(value).measure(value, samples)
 
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
@@ -442,7 +444,7 @@ class Database:
         at_ms = self._expires.get(key)
         if at_ms is None or at_ms > self._keyspace.now_ms:
             return True
-        self._keyspace.meet(at_ms)
+        self._keyspace.observe_expiry(at_ms)
         return False
 
     def mark_all(self) -> None:
@@ -451,8 +453,8 @@ class Database:
         if self.watched is not None:
             for key in list(self.keys()):
                 self.watched(key)
-        for key, tell in sorted((self.awaited or {}).items()):  # a snapshot does not keep the order of this dict
-            tell(key)
+        for key, notify in sorted((self.awaited or {}).items()):  # a snapshot does not keep the order of this dict
+            notify(key)
 
     def clear(self) -> None:
         """Remove everything."""
@@ -460,10 +462,10 @@ class Database:
             return
         self.mark_all()
         ledger = None if self.ledger is None else _empty_like(self.ledger)
-        while self.release(SLOTS_A_STEP):
+        while self.release(SLOTS_PER_STEP):
             pass
         if self.collections is not None:
-            self.collections.empty()
+            self.collections.clear_entries()
         self._buckets = []
         self._expires = {}
         self._by_deadline = ExpiryIndex()
@@ -511,11 +513,11 @@ class Database:
 class Keyspace:
     """The sixteen databases, their shared clock, and the library of scripts and functions."""
 
-    __slots__ = ("databases", "has_documents", "has_streams", "library", "local", "met_ms", "now_ms")
+    __slots__ = ("databases", "has_documents", "has_streams", "library", "local", "now_ms", "observed_expiry_ms")
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self.met_ms = 0
+        self.observed_expiry_ms = 0
         """The latest passed deadline that a lookup has observed since this field was last reset to 0."""
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
@@ -534,17 +536,17 @@ class Keyspace:
             raise CommandError(msg)
         return self.databases[index]
 
-    def meet(self, at_ms: int) -> None:
+    def observe_expiry(self, at_ms: int) -> None:
         """Record that a lookup found an expired key with deadline ``at_ms``."""
-        self.met_ms = max(self.met_ms, at_ms)
+        self.observed_expiry_ms = max(self.observed_expiry_ms, at_ms)
 
     def expiring(self) -> list[Database]:
         """Return the databases in which some key has a TTL."""
-        return [one for one in self.databases if one._expires]
+        return [database for database in self.databases if database._expires]
 
     def overdue(self) -> list[Database]:
         """Return the databases that hold expired keys."""
-        return [one for one in self.databases if one._expires and one.due_keys(1)]
+        return [database for database in self.databases if database._expires and database.due_keys(1)]
 
     def swap(self, a: int, b: int) -> None:
         """Swap two databases (SWAPDB).

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from xxhash import xxh3_128_intdigest
 
-PASSING_MAX: Final = 10_000
+TRANSIENT_MAX: Final = 10_000
 """The maximum number of cached EVAL scripts. The oldest is evicted first."""
-PASSING_BYTES_MAX: Final = 64 * 1024 * 1024
+TRANSIENT_BYTES_MAX: Final = 64 * 1024 * 1024
 _SPAN: Final = 1 << 64
 _PAIR: Final = Struct("<QQ")
 
@@ -30,9 +30,9 @@ class Library:
 
     __slots__ = (
         "_functions_sum",
-        "_passing",
-        "_passing_bytes",
         "_sum",
+        "_transient",
+        "_transient_bytes",
         "functions",
         "runtimes",
         "scripts",
@@ -47,9 +47,9 @@ class Library:
         self.time_us = 0
         """The last time that TIME returned to a script. Replicated by :mod:`raftkv.machine.script_clock`."""
         self.runtimes: dict[bool, Any] = {}
-        """The interpreters and their compiled code (:func:`raftkv.commands.script_runs.runs_of`). Not replicated."""
-        self._passing: dict[bytes, None] = {}
-        self._passing_bytes = 0
+        """The interpreters and their compiled code (:func:`raftkv.commands.scripts.runtime.get_runtime`). Not replicated."""
+        self._transient: dict[bytes, None] = {}
+        self._transient_bytes = 0
         self._sum = self._functions_sum = 0
 
     def __bool__(self) -> bool:
@@ -57,34 +57,34 @@ class Library:
 
     def load(self, name: bytes, text: bytes) -> None:
         """Cache a script until the next SCRIPT FLUSH."""
-        if name in self._passing:
-            del self._passing[name]
-            self._passing_bytes -= len(text)
+        if name in self._transient:
+            del self._transient[name]
+            self._transient_bytes -= len(text)
             self._sum -= _number(name)
         elif name in self.scripts:
             return
         self.scripts[name] = text
         self._sum += 2 * _number(name)
 
-    def pass_by(self, name: bytes, text: bytes) -> None:
+    def cache_transient(self, name: bytes, text: bytes) -> None:
         """Cache a script that arrived through EVAL, evicting the oldest such scripts if the cache is full."""
         if name in self.scripts:
             return
         self.scripts[name] = text
-        self._passing[name] = None
-        self._passing_bytes += len(text)
+        self._transient[name] = None
+        self._transient_bytes += len(text)
         self._sum += _number(name)
-        while len(self._passing) > PASSING_MAX or self._passing_bytes > PASSING_BYTES_MAX:
-            oldest = next(iter(self._passing))
-            del self._passing[oldest]
-            self._passing_bytes -= len(self.scripts.pop(oldest))
+        while len(self._transient) > TRANSIENT_MAX or self._transient_bytes > TRANSIENT_BYTES_MAX:
+            oldest = next(iter(self._transient))
+            del self._transient[oldest]
+            self._transient_bytes -= len(self.scripts.pop(oldest))
             self._sum -= _number(oldest)
 
     def flush(self) -> None:
         """Remove all scripts. Function libraries are kept."""
         self.scripts.clear()
-        self._passing.clear()
-        self._passing_bytes = self._sum = 0
+        self._transient.clear()
+        self._transient_bytes = self._sum = 0
 
     def set_functions(self, functions: dict[bytes, bytes]) -> None:
         """Replace all function libraries."""
@@ -102,12 +102,12 @@ class Library:
         """Return the scripts as (name, source, is transient) and the function libraries as (name, source), for a
         snapshot.
         """
-        passing = self._passing
-        return [(name, text, name in passing) for name, text in self.scripts.items()], list(self.functions.items())
+        transient = self._transient
+        return [(name, text, name in transient) for name, text in self.scripts.items()], list(self.functions.items())
 
     def restore(self, scripts: Iterable[tuple[bytes, bytes, bool]], functions: Iterable[tuple[bytes, bytes]]) -> None:
         """Replace the contents with the output of :meth:`state`."""
         self.flush()
-        for name, text, passes in scripts:
-            (self.pass_by if passes else self.load)(name, text)
+        for name, text, is_transient in scripts:
+            (self.cache_transient if is_transient else self.load)(name, text)
         self.set_functions(dict(functions))

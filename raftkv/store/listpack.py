@@ -1,7 +1,7 @@
 """Encodes and measures listpacks, the format in which Redis stores small containers and stream nodes.
 
 Each element ends with its own length, so that a listpack can be traversed backwards. The decoder is
-:func:`raftkv.store.packed.listpack`.
+:func:`raftkv.store.rdb.encodings.listpack`.
 
 Source: https://github.com/antirez/listpack/blob/master/listpack.md
 """
@@ -19,15 +19,15 @@ _COUNT_UNKNOWN: Final = 0xFFFF
 _WIDTHS: Final = ((2, 0xF1), (3, 0xF2), (4, 0xF3), (8, 0xF4))
 
 
-def integer_in(word: bytes) -> int | None:
+def integer_in(text: bytes) -> int | None:
     """Return the integer that ``text`` spells if it is in canonical form and fits in 64 bits, or else None."""
-    if not 0 < len(word) <= _INTEGER_BYTES_MAX or not word[-1:].isdigit():
+    if not 0 < len(text) <= _INTEGER_BYTES_MAX or not text[-1:].isdigit():
         return None
     try:
-        number = int(word)
+        number = int(text)
     except ValueError:
         return None
-    return number if b"%d" % number == word and -(1 << 63) <= number < 1 << 63 else None
+    return number if b"%d" % number == text and -(1 << 63) <= number < 1 << 63 else None
 
 
 def _number(number: int) -> bytes:
@@ -47,7 +47,7 @@ def _string_head(size: int) -> bytes:
     return b"\xf0" + size.to_bytes(4, "little")
 
 
-def _back(size: int) -> bytes:
+def _backlen(size: int) -> bytes:
     """Encode an element's trailing length: seven bits per byte, with the high bit set on all bytes but the first."""
     limits = (127, 16382, 2097150, 268435454)
     count = next((count for count, limit in enumerate(limits, 1) if size <= limit), 5)
@@ -57,16 +57,16 @@ def _back(size: int) -> bytes:
 def integer(number: int) -> bytes:
     """Encode a 64-bit integer as a listpack element."""
     head = _number(number)
-    return head + _back(len(head))
+    return head + _backlen(len(head))
 
 
-def element(word: bytes) -> bytes:
+def element(text: bytes) -> bytes:
     """Encode a string as a listpack element, using the integer encoding if the string is a canonical integer."""
-    number = integer_in(word)
+    number = integer_in(text)
     if number is not None:
         return integer(number)
-    head = _string_head(len(word))
-    return head + word + _back(len(head) + len(word))
+    head = _string_head(len(text))
+    return head + text + _backlen(len(head) + len(text))
 
 
 def integer_bytes(number: int) -> int:
@@ -74,13 +74,13 @@ def integer_bytes(number: int) -> int:
     return 2 if 0 <= number < 1 << 7 else len(_number(number)) + 1
 
 
-def element_bytes(word: bytes) -> int:
+def element_bytes(text: bytes) -> int:
     """Return the size of :func:`element`'s result without building it."""
-    number = integer_in(word)
+    number = integer_in(text)
     if number is not None:
         return integer_bytes(number)
-    size = len(word) + len(_string_head(len(word)))
-    return size + len(_back(size))
+    size = len(text) + len(_string_head(len(text)))
+    return size + len(_backlen(size))
 
 
 def listpack(elements: Sequence[bytes]) -> bytes:

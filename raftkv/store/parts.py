@@ -9,7 +9,7 @@ from itertools import accumulate, pairwise
 from raftkv.errors import InvariantError
 
 
-def damaged(what: str) -> InvariantError:
+def corrupt_snapshot(what: str) -> InvariantError:
     """Return the error for corrupt snapshot data."""
     return InvariantError(f"snapshot data is damaged: {what}. Restore this node from a peer or an older snapshot")
 
@@ -23,15 +23,15 @@ def unpack_parts(raw: bytes) -> tuple[list[bytes], int]:
     """Deserialize the output of :func:`pack_parts`. Return the byte strings and the offset at which they end."""
     (count,) = struct.unpack_from("<I", raw)
     lengths = struct.unpack_from(f"<{count}I", raw, 4)
-    return cut(raw, lengths, 4 + 4 * count)
+    return split_by_lengths(raw, lengths, 4 + 4 * count)
 
 
-def cut(raw: bytes, lengths: Iterable[int], start: int) -> tuple[list[bytes], int]:
+def split_by_lengths(raw: bytes, lengths: Iterable[int], start: int) -> tuple[list[bytes], int]:
     """Split ``raw`` from ``start`` into slices of the given lengths. Return the slices and their end offset.
 
     Raises InvariantError if the lengths run past the end of ``raw``.
     """
     ends = list(accumulate(lengths, initial=start))
     if ends[-1] > len(raw):
-        raise damaged("lengths run over the end of a frame")
+        raise corrupt_snapshot("lengths run over the end of a frame")
     return [raw[a:b] for a, b in pairwise(ends)], ends[-1]

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import count, islice
 
-from raftkv.steps import STEP, unique
+from raftkv.util.chunking import CHUNK_SIZE, unique
 
 
 class IndexedSet:
@@ -30,23 +30,23 @@ class IndexedSet:
     @classmethod
     def from_members(cls, members: Iterable[bytes]) -> IndexedSet:
         """Create a set of ``members`` in their given order, keeping the first of any duplicates."""
-        made = cls()
-        made._members = list(unique(members))
-        numbered = zip(made._members, count(), strict=False)
-        for _ in range(0, len(made._members), STEP):
-            made._positions.update(islice(numbered, STEP))
-        return made
+        result = cls()
+        result._members = list(unique(members))
+        numbered = zip(result._members, count(), strict=False)
+        for _ in range(0, len(result._members), CHUNK_SIZE):
+            result._positions.update(islice(numbered, CHUNK_SIZE))
+        return result
 
-    def frame(self) -> list[object]:
+    def containers(self) -> list[object]:
         """Return the container objects of the set, excluding members and positions, for memory measurement."""
         return [self, self._members, self._positions]
 
     def copy(self) -> IndexedSet:
         """Return an independent set with the same members in the same order."""
-        made = IndexedSet()
-        made._members = self._members.copy()
-        made._positions = self._positions.copy()
-        return made
+        result = IndexedSet()
+        result._members = self._members.copy()
+        result._positions = self._positions.copy()
+        return result
 
     # ---------------------------------------------------------------- change
     def add(self, member: bytes) -> bool:

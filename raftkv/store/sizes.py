@@ -1,7 +1,7 @@
 """Deterministic value sizes, computed from lengths so that all replicas agree.
 
 Log entries depend on these numbers (:mod:`raftkv.machine.expiry`, :mod:`raftkv.machine.growth`), so changing one
-requires a new cluster version. :mod:`raftkv.store.weights` measures the actual memory use in this process.
+requires a new cluster version. :mod:`raftkv.store.memory` measures the actual memory use in this process.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.documents.document import Document
-from raftkv.store.kinds import kind_of
 from raftkv.store.stream import Stream
+from raftkv.store.value_types import value_type_of
 
 KEY_BYTES: Final = 160
 """The fixed overhead of a key, excluding its name and the contents of its value."""
@@ -47,7 +47,7 @@ def element_bytes(value: Any) -> int:
     """
     if not is_container(value):
         return 0
-    kind = kind_of(value).name
+    kind = value_type_of(value).name
     if kind == "stream":
         return int(value.memory())
     size = _ELEMENT_BYTES[kind] * len(value) + sum(map(len, value.scores if kind == "zset" else value))

@@ -30,7 +30,7 @@ from raftkv.fast import parse
 from raftkv.protocol.encoder import encode_command
 from raftkv.store import listpack
 from raftkv.store.consumers import UNKNOWN, Group
-from raftkv.store.parts import damaged, pack_parts, unpack_parts
+from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
 
 Id: TypeAlias = bytes
 Entry: TypeAlias = tuple[Id, list[bytes]]
@@ -57,7 +57,7 @@ _OWN_FIELDS: Final = 1 << 31
 _KEY: Final = itemgetter(0)
 _BLOCKS: Final = Struct("<I")
 _STREAM_BYTES: Final = 400
-_BLOCK_BYTES_BESIDE: Final = 260
+_BLOCK_OVERHEAD_BYTES: Final = 260
 """The object overhead of a block on a 64-bit machine. _STREAM_BYTES is the same for a stream."""
 
 
@@ -111,48 +111,48 @@ class Block(NamedTuple):
         """The newest ID appended to the block, even if that entry was deleted."""
         return bytes(self.rows[:16])
 
-    def full_for(self, words: Sequence[bytes]) -> bool:
+    def full_for(self, pairs: Sequence[bytes]) -> bool:
         """Return whether Redis would start a new node for an entry with these fields and values."""
         _, size, taken, _ = _HEAD.unpack_from(self.rows)
-        return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, words)) >= BLOCK_BYTES)
+        return bool(taken >= BLOCK_ENTRIES or size + sum(map(len, pairs)) >= BLOCK_BYTES)
 
-    def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
+    def append(self, entry_id: Id, pairs: Sequence[bytes], *, legacy: bool = False) -> None:
         """Append an entry to the block."""
-        own = tuple(words[::2]) != self.fields
-        self.data.extend(encode_command(words if own else words[1::2]))
+        own = tuple(pairs[::2]) != self.fields
+        self.data.extend(encode_command(pairs if own else pairs[1::2]))
         _, size, taken, gone = _HEAD.unpack_from(self.rows)
-        size += self._redis_bytes(entry_id, words, own=own, legacy=legacy)
+        size += self._redis_bytes(entry_id, pairs, own=own, legacy=legacy)
         _HEAD.pack_into(self.rows, 0, entry_id, size, taken + 1, gone)
         self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
 
-    def _redis_bytes(self, entry_id: Id, words: Sequence[bytes], *, own: bool, legacy: bool) -> int:
+    def _redis_bytes(self, entry_id: Id, pairs: Sequence[bytes], *, own: bool, legacy: bool) -> int:
         """Return an entry's size in a Redis listpack: flags, ID delta, fields and values, and element count."""
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
-        count = len(words) // 2
+        count = len(pairs) // 2
         numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
         if own:
             numbers.append(count)
         if legacy and ms - first_ms >= 1 << 63:
             del numbers[1:]
         return sum(map(listpack.integer_bytes, numbers)) + sum(
-            map(listpack.element_bytes, words if own else words[1::2])
+            map(listpack.element_bytes, pairs if own else pairs[1::2])
         )
 
-    def checked(self) -> int:
+    def validate(self) -> int:
         """Validate the block's sizes and return its number of entries. Raises InvariantError if the block is
         corrupt.
         """
         live = self.live
         if (
             len(self.rows) != _HEAD.size + live * _ROW.size
-            or self._begins(live) != len(self.data)
+            or self._data_offset(live) != len(self.data)
             or len(self.first) != 16
         ):
-            raise damaged("a block of a stream has a wrong size")
+            raise corrupt_snapshot("a block of a stream has a wrong size")
         return live
 
     # ------------------------------------------------------------ look-up
-    def place(self, entry_id: Id) -> int:
+    def count_below(self, entry_id: Id) -> int:
         """Return the number of entries whose ID is smaller than ``entry_id``."""
         rows, low, high = self.rows, 0, self.live
         if not high or rows[_HEAD.size : _HEAD.size + 16] >= entry_id:
@@ -168,17 +168,17 @@ class Block(NamedTuple):
                 high = middle
         return low
 
-    def id_at(self, place: int) -> Id:
-        at = _HEAD.size + place * _ROW.size
+    def id_at(self, position: int) -> Id:
+        at = _HEAD.size + position * _ROW.size
         return bytes(self.rows[at : at + 16])
 
-    def _begins(self, place: int) -> int:
+    def _data_offset(self, position: int) -> int:
         """Return the offset in ``data`` of the entry at ``position``, or the length of ``data`` for the position after
         the last entry.
         """
-        if not place:
+        if not position:
             return 0
-        end: int = _ROW.unpack_from(self.rows, _HEAD.size + (place - 1) * _ROW.size)[1]
+        end: int = _ROW.unpack_from(self.rows, _HEAD.size + (position - 1) * _ROW.size)[1]
         return end % _OWN_FIELDS - int(_HEAD.unpack_from(self.rows)[3])
 
     def entries(self, start: int, stop: int) -> list[Entry]:
@@ -186,36 +186,36 @@ class Block(NamedTuple):
         if start >= stop:
             return []
         size = len(self.data)
-        found, _ = parse(memoryview(self.data), self._begins(start), stop - start, size, size)
+        found, _ = parse(memoryview(self.data), self._data_offset(start), stop - start, size, size)
         rows = memoryview(self.rows)[_HEAD.size + start * _ROW.size : _HEAD.size + stop * _ROW.size]
         return [
-            (entry_id, words if end & _OWN_FIELDS else self._with_fields(words))
-            for (entry_id, end), words in zip(_ROW.iter_unpack(rows), found, strict=True)
+            (entry_id, pairs if end & _OWN_FIELDS else self._with_fields(pairs))
+            for (entry_id, end), pairs in zip(_ROW.iter_unpack(rows), found, strict=True)
         ]
 
     def _with_fields(self, values: list[bytes]) -> list[bytes]:
-        words = values * 2
-        words[::2], words[1::2] = self.fields, values
-        return words
+        pairs = values * 2
+        pairs[::2], pairs[1::2] = self.fields, values
+        return pairs
 
     # ------------------------------------------------------------ removal
     def cut_front(self, count: int) -> None:
         """Remove the first entries."""
-        size = self._begins(count)
+        size = self._data_offset(count)
         last, redis_bytes, taken, gone = _HEAD.unpack_from(self.rows)
         _HEAD.pack_into(self.rows, 0, last, redis_bytes, taken, gone + size)
         del self.data[:size]
         del self.rows[_HEAD.size : _HEAD.size + count * _ROW.size]
 
-    def remove(self, place: int) -> None:
+    def remove(self, position: int) -> None:
         """Remove one entry."""
-        if not place:
+        if not position:
             self.cut_front(1)
             return
-        start, end = self._begins(place), self._begins(place + 1)
+        start, end = self._data_offset(position), self._data_offset(position + 1)
         del self.data[start:end]
-        at = _HEAD.size + place * _ROW.size
-        later = [_ROW.pack(one, ends - end + start) for one, ends in _ROW.iter_unpack(self.rows[at + _ROW.size :])]
+        at = _HEAD.size + position * _ROW.size
+        later = [_ROW.pack(item, ends - end + start) for item, ends in _ROW.iter_unpack(self.rows[at + _ROW.size :])]
         self.rows[at:] = b"".join(later)
 
 
@@ -240,12 +240,12 @@ class Stream:
 
     def copy(self) -> Stream:
         """Return an independent stream with the same contents."""
-        made = Stream()
-        made.blocks = [block.copy() for block in self.blocks]
-        made._counts = self._counts.copy()
-        made.deleted_id = self.deleted_id
-        made.groups = {name: group.copy() for name, group in self.groups.items()}
-        return made
+        stream = Stream()
+        stream.blocks = [block.copy() for block in self.blocks]
+        stream._counts = self._counts.copy()
+        stream.deleted_id = self.deleted_id
+        stream.groups = {name: group.copy() for name, group in self.groups.items()}
+        return stream
 
     def __len__(self) -> int:
         return int(_COUNTS.unpack_from(self._counts)[1])
@@ -254,7 +254,7 @@ class Stream:
         for block in self.blocks:
             yield from block.entries(0, block.live)
 
-    def frame(self) -> list[object]:
+    def containers(self) -> list[object]:
         """Return the container objects of the stream, excluding blocks and groups, for memory measurement."""
         return [self, self.blocks, self._counts, self.groups]
 
@@ -262,7 +262,7 @@ class Stream:
         """Return the approximate size in bytes. It depends only on the contents, so it is the same on every replica."""
         blocks = sum([len(block.rows) + len(block.data) for block in self.blocks])
         groups = sum([group.memory() for group in self.groups.values()])
-        return _STREAM_BYTES + _BLOCK_BYTES_BESIDE * len(self.blocks) + blocks + groups
+        return _STREAM_BYTES + _BLOCK_OVERHEAD_BYTES * len(self.blocks) + blocks + groups
 
     def __eq__(self, other: object) -> bool:
         return self.pack() == other.pack() if isinstance(other, Stream) else NotImplemented
@@ -270,7 +270,7 @@ class Stream:
     __hash__ = None  # type: ignore[assignment]  # mutable, as dict is
 
     def __repr__(self) -> str:
-        return f"Stream({[(id_text(entry_id), words) for entry_id, words in self]!r})"
+        return f"Stream({[(id_text(entry_id), pairs) for entry_id, pairs in self]!r})"
 
     # ------------------------------------------------------------ snapshots
     def pack(self) -> bytes:
@@ -292,20 +292,20 @@ class Stream:
         corrupt.
         """
         (head, count, *rest), _ = unpack_parts(raw)
-        made = cls()
-        made._counts[:], made.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
+        stream = cls()
+        stream._counts[:], stream.deleted_id = head[: _COUNTS.size], head[_COUNTS.size :]
         end = 4 * _BLOCKS.unpack(count)[0]
         fields: tuple[bytes, ...] = ()
         for first, names, rows, data in zip(*(rest[at:end:4] for at in range(4)), strict=True):
             fields = tuple(unpack_parts(names)[0]) if names else fields
-            made.blocks.append(Block(first, fields, bytearray(rows), bytearray(data)))
+            stream.blocks.append(Block(first, fields, bytearray(rows), bytearray(data)))
         for name, group in zip(rest[end::2], rest[end + 1 :: 2], strict=True):
-            made.groups[name] = Group.unpack(group)
-        if len(head) != _COUNTS.size + len(ID_MIN) or sum(block.checked() for block in made.blocks) != len(made):
-            raise damaged("a stream's entries do not match its declared length")
-        return made
+            stream.groups[name] = Group.unpack(group)
+        if len(head) != _COUNTS.size + len(ID_MIN) or sum(block.validate() for block in stream.blocks) != len(stream):
+            raise corrupt_snapshot("a stream's entries do not match its declared length")
+        return stream
 
-    def digested(self) -> Iterator[bytes]:
+    def digest_parts(self) -> Iterator[bytes]:
         """Yield the byte strings that represent the stream in digests. Blocks are hashed separately, since a stream may
         be gigabytes.
         """
@@ -371,37 +371,37 @@ class Stream:
         return UNKNOWN
 
     # ------------------------------------------------------------ change
-    def append(self, entry_id: Id, words: Sequence[bytes], *, legacy: bool = False) -> None:
+    def append(self, entry_id: Id, pairs: Sequence[bytes], *, legacy: bool = False) -> None:
         """Append an entry, whose ID must be greater than :attr:`last_id`.
 
         ``legacy`` reproduces a bug of cluster versions before 4 that affects block boundaries: the size of an entry is
         undercounted if its ID is 2**63 ms or more after the block's first ID.
         """
-        blocks, fields = self.blocks, tuple(words[::2])
+        blocks, fields = self.blocks, tuple(pairs[::2])
         if not blocks:
             blocks.append(Block.begin(entry_id, fields))
-        elif blocks[-1].full_for(words):
+        elif blocks[-1].full_for(pairs):
             before = blocks[-1] = blocks[-1].copy()  # copying drops the spare capacity
             blocks.append(Block.begin(entry_id, before.fields if fields == before.fields else fields))
-        blocks[-1].append(entry_id, words, legacy=legacy)
+        blocks[-1].append(entry_id, pairs, legacy=legacy)
         _, length, added = _COUNTS.unpack_from(self._counts)
         _COUNTS.pack_into(self._counts, 0, entry_id, length + 1, added + 1)
 
     def delete(self, entry_id: Id) -> bool:
         """Remove an entry; False if it was not there."""
-        number = self._number(entry_id)
+        number = self._block_index(entry_id)
         block = self.blocks[number] if self.blocks else None
-        place = block.place(entry_id) if block is not None else 0
-        if block is None or place == block.live or block.id_at(place) != entry_id:
+        position = block.count_below(entry_id) if block is not None else 0
+        if block is None or position == block.live or block.id_at(position) != entry_id:
             return False
-        block.remove(place)
+        block.remove(position)
         if not block.live:
             del self.blocks[number]
         self._grow(-1)
         self.deleted_id = max(self.deleted_id, entry_id)
         return True
 
-    def trim_to_length(self, most: int, limit: int | None = None) -> int:
+    def trim_to_length(self, max_length: int, limit: int | None = None) -> int:
         """Remove the oldest entries until ``max_length`` remain. Return the number removed.
 
         With a ``limit``, only whole blocks are removed, so a few extra entries may remain, and at most ``limit``
@@ -409,11 +409,15 @@ class Stream:
         """
         left, gone = len(self), 0
         for block in self.blocks:
-            if left - block.live < most or left <= most or (limit and len(self) - left + block.live > limit):
+            if (
+                left - block.live < max_length
+                or left <= max_length
+                or (limit and len(self) - left + block.live > limit)
+            ):
                 break
             left -= block.live
             gone += 1
-        return self._trim(gone, max(left - most, 0) if limit is None else 0)
+        return self._trim(gone, max(left - max_length, 0) if limit is None else 0)
 
     def trim_below(self, entry_id: Id, limit: int | None = None) -> int:
         """Remove the entries with IDs below ``entry_id``. ``limit`` and the result are as in :meth:`trim_to_length`."""
@@ -424,7 +428,7 @@ class Stream:
             removed += block.live
             gone += 1
         exact = limit is None and gone < len(self.blocks)
-        return self._trim(gone, self.blocks[gone].place(entry_id) if exact else 0)
+        return self._trim(gone, self.blocks[gone].count_below(entry_id) if exact else 0)
 
     def _trim(self, blocks: int, entries: int) -> int:
         """Remove the first blocks, and then the first entries of the next one."""
@@ -436,7 +440,7 @@ class Stream:
         return removed
 
     # ------------------------------------------------------------ look-up
-    def _number(self, entry_id: Id) -> int:
+    def _block_index(self, entry_id: Id) -> int:
         """Return the index of the block that would contain ``entry_id``, or 0 if the ID precedes all blocks."""
         return max(bisect_right(self.blocks, entry_id, key=_KEY) - 1, 0)
 
@@ -448,9 +452,9 @@ class Stream:
     def __contains__(self, entry_id: Id) -> bool:
         if not self.blocks:
             return False
-        block = self.blocks[self._number(entry_id)]
-        place = block.place(entry_id)
-        return place < block.live and block.id_at(place) == entry_id
+        block = self.blocks[self._block_index(entry_id)]
+        position = block.count_below(entry_id)
+        return position < block.live and block.id_at(position) == entry_id
 
     def between(self, low: Id, high: Id, count: int | None = None, *, reverse: bool = False) -> list[Entry]:
         """Return up to ``count`` entries with IDs from ``low`` to ``high`` inclusive, newest first if ``reverse`` is
@@ -460,12 +464,12 @@ class Stream:
         if low > high or not blocks:
             return found
         left = len(self) if count is None else count
-        number, step = (self._number(high), -1) if reverse else (self._number(low), 1)
+        number, step = (self._block_index(high), -1) if reverse else (self._block_index(low), 1)
         while 0 <= number < len(blocks) and left > 0:
             block = blocks[number]
             if block.last < low if reverse else block.first > high:
                 break
-            start, stop = block.place(low), block.place(high) if high < block.last else block.live
+            start, stop = block.count_below(low), block.count_below(high) if high < block.last else block.live
             stop += stop < block.live and block.id_at(stop) == high
             part = (
                 block.entries(max(start, stop - left), stop)[::-1]

@@ -1,6 +1,6 @@
 """Tracks the memory use of a database incrementally as commands change it.
 
-The database's ``Ledger`` knows the exact size of strings and records which other values have changed. Those values are
+The database's ``MemoryAccounting`` knows the exact size of strings and records which other values have changed. Those values are
 measured in full, never by sampling: one large sampled element could inflate a list's size a thousandfold and cause all
 other keys to be evicted. A large value that changed only slightly is queued for remeasurement, and meanwhile its size
 is scaled by its element count.
@@ -11,33 +11,33 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Any, Final
 
-from raftkv.fast import Ledger
+from raftkv.fast import MemoryAccounting
 from raftkv.store.keyspace import Database
+from raftkv.store.memory import DEADLINE_BYTES, sizer_of
 from raftkv.store.slots import SLOTS
-from raftkv.store.weights import DEADLINE_BYTES, weight_of
 
-FEW: Final = 64
+SMALL_ELEMENTS_MAX: Final = 64
 """Values with at most this many elements are remeasured after every change."""
 DRIFT: Final = 8
 """A larger value is remeasured immediately once its element count has changed by 1 / DRIFT."""
 CREDIT_MAX: Final = 100_000
 
 
-class Usage:
-    """Tracks one database's memory use through a ``Ledger``. It becomes stale when the database's ledger is replaced,
+class MemoryUsage:
+    """Tracks one database's memory use through a ``MemoryAccounting``. It becomes stale when the database's ledger is replaced,
     as by FLUSHDB.
     """
 
     def __init__(self, database: Database, seed: int) -> None:
         self.database = database
-        self.ledger = database.ledger = Ledger(seed) if database.ledger is None else database.ledger
-        self.doomed: set[bytes] = set()
+        self.ledger = database.ledger = MemoryAccounting(seed) if database.ledger is None else database.ledger
+        self.evicting: set[bytes] = set()
         """The keys whose eviction is in flight."""
         self._slot = 0 if len(self.ledger) < database.size else SLOTS
         """The next slot whose existing keys still have to be added to the ledger."""
         self._large: dict[bytes, tuple[int, int]] = {}
         """The (element count, size in bytes) of each large value when it was last measured."""
-        self._waiting: OrderedDict[bytes, None] = OrderedDict()
+        self._remeasure_queue: OrderedDict[bytes, None] = OrderedDict()
         self._credit = 0
 
     @property
@@ -72,7 +72,7 @@ class Usage:
             keys -= len(bucket)
             self._slot += 1
 
-    def settle(self, effort: int) -> None:
+    def update_sizes(self, effort: int) -> None:
         """Account for changed values, then remeasure queued large values at an average of ``effort`` elements
         per call.
         """
@@ -81,24 +81,24 @@ class Usage:
             value, known = raw(key), self._large.get(key)
             if known is not None:
                 elements, size = known
-                is_same = value is not None and weight_of(value).walks and ledger.row(key)[0]
+                is_same = value is not None and sizer_of(value).is_linear and ledger.row(key)[0]
                 if is_same and abs(len(value) - elements) * DRIFT < elements:
                     ledger.resize(key, size * len(value) // elements)
-                    self._waiting[key] = None
+                    self._remeasure_queue[key] = None
                     continue
                 del self._large[key]
-                self._waiting.pop(key, None)
+                self._remeasure_queue.pop(key, None)
             if value is not None:
-                self._weigh(key, value)
+                self._measure(key, value)
         ledger.changed.clear()
         self._credit = min(self._credit + effort, CREDIT_MAX)
-        while self._waiting and self._credit > 0:
-            key, _ = self._waiting.popitem(last=False)
+        while self._remeasure_queue and self._credit > 0:
+            key, _ = self._remeasure_queue.popitem(last=False)
             self._credit -= self._large.pop(key)[0]
-            self._weigh(key, raw(key))
+            self._measure(key, raw(key))
 
-    def _weigh(self, key: bytes, value: Any) -> None:
+    def _measure(self, key: bytes, value: Any) -> None:
         size = self.database.weigh(key, value)
         self.ledger.resize(key, size)
-        if weight_of(value).walks and len(value) > FEW:
+        if sizer_of(value).is_linear and len(value) > SMALL_ELEMENTS_MAX:
             self._large[key] = len(value), size

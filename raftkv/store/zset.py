@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Final
 
-from raftkv.steps import in_order
+from raftkv.util.chunking import sorted_in_chunks
 
 CHUNK: Final = 512
 """The number of members in a chunk after a build or a split. A chunk is split when it exceeds twice this size."""
@@ -140,7 +140,7 @@ class _OrderedIndex:
         self._counts: _Counts | None = None
         """The chunk lengths, rebuilt by the first rank query after a chunk was added or removed."""
 
-    def frame(self) -> list[object]:
+    def containers(self) -> list[object]:
         """Return the container objects of the index, excluding members, for memory measurement."""
         return [self, self._scores, self._members, self._lasts, *self._scores, *self._members, *self._lasts]
 
@@ -168,7 +168,7 @@ class _OrderedIndex:
         chunk = bisect_left(self._lasts, (score, member))
         at = self._offset_in(chunk, score, member)
         self._cut(chunk, at, at + 1)
-        self._mend(chunk)
+        self._rebalance(chunk)
 
     def remove_span(self, start: int, stop: int) -> None:
         """Remove the entries of ranks ``start`` to ``stop``, chunk by chunk."""
@@ -180,7 +180,7 @@ class _OrderedIndex:
             left -= count
             chunk, at = chunk + stays, 0
         for edge in (chunk, chunk - 1):
-            self._mend(edge)
+            self._rebalance(edge)
 
     def _cut(self, chunk: int, start: int, stop: int) -> bool:
         """Remove a range of entries from one chunk, and the chunk itself if it becomes empty. Return whether the chunk
@@ -197,7 +197,7 @@ class _OrderedIndex:
             self._counts.change(chunk, start - stop)
         return True
 
-    def _mend(self, chunk: int) -> None:
+    def _rebalance(self, chunk: int) -> None:
         """Merge ``chunk`` with a neighbour if it is too short. Do nothing if the chunk does not exist or is the only
         one.
         """
@@ -284,7 +284,7 @@ class _OrderedIndex:
 
 def _sorted_entries(scores: Mapping[bytes, float]) -> list[tuple[float, bytes]]:
     """Return the sorted (score, member) pairs. This takes linear time if ``scores`` is already in order."""
-    return in_order(zip(scores.values(), scores, strict=True))
+    return sorted_in_chunks(zip(scores.values(), scores, strict=True))
 
 
 class ZSet:
@@ -298,15 +298,15 @@ class ZSet:
         self._scores: dict[bytes, float] = {member: score + 0.0 for member, score in pairs}
         self._index: _OrderedIndex | None = None
 
-    def frame(self) -> list[object]:
+    def containers(self) -> list[object]:
         """Return the container objects of the set, excluding members and scores, for memory measurement."""
-        return [self, self._scores, *(() if self._index is None else self._index.frame())]
+        return [self, self._scores, *(() if self._index is None else self._index.containers())]
 
     def copy(self) -> ZSet:
         """Return an independent set with the same contents."""
-        made = ZSet()
-        made._scores = self._scores.copy()
-        return made
+        result = ZSet()
+        result._scores = self._scores.copy()
+        return result
 
     def __len__(self) -> int:
         return len(self._scores)
@@ -421,15 +421,15 @@ class ZSet:
         return gone
 
     # ---------------------------------------------------------------- spans
-    def span_of_scores(self, wanted: ScoreRange) -> tuple[int, int]:
+    def span_of_scores(self, bounds: ScoreRange) -> tuple[int, int]:
         """Return the span of the members whose scores lie in ``bounds``. O(log n)."""
-        if wanted.empty or not self._scores:
+        if bounds.empty or not self._scores:
             return 0, 0
         index = self._ordered()
-        start = index.rank_of_score(wanted.low, after=wanted.low_open)
-        return start, index.rank_of_score(wanted.high, after=not wanted.high_open)
+        start = index.rank_of_score(bounds.low, after=bounds.low_open)
+        return start, index.rank_of_score(bounds.high, after=not bounds.high_open)
 
-    def span_of_members(self, wanted: LexRange, *, reverse: bool = False, skip: int = 0) -> tuple[int, int]:
+    def span_of_members(self, bounds: LexRange, *, reverse: bool = False, skip: int = 0) -> tuple[int, int]:
         """Return the span of the members in ``bounds``, omitting the first ``skip`` of them (the last, if ``reverse``).
 
         This takes O(log n) when all scores are equal.
@@ -439,17 +439,17 @@ class ZSet:
         first member not below the range up to the first member above it. With ``reverse``, it is the run from the last
         member not above the range down to the first member below it. Skipped members are not checked against the range.
         """
-        if wanted.empty or not self._scores:
+        if bounds.empty or not self._scores:
             return 0, 0
         index = self._ordered()
         score = index.at(0)[1]
         if score != index.at(len(self) - 1)[1]:
-            return _span_of_unordered(list(index.members()), wanted, reverse=reverse, skip=skip)
+            return _span_of_unordered(list(index.members()), bounds, reverse=reverse, skip=skip)
         start, stop = 0, len(self)
-        if wanted.low is not None:
-            start = index.rank(score, _successor(wanted.low) if wanted.low_open else wanted.low)
-        if wanted.high is not None:
-            stop = index.rank(score, wanted.high if wanted.high_open else _successor(wanted.high))
+        if bounds.low is not None:
+            start = index.rank(score, _successor(bounds.low) if bounds.low_open else bounds.low)
+        if bounds.high is not None:
+            stop = index.rank(score, bounds.high if bounds.high_open else _successor(bounds.high))
         return (start, max(stop - skip, start)) if reverse else (min(start + skip, stop), stop)
 
 
@@ -458,12 +458,12 @@ def _successor(member: bytes) -> bytes:
     return member + b"\x00"
 
 
-def _span_of_unordered(members: list[bytes], wanted: LexRange, *, reverse: bool, skip: int) -> tuple[int, int]:
-    if not wanted.above_low(members[-1]) or not wanted.below_high(members[0]):
+def _span_of_unordered(members: list[bytes], bounds: LexRange, *, reverse: bool, skip: int) -> tuple[int, int]:
+    if not bounds.above_low(members[-1]) or not bounds.below_high(members[0]):
         return 0, 0
     if reverse:
         members.reverse()
-    enters, stays = (wanted.below_high, wanted.above_low) if reverse else (wanted.above_low, wanted.below_high)
+    enters, stays = (bounds.below_high, bounds.above_low) if reverse else (bounds.above_low, bounds.below_high)
     count = len(members)
     entry = next((at for at in range(count) if enters(members[at])), count)
     if entry == count or not stays(members[entry]):

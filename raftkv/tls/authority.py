@@ -18,7 +18,7 @@ from raftkv.errors import ConfigError
 
 VALID_DAYS: Final = (-1, 3650)
 """The start and end of a certificate's validity, in days from now."""
-THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
+LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 CLIENT: Final = (ExtendedKeyUsageOID.CLIENT_AUTH,)
 NODE: Final = (ExtendedKeyUsageOID.SERVER_AUTH, *CLIENT)
 
@@ -32,14 +32,14 @@ class Authority:
         self.file = directory / "ca.crt"
         if not self.file.exists():
             directory.mkdir(parents=True, exist_ok=True)
-            self._found()
+            self._create()
         key = serialization.load_pem_private_key((directory / "ca.key").read_bytes(), None)
         certificate = x509.load_pem_x509_certificate(self.file.read_bytes())
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
             raise ValueError("ca.key and ca.crt were not made by raftkv")
         self._key, self._name = key, certificate.subject
 
-    def _found(self) -> None:
+    def _create(self) -> None:
         self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _name(f"raftkv dev {os.urandom(4).hex()}")
         signs = x509.KeyUsage(
             key_cert_sign=True, crl_sign=True, digital_signature=False, content_commitment=False,
@@ -66,7 +66,7 @@ class Authority:
     def _sign(
         self, name: str, draft: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, days: tuple[float, float]
     ) -> tuple[Path, Path]:
-        begin, end = (datetime.now(UTC) + timedelta(days=one) for one in days)
+        begin, end = (datetime.now(UTC) + timedelta(days=day) for day in days)
         certificate = (
             draft.issuer_name(self._name)
             .public_key(key.public_key())
@@ -85,14 +85,14 @@ class Authority:
         return public, private
 
 
-def for_this_machine(directory: Path, peer_domain: str) -> dict[str, str]:
+def issue_local_certificates(directory: Path, peer_domain: str) -> dict[str, str]:
     """Issue certificates for a loopback cluster and its client, and return the nodes' TLS settings. Raises
     ConfigError.
     """
     try:
         authority = Authority(directory)
         authority.issue("client", usages=CLIENT)
-        certificate, key = authority.issue("node", (*THIS_MACHINE, f"*.{peer_domain}"))
+        certificate, key = authority.issue("node", (*LOOPBACK_HOSTS, f"*.{peer_domain}"))
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"cannot make certificates in {directory}: {error}; move it away to get new ones") from None
     return {"tls_cert_file": str(certificate), "tls_key_file": str(key), "tls_ca_cert_file": str(authority.file)}

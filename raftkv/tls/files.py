@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv.errors import ConfigError
-from raftkv.saved_text import encoding_of
+from raftkv.util.text_encoding import encoding_of
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size limit of a PEM file, about twenty times the size of a bundle of all public CAs."""
@@ -78,7 +78,7 @@ class Pem:
 
     def private_key(self) -> str:
         """Return the private key block, in any key format."""
-        return "".join(block.text() for block in self._blocks("private key", lambda one: one.endswith("PRIVATE KEY")))
+        return "".join(block.text() for block in self._blocks("private key", lambda item: item.endswith("PRIVATE KEY")))
 
     def _blocks(self, what: str, is_wanted: Callable[[str], bool]) -> list[_Block]:
         """Return the blocks with a wanted label, stripped of anything that editors and tools added."""
@@ -90,7 +90,7 @@ class Pem:
         if _BEGIN.search(_BLOCK.sub("\n", text)):
             raise ConfigError(f"{self.origin} is cut short or damaged: a BEGIN line has no END")
         try:
-            wanted = [_decode(one[1], one[2]) for one in found if is_wanted(one[1])]
+            wanted = [_decode(item[1], item[2]) for item in found if is_wanted(item[1])]
         except ValueError:
             raise ConfigError(f"{self.origin} holds a damaged {what}: it is not valid Base64") from None
         if not wanted:
@@ -108,26 +108,26 @@ def trust(context: ssl.SSLContext, *authorities: Pem) -> None:
     """Add CA certificates to the context, honouring their trust settings."""
     blocks = [(pem, block) for pem in authorities for block in pem._blocks("certificate", _CERTIFICATES.__contains__)]
     # OpenSSL keeps the first of two equal certificates, and reads trust settings from files only, not from cadata.
-    blocks.sort(key=lambda one: one[1].label != _TRUSTED)
-    for pem, group in groupby(blocks, key=lambda one: one[0]):
+    blocks.sort(key=lambda item: item[1].label != _TRUSTED)
+    for pem, group in groupby(blocks, key=lambda item: item[0]):
         try:
-            with _nameless("".join(block.text() for _, block in group)) as path:
+            with _anonymous_file("".join(block.text() for _, block in group)) as path:
                 context.load_verify_locations(cafile=path)
         except ssl.SSLError as error:
             raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
 
 
-def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None = None) -> None:
+def load_identity(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None = None) -> None:
     """Load the certificate chain and key that the context presents to the other side."""
 
-    def asked() -> str:  # without a callback, OpenSSL would prompt on the terminal
+    def get_password() -> str:  # without a callback, OpenSSL would prompt on the terminal
         if password is None:
             raise ConfigError(f"{key.origin} is encrypted; decrypt it: openssl pkey -in FILE -out PLAIN")
         return password
 
     try:
-        with _nameless(chain.certificates()) as chain_path, _nameless(key.private_key()) as key_path:
-            context.load_cert_chain(chain_path, key_path, asked)
+        with _anonymous_file(chain.certificates()) as chain_path, _anonymous_file(key.private_key()) as key_path:
+            context.load_cert_chain(chain_path, key_path, get_password)
     except OSError as error:
         if getattr(error, "reason", "") in {"KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"}:
             raise ConfigError(f"{key.origin} is not the key of the first certificate in {chain.origin}") from None
@@ -136,7 +136,7 @@ def present(context: ssl.SSLContext, chain: Pem, key: Pem, password: str | None 
 
 
 @contextmanager
-def _nameless(text: str) -> Iterator[str]:
+def _anonymous_file(text: str) -> Iterator[str]:
     """Yield the path of an anonymous file that holds ``text``.
 
     :mod:`ssl` loads keys only from files, and the original file may have changed since it was read.

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Any, TypeAlias
 
-Verified: TypeAlias = dict[str, Any] | None
+PeerCertificate: TypeAlias = dict[str, Any] | None
 """A verified certificate, as returned by ``transport.get_extra_info("peercert")``."""
 
 
-def common_name(certificate: Verified) -> str | None:
+def common_name(certificate: PeerCertificate) -> str | None:
     """Return the subject's common name, or None unless it has exactly one."""
     subject = (certificate or {}).get("subject", ())
     found = [value for part in subject for kind, value in part if kind == "commonName"]
     return found[0] if len(found) == 1 else None
 
 
-def why_no_member(certificate: Verified, node_id: str, domain: str) -> str:
+def member_name_error(certificate: PeerCertificate, node_id: str, domain: str) -> str:
     """Return why the certificate does not identify the given member, or "" if it does.
 
     A valid signature is not enough, because the same CA may also sign client certificates.

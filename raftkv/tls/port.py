@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final, cast
 
-from raftkv.tls.mistakes import explain
+from raftkv.tls.errors import explain
 from raftkv.tls.transport import TlsTransport
 
 HANDSHAKE_BYTE: Final = 0x16
@@ -31,65 +31,65 @@ class TlsPort:
         self.context = context
         self.refused = refused
         self.required = required
-        self.arrivals: dict[_Arrival, None] = {}
+        self.pending: dict[_PendingConnection, None] = {}
         """The connections that have not finished their handshake, oldest first."""
 
-    def accept(self, make: Callable[[], asyncio.Protocol], refusal: bytes, room: int) -> asyncio.Protocol:
+    def accept(self, make: Callable[[], asyncio.Protocol], refusal: bytes, capacity: int) -> asyncio.Protocol:
         """Return the protocol for a new connection. Once the connection is admitted, ``make`` creates its replacement.
 
         ``refusal`` is the reply to a plaintext client. Each pending connection holds a file descriptor, so when there
         are more than ``capacity`` the oldest is closed.
         """
-        return _Arrival(self, make, refusal, room)
+        return _PendingConnection(self, make, refusal, capacity)
 
     def close(self) -> None:
         """Abort the connections that are still in their handshake."""
-        for one in list(self.arrivals):
-            one.transport.abort()
+        for connection in list(self.pending):
+            connection.transport.abort()
 
 
-class _Arrival(asyncio.Protocol):
-    def __init__(self, port: TlsPort, make: Callable[[], asyncio.Protocol], refusal: bytes, room: int) -> None:
+class _PendingConnection(asyncio.Protocol):
+    def __init__(self, port: TlsPort, make: Callable[[], asyncio.Protocol], refusal: bytes, capacity: int) -> None:
         self._port = port
         self._make = make
         self._refusal = refusal
-        self._room = room
-        self._spoke = self._refused = False
+        self._capacity = capacity
+        self._received_data = self._refused = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self._host = (transport.get_extra_info("peername") or "?")[0]
-        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, self._time_is_up)
-        arrivals = self._port.arrivals
-        arrivals[self] = None
-        if len(arrivals) > self._room:
-            next(iter(arrivals))._end("too many connections are open, and its handshake was the oldest")
+        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, self._on_timeout)
+        pending = self._port.pending
+        pending[self] = None
+        if len(pending) > self._capacity:
+            next(iter(pending))._abort("too many connections are open, and its handshake was the oldest")
 
     def data_received(self, data: bytes) -> None:
         if self._refused:
             return
-        self._spoke = True
+        self._received_data = True
         if data[0] == HANDSHAKE_BYTE:
-            TlsTransport(self._port.context(), self._let_in, self._failed).take_over(self.transport, data)
+            TlsTransport(self._port.context(), self._admit, self._failed).take_over(self.transport, data)
         elif self._port.required:
             self.transport.write(self._refusal)
             self._refuse("it came without TLS")
         else:
-            self._let_in_plain(data)
+            self._admit_plain(data)
 
     def connection_lost(self, _error: Exception | None) -> None:
-        self._leave()
+        self._unregister()
 
-    def _leave(self) -> None:
+    def _unregister(self) -> None:
         self._timer.cancel()
-        self._port.arrivals.pop(self, None)
+        self._port.pending.pop(self, None)
 
-    def _let_in(self) -> asyncio.Protocol:
-        self._leave()
+    def _admit(self) -> asyncio.Protocol:
+        self._unregister()
         return self._make()
 
-    def _let_in_plain(self, data: bytes) -> None:
-        protocol = self._let_in()
+    def _admit_plain(self, data: bytes) -> None:
+        protocol = self._admit()
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
         if data and not self.transport.is_closing():
@@ -106,17 +106,17 @@ class _Arrival(asyncio.Protocol):
             self._refused = True
             self._port.refused(self._host, why)
         if self.transport.is_closing():
-            self._leave()
+            self._unregister()
         else:
             self.transport.set_protocol(self)
             self.transport.write_eof()
 
-    def _end(self, why: str) -> None:
+    def _abort(self, why: str) -> None:
         self.transport.abort()
         self._refuse(why)
 
-    def _time_is_up(self) -> None:
-        if self._spoke or self._port.required:
-            self._end(f"it did not finish the handshake within {HANDSHAKE_S:g} s")
+    def _on_timeout(self) -> None:
+        if self._received_data or self._port.required:
+            self._abort(f"it did not finish the handshake within {HANDSHAKE_S:g} s")
         elif not self.transport.is_closing():
-            self._let_in_plain(b"")  # a pool may connect long before it sends anything
+            self._admit_plain(b"")  # a pool may connect long before it sends anything

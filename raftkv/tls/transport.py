@@ -19,7 +19,7 @@ from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
 """The maximum plaintext size of a TLS record."""
-PIECE_BYTES: Final = 2 * RECORD_BYTES
+CHUNK_BYTES: Final = 2 * RECORD_BYTES
 """The most data passed to OpenSSL at once, because its buffers never shrink."""
 
 
@@ -44,7 +44,7 @@ class TlsTransport(asyncio.Transport):
         self._failed = failed
         self._protocol: asyncio.Protocol | None = None
         self._certificate: object = None
-        self._damage: ssl.SSLError | None = None
+        self._error: ssl.SSLError | None = None
         """The error or alert that ended the connection. In TLS 1.3 a client learns of a rejection only after its
         handshake.
         """
@@ -54,8 +54,8 @@ class TlsTransport(asyncio.Transport):
     # ------------------------------------------------------------ encryption
     def decrypt(self, data: bytes) -> bytes:
         """Return the plaintext of the records that ``data`` completes. A corrupt record aborts the connection."""
-        if len(data) > PIECE_BYTES:
-            return _in_pieces(self.decrypt, data)
+        if len(data) > CHUNK_BYTES:
+            return _in_chunks(self.decrypt, data)
         plain, incoming = b"", self._incoming
         if self._ended:
             return plain
@@ -66,21 +66,23 @@ class TlsTransport(asyncio.Transport):
                 if not incoming.pending:
                     return plain
         except ssl.SSLWantReadError:
-            if self._outgoing.pending > RECORD_BYTES:  # TLS's own responses are sent only with the next reply, so bound them
+            if (
+                self._outgoing.pending > RECORD_BYTES
+            ):  # TLS's own responses are sent only with the next reply, so bound them
                 self.abort()
             return plain
         except ssl.SSLError as error:
-            self._damage = error.with_traceback(None)
+            self._error = error.with_traceback(None)
             self.abort()
             return b""
         self._ended = True  # close_notify; the protocol gets EOF after the preceding data
-        asyncio.get_running_loop().call_soon(self._tell_end)
+        asyncio.get_running_loop().call_soon(self._deliver_eof)
         return plain
 
     def encrypt(self, data: bytes) -> bytes:
         """Encrypt ``data`` into records. Records are numbered, so the caller must send all of them, in order."""
-        if len(data) > PIECE_BYTES:
-            return _in_pieces(self.encrypt, data)
+        if len(data) > CHUNK_BYTES:
+            return _in_chunks(self.encrypt, data)
         try:
             self._ssl.write(data)
         except ssl.SSLError:
@@ -98,9 +100,9 @@ class TlsTransport(asyncio.Transport):
         """Start the handshake on a connection. ``arrived`` holds the bytes that were already read from it."""
         self.raw = raw
         raw.set_protocol(cast("asyncio.Protocol", self))
-        self._shake(arrived)
+        self._continue_handshake(arrived)
 
-    def _shake(self, data: bytes) -> None:
+    def _continue_handshake(self, data: bytes) -> None:
         self._incoming.write(data)
         try:
             self._ssl.do_handshake()
@@ -128,7 +130,7 @@ class TlsTransport(asyncio.Transport):
         if self._ended:
             return
         if self._protocol is None:
-            self._shake(data)
+            self._continue_handshake(data)
         elif plain := self.decrypt(data):
             self._protocol.data_received(plain)
 
@@ -137,10 +139,10 @@ class TlsTransport(asyncio.Transport):
             return False
         if not self._ended:
             self._ended = True
-            self._tell_end()
+            self._deliver_eof()
         return True
 
-    def _tell_end(self) -> None:
+    def _deliver_eof(self) -> None:
         if self._protocol is not None and not self.raw.is_closing() and not self._protocol.eof_received():
             self.close()
 
@@ -150,7 +152,7 @@ class TlsTransport(asyncio.Transport):
             self._fail(ConnectionResetError("it closed the connection during the TLS handshake"))
         else:
             self._ended = True
-            protocol.connection_lost(error or self._damage)
+            protocol.connection_lost(error or self._error)
 
     def pause_writing(self) -> None:
         if self._protocol is not None:
@@ -203,8 +205,8 @@ class TlsTransport(asyncio.Transport):
         self.raw.set_write_buffer_limits(high, low)
 
 
-def _in_pieces(work: Callable[[bytes], bytes], data: bytes) -> bytes:
-    return b"".join([work(data[at : at + PIECE_BYTES]) for at in range(0, len(data), PIECE_BYTES)])
+def _in_chunks(work: Callable[[bytes], bytes], data: bytes) -> bytes:
+    return b"".join([work(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)])
 
 
 async def open_connection(

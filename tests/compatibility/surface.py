@@ -20,9 +20,9 @@ import raftkv.server.commands
 from raftkv.cli.app import app
 from raftkv.commands.registry import all_commands
 from raftkv.config import SETTINGS
-from raftkv.server.api.routes import ROUTES
-from raftkv.server.http.app import ENDPOINTS
-from raftkv.server.http.exposition import METRICS
+from raftkv.server.http_api.routes import ROUTES
+from raftkv.server.monitoring.app import ENDPOINTS
+from raftkv.server.monitoring.prometheus import METRICS
 
 RELEASED_FILE = Path(__file__).parents[1] / "golden" / "released.json"
 PREFIXES = {"VAR_POSITIONAL": "*", "VAR_KEYWORD": "**", "KEYWORD_ONLY": "+", "POSITIONAL_ONLY": "-"}

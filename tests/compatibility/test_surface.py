@@ -13,17 +13,17 @@ RELEASED = json.loads(surface.RELEASED_FILE.read_text(encoding="utf-8"))
 
 def breaks(before: str, now: str) -> str:
     """Return why a call that fits the signature ``before`` may not fit ``now``, or "" if every such call fits."""
-    old, new = ([one.lstrip("*+-") for one in words.split()] for words in (before, now))
-    known = {one.rstrip("="): one for one in new}
-    for at, (name, word) in enumerate(zip((one.rstrip("=") for one in old), before.split(), strict=True)):
+    old, new = ([part.lstrip("*+-") for part in words.split()] for words in (before, now))
+    known = {item.rstrip("="): item for item in new}
+    for at, (name, word) in enumerate(zip((item.rstrip("=") for item in old), before.split(), strict=True)):
         if name not in known:
             return f"{name} is gone"
         if word[0] not in "+*" and new[at].rstrip("=") != name:
             return f"{name} has moved"
         if word.endswith("=") and not known[name].endswith("="):
             return f"{name} must be given"
-    added = [one for one in now.split() if one.lstrip("+-").rstrip("=") not in {one.rstrip("=") for one in old}]
-    return "".join(f"{one} is new and must be given" for one in added if not one.endswith("=") and one[0] != "*")
+    added = [part for part in now.split() if part.lstrip("+-").rstrip("=") not in {item.rstrip("=") for item in old}]
+    return "".join(f"{item} is new and must be given" for item in added if not item.endswith("=") and item[0] != "*")
 
 
 @pytest.mark.parametrize(

@@ -34,9 +34,9 @@ class Group:
 
     def _one(self, rng: Random) -> list[bytes]:
         tokens = _TOKEN.findall(rng.choice(self.templates))
-        words, at = _alternatives(tokens, 0, self.pools, rng)
+        argv, at = _alternatives(tokens, 0, self.pools, rng)
         assert at == len(tokens), f"unbalanced template {tokens}"
-        return _mutated(words, rng)
+        return _mutated(argv, rng)
 
 
 def _alternatives(
@@ -65,9 +65,9 @@ def _alternatives(
     return rng.choice(rows), at
 
 
-def _mutated(words: list[bytes], rng: Random) -> list[bytes]:
-    if rng.random() >= _MUTATION_RATE or len(words) < 2 or words[0].upper() in _NEVER_MUTATED:
-        return words
-    at = rng.randrange(1, len(words))
-    replacement = rng.choice(([], [words[at], words[at]], [b"x"], [b""], [b"-1"]))
-    return words[:at] + replacement + words[at + 1 :]
+def _mutated(argv: list[bytes], rng: Random) -> list[bytes]:
+    if rng.random() >= _MUTATION_RATE or len(argv) < 2 or argv[0].upper() in _NEVER_MUTATED:
+        return argv
+    at = rng.randrange(1, len(argv))
+    replacement = rng.choice(([], [argv[at], argv[at]], [b"x"], [b""], [b"-1"]))
+    return argv[:at] + replacement + argv[at + 1 :]

@@ -46,7 +46,7 @@ _MILLISECONDS = (b"100000", b"10000000", b"0", b"-1", b"1.5", b"9223372036854775
 _UNIX_SECONDS = (b"4102444800", b"4102444900", b"1", b"0", b"-1", b"9223372036854775807", b"9223372036854775", b"x")
 _UNIX_MILLISECONDS = (b"4102444800123", b"4102444900500", b"1", b"0", b"-5", b"9223372036854775807", b"x")
 
-_PATIENCE = (b"0.001", b"0.001", b"1e-5", b"0x.004", b"-1", b"x", b"nan", b"inf", b"")
+_TIMEOUTS = (b"0.001", b"0.001", b"1e-5", b"0x.004", b"-1", b"x", b"nan", b"inf", b"")
 """Timeouts for blocking commands. 0 is excluded, because the only client would block forever."""
 _TIME_POOLS = {
     "seconds": _SECONDS, "milliseconds": _MILLISECONDS, "unix": _UNIX_SECONDS, "unix_ms": _UNIX_MILLISECONDS,
@@ -127,7 +127,7 @@ LISTS = Group(
         "SET <key> <value>", "TYPE <key>", "DEL <key>", "EXISTS <key>", "OBJECT ENCODING <key>", "COPY <key> <key>",
         "RENAME <key> <key>",
     ),
-    {"key": (b"k", b"l", b"m", b"n"), "value": _LIST_VALUES, "index": _INDEXES, "numkeys": (b"1", b"2", b"0", b"x", b"-1"), "patience": _PATIENCE},
+    {"key": (b"k", b"l", b"m", b"n"), "value": _LIST_VALUES, "index": _INDEXES, "numkeys": (b"1", b"2", b"0", b"x", b"-1"), "patience": _TIMEOUTS},
 )  # fmt: skip
 
 SETS = Group(
@@ -224,7 +224,7 @@ ZSETS = Group(
         "key": (b"y", b"z", b"zz", b"zzz"), "member": (b"a", b"b", b"c", b"d", b"e", b""), "score": _SCORES,
         "plain": (b"0", b"1", b"2", b"3", b"-1", b"1.5", b"0.1", b"1e3"), "index": _INDEXES, "numkeys": (b"1", b"2", b"3", b"0", b"x"),
         "bound": (b"-inf", b"+inf", b"(1", b"1", b"2", b"(2", b"(inf", b"abc", b"(", b"0", b"nan", b"(-inf"),
-        "patience": _PATIENCE, "lex": (b"-", b"+", b"[a", b"(a", b"[c", b"(c", b"a", b"", b"[", b"(d"), "pattern": (b"*", b"a", b"[ab]", b"?"),
+        "patience": _TIMEOUTS, "lex": (b"-", b"+", b"[a", b"(a", b"[c", b"(c", b"a", b"", b"[", b"(d"), "pattern": (b"*", b"a", b"[ab]", b"?"),
     },
 )  # fmt: skip
 
@@ -272,7 +272,7 @@ BITMAPS = Group(
     },
 )  # fmt: skip
 
-_COUNTED = b"HYLL\x01" + bytes(10) + b"\x80"
+_SPARSE_HLL_HEADER = b"HYLL\x01" + bytes(10) + b"\x80"
 HYPERLOGLOGS = Group(
     "hyperloglogs",
     (
@@ -284,7 +284,7 @@ HYPERLOGLOGS = Group(
     {
         "key": (b"a", b"b", b"c", b"d"), "element": (b"", *(b"%d" % number for number in range(60)), b"long" * 50),
         "value": (
-            b"", b"10", b"HYLL", _COUNTED, _COUNTED + b"\x7f\xff", _COUNTED + b"\x7f\xfe", _COUNTED + b"\x7f\xff\x00",
+            b"", b"10", b"HYLL", _SPARSE_HLL_HEADER, _SPARSE_HLL_HEADER + b"\x7f\xff", _SPARSE_HLL_HEADER + b"\x7f\xfe", _SPARSE_HLL_HEADER + b"\x7f\xff\x00",
             b"HYLL\x00" + bytes(10) + b"\x80" + bytes(12288), b"HYLL\x00" + bytes(10) + b"\x80" + b"\xff" * 12288, b"HYLL\x00" + bytes(12000),
             b"HYLL\x02" + bytes(12299), b"HYLL\x01" + bytes(3) + b"\x07" + bytes(7) + b"\x7f\xff",
         ),
@@ -320,7 +320,7 @@ _PAYLOADS = (
     payload(13, string(ziplist([b"f", b"v"]))), payload(14, many(string(ziplist([b"1", b"2"])))), payload(16, string(listpack([b"f", b"v"]))),
     payload(17, string(listpack([b"m", b"2"]))), payload(18, many(b"\x02" + string(listpack([b"1", b"y"])))), payload(18, many(b"\x01" + string(b"w" * 9))),
 )  # fmt: skip
-_NO_PAYLOADS = (
+_INVALID_PAYLOADS = (
     b"", b"x", b"x" * 30, payload(0, string(b"of tomorrow"), version=99), payload(0, string(b"damaged"))[:-1] + b"x", payload(99, b""),
     payload(1, b"\x00"), payload(2, b"\x00"), payload(2, many(string(b"a"), string(b"a"))),
     payload(5, many(string(b"m") + struct.pack("<d", math.nan))),
@@ -335,7 +335,7 @@ DUMPS = Group(
         "HSET <key> <value> <value>", "ZADD <key> <score> <value>",
     ),
     {
-        "key": (b"a", b"b", b"c"), "payload": _PAYLOADS, "broken": _NO_PAYLOADS, "value": (*_VALUES, b"ab" * 100), "score": (b"1", b"-inf", b"0.1"),
+        "key": (b"a", b"b", b"c"), "payload": _PAYLOADS, "broken": _INVALID_PAYLOADS, "value": (*_VALUES, b"ab" * 100), "score": (b"1", b"-inf", b"0.1"),
         "ttl": (b"100000", b"-1", b"x"), "at": (b"4102444800123", b"1"), "index": _INDEXES,
     },
 )  # fmt: skip

@@ -21,14 +21,14 @@ import raftkv.commands  # noqa: F401 -- registers the commands
 from raftkv.commands.args import format_float
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import RaftKVError
-from raftkv.protocol.replies import NIL_ARRAY, BigNumber, ByProtocol, Coordinate, Named, Pairs, SetReply, Verbatim
+from raftkv.protocol.replies import NIL_ARRAY, BigNumber, ByProtocol, Coordinate, NamedPairs, Pairs, SetReply, Verbatim
 from raftkv.store.digest import StateDigest, digest_of
 from raftkv.store.dump import dump, load
 from raftkv.store.keyspace import Keyspace, type_name
-from raftkv.store.payloads import is_whole, loaded
-from raftkv.store.rebuild import elements_of
+from raftkv.store.rdb.payloads import decode_payload, has_valid_footer
+from raftkv.store.rdb.rebuild import elements_of
 from tests.differential import resp
-from tests.differential.resp import Connection, Seen
+from tests.differential.resp import Connection, WireReply
 from tests.ports import free_ports
 
 START_TIMEOUT_S = 10
@@ -49,14 +49,14 @@ def redis_server(folder: Path) -> Iterator[int]:
     with (folder / "redis.log").open("wb") as log:
         process = subprocess.Popen([binary, *arguments], stdout=log, stderr=subprocess.STDOUT, env=environment)
     try:
-        _wait_until_it_answers(port, process, folder)
+        _wait_until_listening(port, process, folder)
         yield port
     finally:
         process.kill()
         process.wait()
 
 
-def _wait_until_it_answers(port: int, process: subprocess.Popen[bytes], folder: Path) -> None:
+def _wait_until_listening(port: int, process: subprocess.Popen[bytes], folder: Path) -> None:
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
@@ -86,7 +86,7 @@ class Subject:
         self.keyspace.now_ms = time.time_ns() // 1_000_000
         self.digest = StateDigest(self.keyspace)
 
-    def run(self, argv: list[bytes]) -> Seen:
+    def run(self, argv: list[bytes]) -> WireReply:
         self.index += 1
         if argv[0].upper() == b"SELECT":  # a connection command, and this object stands in for the connection
             self.db = int(argv[1])
@@ -97,9 +97,9 @@ class Subject:
             reply = command.function(Context(self.keyspace, self.db, self.index), argv)
         except RaftKVError as error:
             assert before is None or digest_of(self.keyspace) == before, f"{argv} failed and changed the state"
-            return see(error, self.proto)
+            return as_wire_reply(error, self.proto)
         # Every blocking command replies with a nil array on timeout.
-        return see(NIL_ARRAY if reply is None and command.blocking is not None else reply, self.proto)
+        return as_wire_reply(NIL_ARRAY if reply is None and command.blocking is not None else reply, self.proto)
 
     def check(self) -> None:
         """Assert that every change was reported with touch() and that a snapshot round trip preserves the state."""
@@ -109,12 +109,12 @@ class Subject:
         loaded.library.restore(*self.keyspace.library.state())  # snapshots store the library separately
         assert digest_of(loaded) == digest_of(self.keyspace)
         assert b"".join(dump(loaded)) == stream, "a snapshot changes the order of something"
-        for mine, theirs in zip(self.keyspace.databases, loaded.databases, strict=True):
-            assert mine.size == theirs.size == sum(1 for _ in mine.items())
-            assert mine.expiries == theirs.expiries
+        for original, restored in zip(self.keyspace.databases, loaded.databases, strict=True):
+            assert original.size == restored.size == sum(1 for _ in original.items())
+            assert original.expiries == restored.expiries
 
 
-def see(reply: Any, proto: int) -> Seen:
+def as_wire_reply(reply: Any, proto: int) -> WireReply:
     """Convert a reply to what a client would receive (see the table in protocol/replies.py)."""
     if reply is None:
         return resp.NULL
@@ -142,47 +142,47 @@ def see(reply: Any, proto: int) -> Seen:
     return _see_container(reply, proto)
 
 
-def _see_container(reply: Any, proto: int) -> Seen:
+def _see_container(reply: Any, proto: int) -> WireReply:
     if isinstance(reply, ByProtocol):
-        return see(reply.resp2 if proto == 2 else reply.resp3, proto)
+        return as_wire_reply(reply.resp2 if proto == 2 else reply.resp3, proto)
     if isinstance(reply, dict):
-        pairs = [(see(key, proto), see(value, proto)) for key, value in reply.items()]
-        return ("map", pairs) if proto == 3 else ("array", [one for pair in pairs for one in pair])
-    if isinstance(reply, Named) and proto == 3:
-        return "map", [(see(key, proto), see(value, proto)) for key, value in reply]
+        pairs = [(as_wire_reply(key, proto), as_wire_reply(value, proto)) for key, value in reply.items()]
+        return ("map", pairs) if proto == 3 else ("array", [item for pair in pairs for item in pair])
+    if isinstance(reply, NamedPairs) and proto == 3:
+        return "map", [(as_wire_reply(key, proto), as_wire_reply(value, proto)) for key, value in reply]
     if isinstance(reply, Pairs):
-        nested: list[Seen] = [("array", [see(one, proto) for one in pair]) for pair in reply]
-        return "array", nested if proto == 3 else [one for pair in nested for one in pair[1]]
+        nested: list[WireReply] = [("array", [as_wire_reply(item, proto) for item in pair]) for pair in reply]
+        return "array", nested if proto == 3 else [item for pair in nested for item in pair[1]]
     kind = "set" if isinstance(reply, SetReply) and proto == 3 else "array"
-    return kind, [see(one, proto) for one in reply]
+    return kind, [as_wire_reply(item, proto) for item in reply]
 
 
 # ------------------------------------------------------------------ comparing
-Loosen = Callable[[Seen], Any]
+Normalizer = Callable[[WireReply], Any]
 
 
-def unordered(seen: Seen) -> Any:
+def unordered(seen: WireReply) -> Any:
     """Sort a reply whose order Redis leaves unspecified."""
     return (seen[0], sorted(seen[1], key=repr)) if isinstance(seen[1], list) else seen
 
 
-def unordered_pairs(seen: Seen) -> Any:
+def unordered_pairs(seen: WireReply) -> Any:
     """Like :func:`unordered`, for a flat list of pairs."""
-    if seen[0] != "array" or len(seen[1]) % 2 or any(one[0] == "array" for one in seen[1]):
+    if seen[0] != "array" or len(seen[1]) % 2 or any(item[0] == "array" for item in seen[1]):
         return unordered(seen)
     return "array", sorted(zip(seen[1][::2], seen[1][1::2], strict=True), key=repr)
 
 
-def scanned(seen: Seen) -> Any:
+def scanned(seen: WireReply) -> Any:
     """Sort the elements of a scan that finished in one call."""
     return (seen[0], [seen[1][0], unordered(seen[1][1])]) if seen[0] == "array" else seen
 
 
-def scanned_pairs(seen: Seen) -> Any:
+def scanned_pairs(seen: WireReply) -> Any:
     return (seen[0], [seen[1][0], unordered_pairs(seen[1][1])]) if seen[0] == "array" else seen
 
 
-LOOSE: dict[bytes, Loosen] = {
+NORMALIZERS: dict[bytes, Normalizer] = {
     b"KEYS": unordered, b"SMEMBERS": unordered, b"SINTER": unordered, b"SUNION": unordered, b"SDIFF": unordered,
     b"HKEYS": unordered, b"HVALS": unordered, b"HGETALL": unordered_pairs,
     b"SCAN": scanned, b"SSCAN": scanned, b"HSCAN": scanned_pairs, b"ZSCAN": scanned_pairs,
@@ -195,30 +195,30 @@ TOLERANCE = {b"TTL": 2, b"EXPIRETIME": 2, b"PTTL": 5000, b"PEXPIRETIME": 5000}
 """The allowed difference in time replies, in each command's unit. The two clocks drift by the duration of a batch."""
 
 
-def _without_count(seen: Seen) -> Seen:
+def _without_count(seen: WireReply) -> WireReply:
     """Strip the cached count from a HyperLogLog string. PFCOUNT updates that cache in Redis but not in raftkv."""
     return ("bulk", seen[1][:8] + seen[1][16:]) if seen[0] == "bulk" and (seen[1] or b"").startswith(b"HYLL") else seen
 
 
-def _dumped(seen: Seen) -> Any:
+def _dumped(seen: WireReply) -> Any:
     """Decode a DUMP payload for comparison, since Redis uses compact encodings and its own order for sets and
     hashes.
     """
     if seen[0] != "bulk" or seen[1] is None:
         return seen
-    assert is_whole(seen[1])
-    value = loaded(seen[1])
+    assert has_valid_footer(seen[1])
+    value = decode_payload(seen[1])
     if isinstance(value, bytes):
         return "string", _without_count(("bulk", value))
     elements = elements_of(value)
     return type_name(value), elements if type_name(value) == "list" else sorted(elements)
 
 
-def _order_is_open(words: list[bytes]) -> bool:
+def _order_unspecified(args: list[bytes]) -> bool:
     """Return whether a SORT's order is unspecified: Redis orders ALPHA ties arbitrarily and does not sort for a
     constant BY.
     """
-    return b"BY" in words and (b"ALPHA" in words or b"*" not in words[words.index(b"BY") + 1])
+    return b"BY" in args and (b"ALPHA" in args or b"*" not in args[args.index(b"BY") + 1])
 
 
 IDLE_TOLERANCE_MS = 20_000
@@ -227,53 +227,56 @@ twice this.
 """
 
 
-def alike(ours: Seen, theirs: Seen, name: Any = None) -> bool:
+def same_ignoring_times(ours: WireReply, expected: WireReply, name: Any = None) -> bool:
     """Compare stream replies, tolerating small differences in named time fields and in the times of pending entries."""
-    (kind, value), (other_kind, other) = ours, theirs
+    (kind, value), (other_kind, other) = ours, expected
     if name in (b"idle", b"seen-time"):
         return kind == other_kind and bool(abs(value - other) <= IDLE_TOLERANCE_MS)
     if kind != other_kind or not isinstance(value, list) or len(value) != len(other):
-        return bool(ours == theirs)
+        return bool(ours == expected)
     if kind == "map":
-        return all(alike(a, c) and alike(b, d, a[1]) for (a, b), (c, d) in zip(value, other, strict=True))
-    names = [None, *(one[1] if one[0] == "bulk" else None for one in value)]
-    if [one[0] for one in value[-2:]] == ["integer", "integer"]:
+        return all(
+            same_ignoring_times(a, c) and same_ignoring_times(b, d, a[1])
+            for (a, b), (c, d) in zip(value, other, strict=True)
+        )
+    names = [None, *(item[1] if item[0] == "bulk" else None for item in value)]
+    if [item[0] for item in value[-2:]] == ["integer", "integer"]:
         names[len(value) - 2] = b"idle"
-    return all(map(alike, value, other, names))
+    return all(map(same_ignoring_times, value, other, names))
 
 
-def same(argv: list[bytes], ours: Seen, theirs: Seen) -> bool:
+def replies_match(argv: list[bytes], ours: WireReply, expected: WireReply) -> bool:
     name = argv[0].upper()
     if name == b"GET":
-        ours, theirs = _without_count(ours), _without_count(theirs)
+        ours, expected = _without_count(ours), _without_count(expected)
     if (
         name in {b"SORT", b"SORT_RO"}
-        and ours[0] == theirs[0] == "array"
-        and _order_is_open(words := list(map(bytes.upper, argv)))
+        and ours[0] == expected[0] == "array"
+        and _order_unspecified(args := list(map(bytes.upper, argv)))
     ):
-        return len(ours[1]) == len(theirs[1]) if b"LIMIT" in words else bool(unordered(ours) == unordered(theirs))
-    if name.startswith(b"GEO") and ours[0] == theirs[0] == "array" and b"COUNT" in map(bytes.upper, argv):
+        return len(ours[1]) == len(expected[1]) if b"LIMIT" in args else bool(unordered(ours) == unordered(expected))
+    if name.startswith(b"GEO") and ours[0] == expected[0] == "array" and b"COUNT" in map(bytes.upper, argv):
         return len(ours[1]) == len(
-            theirs[1]
-        )  # Redis breaks distance ties arbitrarily; tests/unit/test_geo.py covers the rest
+            expected[1]
+        )  # Redis breaks distance ties arbitrarily; tests/unit/commands/test_geo.py covers the rest
     if name == b"DUMP":
-        return bool(_dumped(ours) == _dumped(theirs))
+        return bool(_dumped(ours) == _dumped(expected))
     if name in {b"XPENDING", b"XINFO"}:
-        return alike(ours, theirs)
-    if name in TOLERANCE and ours[0] == theirs[0] == "integer" and min(ours[1], theirs[1]) > 0:
-        return bool(abs(ours[1] - theirs[1]) <= TOLERANCE[name])
+        return same_ignoring_times(ours, expected)
+    if name in TOLERANCE and ours[0] == expected[0] == "integer" and min(ours[1], expected[1]) > 0:
+        return bool(abs(ours[1] - expected[1]) <= TOLERANCE[name])
     if name in CURSOR_AT and (b"0" not in argv[CURSOR_AT[name] :][:1] or b"100000" not in argv):
-        return ours[0] == theirs[0]  # cursors differ from Redis, so only a single-call scan is comparable
-    if name in DRAWS and b"1000" not in argv[2:3] and ours[0] == theirs[0] != "error":
-        return ours[0] == "bulk" or ours[1] is None or len(ours[1]) == len(theirs[1])
-    loosen = unordered if name in DRAWS and len(argv) == 3 else LOOSE.get(name)
+        return ours[0] == expected[0]  # cursors differ from Redis, so only a single-call scan is comparable
+    if name in DRAWS and b"1000" not in argv[2:3] and ours[0] == expected[0] != "error":
+        return ours[0] == "bulk" or ours[1] is None or len(ours[1]) == len(expected[1])
+    loosen = unordered if name in DRAWS and len(argv) == 3 else NORMALIZERS.get(name)
     if loosen is not None:
-        return bool(loosen(ours) == loosen(theirs))
-    return ours == theirs or _both_nan(ours, theirs)
+        return bool(loosen(ours) == loosen(expected))
+    return ours == expected or _both_nan(ours, expected)
 
 
-def _both_nan(ours: Seen, theirs: Seen) -> bool:
-    return ours[0] == theirs[0] == "double" and math.isnan(ours[1]) and math.isnan(theirs[1])
+def _both_nan(ours: WireReply, expected: WireReply) -> bool:
+    return ours[0] == expected[0] == "double" and math.isnan(ours[1]) and math.isnan(expected[1])
 
 
 def compare(connection: Connection, commands: list[list[bytes]], *, proto: int, label: str) -> None:
@@ -281,20 +284,20 @@ def compare(connection: Connection, commands: list[list[bytes]], *, proto: int, 
     prologue = [[b"HELLO", b"%d" % proto], [b"FLUSHALL"], [b"SELECT", b"0"]]
     scripts = [[b"SCRIPT", b"LOAD", text.encode()] for text in LOCK_SCRIPTS]
     prologue += scripts
-    theirs = connection.ask(prologue + commands)[len(prologue) :]
+    redis_replies = connection.request(prologue + commands)[len(prologue) :]
     subject = Subject(proto)
     for argv in scripts:
         subject.run(argv)
-    for number, (argv, expected) in enumerate(zip(commands, theirs, strict=True)):
+    for number, (argv, expected) in enumerate(zip(commands, redis_replies, strict=True)):
         found = subject.run(argv)
-        if not same(argv, found, expected):
+        if not replies_match(argv, found, expected):
             raise AssertionError(report(commands, number, found, expected, label))
     subject.check()
 
 
-def report(commands: list[list[bytes]], number: int, found: Seen, expected: Seen, label: str) -> str:
-    words = set(commands[number][1:])
-    history = [argv for argv in commands[:number] if words & set(argv[1:])][-12:]
+def report(commands: list[list[bytes]], number: int, found: WireReply, expected: WireReply, label: str) -> str:
+    args = set(commands[number][1:])
+    history = [argv for argv in commands[:number] if args & set(argv[1:])][-12:]
     lines = [f"{label}, command {number}: replies differ"]
     lines += [f"   {_show(argv)}" for argv in history]
     lines += [f"-> {_show(commands[number])}", f"   redis:  {expected}", f"   raftkv: {found}"]

@@ -280,8 +280,8 @@ SIGNATURES = {
 _OFTEN = ["string.find", "string.match", "string.gsub", "string.gmatch", "json.decode", "struct.pack", "struct.unpack"]
 
 
-def _joined(rng: Random, parts: list[str], most: int) -> str:
-    return "'" + "".join(rng.choices(parts, k=rng.randint(1, most))) + "'"
+def _joined(rng: Random, parts: list[str], max_parts: int) -> str:
+    return "'" + "".join(rng.choices(parts, k=rng.randint(1, max_parts))) + "'"
 
 
 def _pattern(rng: Random) -> str:
@@ -328,7 +328,7 @@ def library_call(rng: Random) -> str:
     letters = SIGNATURES[name]
     count = len(letters) if rng.random() < 0.6 else rng.randint(0, len(letters) + 1)
     count = max(count, name == "pcall")  # without an argument, Redis' pcall calls what it finds on its stack
-    values = [rng.choice(ODD) if rng.random() < 0.08 else argument(rng, one) for one in (letters + "i")[:count]]
+    values = [rng.choice(ODD) if rng.random() < 0.08 else argument(rng, item) for item in (letters + "i")[:count]]
     first, rest = values[0] if values else "nil", values[1:]
     listed = ", ".join(["first", *rest][:count])
     forms = [f"{name}({listed})"] * 3 + [f"alias({listed})", f"pcall({', '.join([name, 'first', *rest][: count + 1])})"]

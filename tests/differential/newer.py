@@ -23,13 +23,13 @@ FILES = Path(__file__).with_name("files")
 LIBRARY = b"#!lua name=newer\nredis.register_function('newer', function() return 7 end)"
 _POLICY = "[KEEPREF | DELREF | ACKED]"
 _IDS = "IDS (1 <id> | 3 <id> <id> <id>)"
-_LIFE = "[KEEPTTL | EXAT 4102444800]"
+_TTL_OPTIONS = "[KEEPTTL | EXAT 4102444800]"
 
 NEWER_VALUES = Group(
     "newer values",
     (
-        f"SET <key> <value> [(IFEQ | IFNE) <value> | IFDNE 0123456789abcdef] [GET] {_LIFE}", "DELEX <key> [IFNE <value>]",
-        "DELIFEQ <key> <value>", f"MSETEX 2 <key> <value> <key> <value> [NX | XX] {_LIFE}", "INCREX <key> [BYFLOAT 0.5]",
+        f"SET <key> <value> [(IFEQ | IFNE) <value> | IFDNE 0123456789abcdef] [GET] {_TTL_OPTIONS}", "DELEX <key> [IFNE <value>]",
+        "DELIFEQ <key> <value>", f"MSETEX 2 <key> <value> <key> <value> [NX | XX] {_TTL_OPTIONS}", "INCREX <key> [BYFLOAT 0.5]",
         "BITOP (DIFF | DIFF1 | ANDOR | ONE) <key> <key>+", "HINCRBYFLOAT <hash> <value> 0.5", "HGETDEL <hash> FIELDS 1 <value>",
         "HSETEX <hash> [FNX | FXX] [KEEPTTL] FIELDS 2 <value> <value> <value> <value> [KEEPTTL]",
         "HEXPIRE <hash> 0 FIELDS 1 <value>", "HGETEX <hash> (PERSIST | PXAT 1) FIELDS 1 <value>",
@@ -54,7 +54,7 @@ NEWER_STREAMS = Group(
     {"group": (b"g", b"IDS"), "id": tuple(b"1-%d" % number for number in range(14))},
 )  # fmt: skip
 
-LACKING = (
+UNSUPPORTED_WRITES = (
     "HSET small a 1 b 2", "HEXPIREAT small 4102444800 FIELDS 1 a", f"HSET large a 1 b {'x' * 70}",
     "HEXPIREAT large 4102444800 FIELDS 1 a", "HSETEX both EXAT 4102444800 FIELDS 1 a 1", "XADD once IDMP p i * f v",
     "VADD vectors VALUES 2 1 2 e", "ARINSERT array short 1 2.5 a-longer-string", "SET last 1",
@@ -65,59 +65,61 @@ def send(client: redis.Redis, commands: Iterable[list[bytes]]) -> None:
     """Send commands and ignore errors, since each server rejects the commands that it does not know."""
     pipeline = client.pipeline(transaction=False)
     pipeline.response_callbacks = {}
-    for words in commands:
-        pipeline.execute_command(*words)
+    for argv in commands:
+        pipeline.execute_command(*argv)
     pipeline.execute(raise_on_error=False)
 
 
-def _is_replicated(words: list[bytes]) -> bool:
+def _is_replicated(argv: list[bytes]) -> bool:
     """Return False for commands that Redis replays differently: rereading pending entries is not propagated, and LSET
     treats 2**63 - 1 as -1.
     """
-    name = words[0].upper()
+    name = argv[0].upper()
     if name == b"XREADGROUP":
-        return words[-1] == b">" and words[-3].upper() == b"STREAMS"
-    return not (name == b"LSET" and b"9223372036854775807" in words)
+        return argv[-1] == b">" and argv[-3].upper() == b"STREAMS"
+    return not (name == b"LSET" and b"9223372036854775807" in argv)
 
 
 def play(client: redis.Redis, groups: Iterable[Group], seeds: range) -> None:
     """Run rounds of random writes. Move each round's keys to database 9, passing every other round through DUMP and
     RESTORE.
     """
-    writes = {name.encode() for name, one in client.command().items() if "write" in one["flags"]}
+    writes = {name.encode() for name, item in client.command().items() if "write" in item["flags"]}
     writes = (writes | {b"xgroup", b"eval"}) - {b"flushall", b"swapdb"}
     for group in groups:
         for seed in seeds:
             drawn = [
-                one for one in group.generate(Random(seed), 70) if one[0].lower() in writes and _is_replicated(one)
+                item for item in group.generate(Random(seed), 70) if item[0].lower() in writes and _is_replicated(item)
             ]
-            send(client, [one for words in drawn for one in ([b"MULTI"], words, [b"EXEC"])])  # MULTI keeps them from blocking
+            send(
+                client, [item for argv in drawn for item in ([b"MULTI"], argv, [b"EXEC"])]
+            )  # MULTI keeps them from blocking
             for key in client.keys("*"):
-                aside = b"%b:%d:%b" % (group.name.encode(), seed, key)
+                renamed = b"%b:%d:%b" % (group.name.encode(), seed, key)
                 if seed % 2:
                     client.restore(key, 4102444800000, client.dump(key), replace=True, absttl=True)
-                client.pipeline().rename(key, aside).move(aside, 9).execute()
+                client.pipeline().rename(key, renamed).move(renamed, 9).execute()
     client.function_load(LIBRARY, replace=True)
     client.function_restore(client.function_dump(), "FLUSH")
 
 
-def promised(contents: Contents) -> Contents:
+def without_deleted_pending(contents: Contents) -> Contents:
     """Drop pending entries whose stream entry was deleted, because an import does not preserve them."""
     for kind, value, _ in contents.values():
         if kind == "stream":
             for pending in value[2].values():
-                pending[:] = [one for one in pending if one[0] in dict(value[0])]
+                pending[:] = [item for item in pending if item[0] in dict(value[0])]
     return contents
 
 
-def _write_whole(client: redis.Redis) -> None:
+def _write_supported(client: redis.Redis) -> None:
     play(client, (NEWER_VALUES, NEWER_STREAMS), range(8))
 
 
-def _write_lacking(client: redis.Redis) -> None:
+def _write_unsupported(client: redis.Redis) -> None:
     client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
     wait_until(lambda: client.cluster("INFO")["cluster_state"] == "ok", "the slots")
-    send(client, [line.encode().split() for line in LACKING])
+    send(client, [line.encode().split() for line in UNSUPPORTED_WRITES])
     for key in client.keys("*"):
         client.restore(key + b"-restored", 0, client.dump(key))
 
@@ -128,7 +130,7 @@ def record(program: str) -> None:
     """
     files: dict[str, bytes] = {}
     in_cluster = {"cluster_enabled": "yes", "cluster_port": str(free_ports(1)[0])}
-    for name, write, settings in (("whole", _write_whole, {}), ("lacking", _write_lacking, in_cluster)):
+    for name, write, settings in (("whole", _write_supported, {}), ("lacking", _write_unsupported, in_cluster)):
         with (
             tempfile.TemporaryDirectory() as folder,
             running(Path(folder), program, appendonly="yes", stream_node_max_entries="4", **settings) as client,

@@ -32,9 +32,9 @@ def as_int(element: bytes) -> int | None:
 
 def signed(number: int, sizes: Sequence[int]) -> tuple[int, bytes]:
     """Encode a number in the narrowest of ``sizes`` that fits. Return that size's index and the bytes."""
-    for place, size in enumerate(sizes):
+    for index, size in enumerate(sizes):
         if -(1 << 8 * size - 1) <= number < 1 << 8 * size - 1:
-            return place, number.to_bytes(size, "little", signed=True)
+            return index, number.to_bytes(size, "little", signed=True)
     raise AssertionError(number)
 
 
@@ -47,8 +47,8 @@ def ziplist(elements: Sequence[bytes]) -> bytes:
         if number is not None and 0 <= number <= 12:
             coded = bytes([0xF1 + number])
         elif number is not None:
-            place, data = signed(number, (1, 2, 3, 4, 8))
-            coded = bytes([(0xFE, 0xC0, 0xF0, 0xD0, 0xE0)[place]]) + data
+            index, data = signed(number, (1, 2, 3, 4, 8))
+            coded = bytes([(0xFE, 0xC0, 0xF0, 0xD0, 0xE0)[index]]) + data
         elif len(element) < 64:
             coded = bytes([len(element)]) + element
         elif len(element) < 16384:
@@ -71,19 +71,19 @@ def listpack(elements: Sequence[bytes]) -> bytes:
         elif number is not None and -4096 <= number < 4096:
             coded = struct.pack(">H", 0xC000 | number & 0x1FFF)
         elif number is not None:
-            place, data = signed(number, (2, 3, 4, 8))
-            coded = bytes([0xF1 + place]) + data
+            index, data = signed(number, (2, 3, 4, 8))
+            coded = bytes([0xF1 + index]) + data
         elif len(element) < 64:
             coded = bytes([0x80 | len(element)]) + element
         elif len(element) < 4096:
             coded = struct.pack(">H", 0xE000 | len(element)) + element
         else:
             coded = b"\xf0" + struct.pack("<I", len(element)) + element
-        body += coded + back(len(coded))
+        body += coded + backlen(len(coded))
     return struct.pack("<IH", 7 + len(body), min(len(elements), 0xFFFF)) + body + b"\xff"
 
 
-def back(size: int) -> bytes:
+def backlen(size: int) -> bytes:
     """Encode the trailing length of a listpack entry, at seven bits per byte, to be read backwards."""
     groups = [size & 127]
     while size := size >> 7:

@@ -10,11 +10,11 @@ import select
 import socket
 from typing import Any, BinaryIO, TypeAlias
 
-Seen: TypeAlias = tuple[str, Any]
+WireReply: TypeAlias = tuple[str, Any]
 """("simple" | "bulk" | "error" | "integer" | "null" | "nil-array" | "array" | "map" | "set" | "double" | "bool", content)."""
 
-NULL: Seen = ("null", None)
-NIL_ARRAY: Seen = ("nil-array", None)
+NULL: WireReply = ("null", None)
+NIL_ARRAY: WireReply = ("nil-array", None)
 _CONTAINERS = {b"*": "array", b"%": "map", b"~": "set", b">": "push"}
 
 
@@ -29,14 +29,14 @@ class Connection:
         self._file.close()
         self._socket.close()
 
-    def ask(self, commands: list[list[bytes]]) -> list[Seen]:
-        self.say(commands)
+    def request(self, commands: list[list[bytes]]) -> list[WireReply]:
+        self.progress(commands)
         return [self.read() for _ in commands]
 
-    def say(self, commands: list[list[bytes]]) -> None:
+    def progress(self, commands: list[list[bytes]]) -> None:
         self._socket.sendall(b"".join(_encode(argv) for argv in commands))
 
-    def read(self) -> Seen:
+    def read(self) -> WireReply:
         return read(self._file)
 
     def has_reply(self, within_s: float = 0.0) -> bool:
@@ -44,7 +44,7 @@ class Connection:
         return bool(select.select([self._socket], [], [], within_s)[0])
 
 
-def read(file: BinaryIO) -> Seen:
+def read(file: BinaryIO) -> WireReply:
     """Read the next reply."""
     line = file.readline()
     if not line.endswith(b"\r\n"):
@@ -76,7 +76,7 @@ def read(file: BinaryIO) -> Seen:
     raise AssertionError(f"unknown reply {line!r}")
 
 
-def _read_container(file: BinaryIO, mark: bytes, count: int) -> Seen:
+def _read_container(file: BinaryIO, mark: bytes, count: int) -> WireReply:
     if count < 0:
         return NIL_ARRAY
     if mark == b"%":

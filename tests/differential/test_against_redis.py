@@ -83,7 +83,7 @@ def test_replies_match_redis_soak(group: Group, port: int, proto: int) -> None:
 def test_every_data_command_is_compared() -> None:
     """A command that appears in no template would have no differential coverage."""
     named = {template.split()[0] for group in GROUPS for template in group.templates}
-    declared = {one.name for one in TABLE.values() if one.scope == "data" and not one.parent}
+    declared = {command.name for command in TABLE.values() if command.scope == "data" and not command.parent}
     not_in_redis, random = {"MDEL", "CINCR", "CDECR", "CINCRBY", "CGET"}, {"RANDOMKEY"}
     not_in_redis |= {"CLEAR", "DELETE", "RAFT.AS", *(name for name in declared if name.startswith("JSON."))}
     takes_redis_a_second = {"PFSELFTEST"}

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import RaftKVError
-from raftkv.machine.events import Events
+from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.watches import Watches
 from raftkv.store.keyspace import Keyspace
 from tests.differential.groups import GROUPS, STREAMS
@@ -20,7 +20,7 @@ from tests.differential.harness import redis_server
 from tests.integration.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
-LEFT_OUT = frozenset({b"SPOP", b"EVALSHA", b"BITFIELD"})
+EXCLUDED = frozenset({b"SPOP", b"EVALSHA", b"BITFIELD"})
 """Excluded commands: SPOP is random, EVALSHA runs no script here, and Redis emits no event when BITFIELD only extends a
 string.
 """
@@ -44,35 +44,37 @@ def port(tmp_path_factory):
 
 class Subject:
     def __init__(self):
-        self.keyspace, self.told, self.db = Keyspace(), [], 0
-        events = Events(lambda: self.keyspace, lambda _, event, db, key: self.told.append((event, db, key)))
-        Watches(self.keyspace, [events]).hook()
+        self.keyspace, self.with_options, self.db = Keyspace(), [], 0
+        events = KeyspaceNotifier(
+            lambda: self.keyspace, lambda _, event, db, key: self.with_options.append((event, db, key))
+        )
+        Watches(self.keyspace, [events]).update_hooks()
         self.events = events
 
     def run(self, argv):
         if argv[0].upper() == b"SELECT":
             self.db = int(argv[1])
             return []
-        self.told.clear()
+        self.with_options.clear()
         context = Context(self.keyspace, self.db, 1)
         self.events.begin()
         with contextlib.suppress(RaftKVError):
             lookup(argv).function(context, argv)
         self.events.end(context, argv)
-        return list(self.told)
+        return list(self.with_options)
 
 
-def heard(listener, client):
+def drain_events(listener, client):
     """Return the events that Redis has published since the last call."""
     client.do(b"PUBLISH", b"end", b"")
     found = []
-    while (message := [one[1] for one in listener.read()[1]])[2] != b"end":
+    while (message := [item[1] for item in listener.read()[1]])[2] != b"end":
         found.append((message[2].removeprefix(b"__keyevent@").partition(b"__:"), message[3]))
     return [(event, int(db), key) for (db, _, event), key in found]
 
 
 @pytest.mark.parametrize(
-    "group", [PLAIN_STREAMS if one is STREAMS else one for one in GROUPS], ids=lambda group: group.name
+    "group", [PLAIN_STREAMS if group is STREAMS else group for group in GROUPS], ids=lambda group: group.name
 )
 def test_keyspace_events_match_redis(group, port):
     with Wire(port) as client, Wire(port) as listener:
@@ -85,9 +87,9 @@ def test_keyspace_events_match_redis(group, port):
             subject.keyspace.now_ms = time.time_ns() // 1_000_000
             events = 0
             for argv in group.generate(Random(f"{group.name}/{seed}"), 300):
-                if argv and argv[0].upper() not in LEFT_OUT:
+                if argv and argv[0].upper() not in EXCLUDED:
                     client.do(*argv)
-                    theirs = heard(listener, client)
-                    assert subject.run(argv) == theirs, (seed, argv)
-                    events += len(theirs)
+                    expected = drain_events(listener, client)
+                    assert subject.run(argv) == expected, (seed, argv)
+                    events += len(expected)
             assert events > 20

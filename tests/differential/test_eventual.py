@@ -11,17 +11,17 @@ import pytest
 from chaos.cluster import Cluster
 from tests.differential.grammar import Group
 from tests.differential.groups import GROUPS
-from tests.differential.harness import redis_server, report, same
-from tests.differential.resp import Connection, Seen
+from tests.differential.harness import redis_server, replies_match, report
+from tests.differential.resp import Connection, WireReply
 from tests.ports import free_layout
 
 SEEDS = range(4)
 SOAK_SEEDS = range(1000, 1200)
 COMMANDS = 400
-NOT_THERE = frozenset(
+UNSUPPORTED = frozenset(
     b"MOVE SWAPDB SELECT EVALSHA SCRIPT BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN".split()
 )
-COMPARED = [one for one in GROUPS if one.name != "streams"]
+COMPARED = [group for group in GROUPS if group.name != "streams"]
 READS = (b"TYPE", b"GET", b"LRANGE 0 -1", b"SMEMBERS", b"HGETALL", b"ZRANGE 0 -1 WITHSCORES", b"TTL")
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -40,13 +40,15 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int, 
         cluster.close()
 
 
-def _there(argv: list[bytes]) -> bool:
-    return argv[0].upper() not in NOT_THERE and not (argv[0].upper() == b"COPY" and b"DB" in map(bytes.upper, argv[3:]))
+def _is_supported(argv: list[bytes]) -> bool:
+    return argv[0].upper() not in UNSUPPORTED and not (
+        argv[0].upper() == b"COPY" and b"DB" in map(bytes.upper, argv[3:])
+    )
 
 
-def _compare(commands: list[list[bytes]], theirs: list[Seen], ours: list[Seen], label: str) -> None:
-    for number, (argv, expected, found) in enumerate(zip(commands, theirs, ours, strict=True)):
-        if not same(argv, found, expected):
+def _compare(commands: list[list[bytes]], redis_replies: list[WireReply], ours: list[WireReply], label: str) -> None:
+    for number, (argv, expected, found) in enumerate(zip(commands, redis_replies, ours, strict=True)):
+        if not replies_match(argv, found, expected):
             raise AssertionError(report(commands, number, found, expected, label))
 
 
@@ -54,19 +56,19 @@ def _run(group: Group, ports: tuple[int, int, int], seeds: range, proto: int) ->
     redis, written, other = (Connection(port) for port in ports)
     hello = [[b"HELLO", b"%d" % proto], [b"SELECT", b"1"]]
     for connection in (redis, written, other):
-        connection.ask(hello)
+        connection.request(hello)
     for seed in seeds:
         for connection in (redis, written):
-            connection.ask([[b"FLUSHDB"]])
+            connection.request([[b"FLUSHDB"]])
         random = Random(f"{group.name}/{seed}")
-        commands = [argv for argv in group.generate(random, COMMANDS) if _there(argv)]
+        commands = [argv for argv in group.generate(random, COMMANDS) if _is_supported(argv)]
         label = f"{group.name}, RESP{proto}, seed {seed}"
-        theirs, ours = redis.ask(commands), written.ask(commands)
-        _compare(commands, theirs, ours, label)
-        assert written.ask([[b"WAIT", b"1", b"10000"]]) == [("integer", 1)]
-        (found,) = redis.ask([[b"KEYS", b"*"]])
+        redis_replies, ours = redis.request(commands), written.request(commands)
+        _compare(commands, redis_replies, ours, label)
+        assert written.request([[b"WAIT", b"1", b"10000"]]) == [("integer", 1)]
+        (found,) = redis.request([[b"KEYS", b"*"]])
         reads = [[name, key, *more] for _, key in found[1] for name, *more in map(bytes.split, READS)]
-        _compare(reads, redis.ask(reads), other.ask(reads), f"{label}, on the other node")
+        _compare(reads, redis.request(reads), other.request(reads), f"{label}, on the other node")
     for connection in (redis, written, other):
         connection.close()
 

@@ -20,14 +20,14 @@ import redis
 
 from raftkv.machine.batch import header, plain
 from raftkv.machine.machine import StateMachine
-from raftkv.offline.aof import Truncated
-from raftkv.offline.importing import Event, Import
-from raftkv.offline.loading import Loaded
+from raftkv.migration.aof import Truncated
+from raftkv.migration.aof_loader import AofLoader
+from raftkv.migration.file_source import Event, ImportSource
 from raftkv.offline.snapshot import as_resp
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace, type_name
-from raftkv.store.rdb_reader import ImportedFileError, Library, Skipped
-from raftkv.store.rebuild import Piece, commands, elements_of, live
+from raftkv.store.rdb.reader import ImportedFileError, Library, Skipped
+from raftkv.store.rdb.rebuild import Piece, commands, elements_of, live_items
 from raftkv.store.stream import Stream, id_text
 from tests.differential import old_rdb
 from tests.differential.harness import START_TIMEOUT_S
@@ -107,10 +107,10 @@ def random_commands(rng: Random, now_ms: int) -> Iterator[tuple[int, list[bytes]
         elif kind == 3:
             yield database, [b"SADD", key, *(b"%d" % rng.choice(INTEGERS) for _ in range(count))]
         elif kind == 4:
-            yield database, [b"HSET", key, *(one for value in words for one in (word(), value))]
+            yield database, [b"HSET", key, *(item for value in words for item in (word(), value))]
         else:
             scores = [b"inf", b"-inf", b"0.1", b"-3", b"1e17", b"3.0000000000000004", b"0"]
-            yield database, [b"ZADD", key, *(one for value in words for one in (rng.choice(scores), value))]
+            yield database, [b"ZADD", key, *(item for value in words for item in (rng.choice(scores), value))]
         if rng.random() < 0.3:
             yield database, [b"PEXPIREAT", key, b"%d" % (now_ms + rng.randrange(10**6, 10**9))]
 
@@ -150,8 +150,8 @@ def value_in_redis(client: redis.Redis, key: bytes, kind: str) -> Any:
         case "stream":
             groups = {
                 (group["name"], group["last-delivered-id"]): [
-                    (one["message_id"], one["consumer"], one["times_delivered"])
-                    for one in client.xpending_range(key, group["name"], "-", "+", 1 << 30)
+                    (item["message_id"], item["consumer"], item["times_delivered"])
+                    for item in client.xpending_range(key, group["name"], "-", "+", 1 << 30)
                 ]
                 for group in client.xinfo_groups(key)
             }
@@ -159,10 +159,10 @@ def value_in_redis(client: redis.Redis, key: bytes, kind: str) -> Any:
     raise AssertionError(kind)
 
 
-def stream_here(stream: Stream) -> Any:
+def stream_contents(stream: Stream) -> Any:
     groups = {
         (name, id_text(group.last_id)): [
-            (id_text(one.entry_id), one.consumer.name, one.times) for one in group.pending()
+            (id_text(entry.entry_id), entry.consumer.name, entry.delivery_count) for entry in group.pending()
         ]
         for name, group in stream.groups.items()
     }
@@ -173,7 +173,7 @@ def stream_here(stream: Stream) -> Any:
 def contents_of(keyspace: Keyspace) -> Contents:
     found: Contents = {}
     for number, database in enumerate(keyspace.databases):
-        for key, value, expire_at_ms in live(database):
+        for key, value, expire_at_ms in live_items(database):
             kind, elements = type_name(value), elements_of(value)
             shown = (
                 elements[0]
@@ -182,7 +182,7 @@ def contents_of(keyspace: Keyspace) -> Contents:
                 if kind == "list"
                 else set(elements)
                 if kind == "set"
-                else stream_here(value)
+                else stream_contents(value)
                 if kind == "stream"
                 else dict(elements)
             )
@@ -194,25 +194,25 @@ def imported(events: Iterable[Event], now_ms: int) -> tuple[StateMachine, list[S
     """Apply all import events to a new state machine, asserting that no command fails. Also return the
     skipped items.
     """
-    machine, rest, loaded = StateMachine(), [], Loaded(now_ms)
+    machine, rest, loaded = StateMachine(), [], AofLoader(now_ms)
     for event in events:
         if isinstance(event, Skipped | Truncated):
             rest.append(event)
         else:
-            loaded.take(event)
+            loaded.apply(event)
     for piece in loaded.content():
         batch = list(commands(piece))
         entry = header(now_ms) + b"".join(plain(piece.database, len(batch), [encode_commands(batch)]))
         (replies,) = machine.apply(machine.index + 1, entry)
-        assert not [one for one in replies if isinstance(one, Exception)], (piece, replies)
+        assert not [reply for reply in replies if isinstance(reply, Exception)], (piece, replies)
     return machine, rest
 
 
-def differences(ours: Contents, theirs: Contents) -> str:
+def differences(ours: Contents, expected: Contents) -> str:
     return "\n".join(
-        f"{at}: {str(ours.get(at))[:300]} not {str(theirs.get(at))[:300]}"
-        for at in sorted({*ours, *theirs})
-        if ours.get(at) != theirs.get(at)
+        f"{at}: {str(ours.get(at))[:300]} not {str(expected.get(at))[:300]}"
+        for at in sorted({*ours, *expected})
+        if ours.get(at) != expected.get(at)
     )
 
 
@@ -239,13 +239,13 @@ def test_rdb_import_matches_redis(tmp_path: Path, seed: int, settings: dict[str,
     with running(tmp_path, **settings) as client:
         fill(client, random_commands(Random(seed), now_ms))
         client.save()
-        theirs = contents_of_redis(client)
-    source = Import.of(tmp_path / "dump.rdb")
+        expected = contents_of_redis(client)
+    source = ImportSource.of(tmp_path / "dump.rdb")
     machine, rest = imported(source, now_ms)
     assert not rest
-    assert len(theirs) > 100
-    assert not differences(contents_of(machine.keyspace), theirs)
-    assert source.facts["redis-ver"].startswith("7.")
+    assert len(expected) > 100
+    assert not differences(contents_of(machine.keyspace), expected)
+    assert source.aux_fields["redis-ver"].startswith("7.")
     assert source.read_bytes == source.total_bytes
 
 
@@ -257,23 +257,23 @@ def test_databases_can_be_selected_and_remapped(tmp_path: Path) -> None:
         client.save()
     file = tmp_path / "dump.rdb"
     with pytest.raises(ImportedFileError, match=r"keys in database 17, raftkv has databases 0 to 15.*--database 17:0"):
-        list(Import.of(file))
-    found = [(one.database, one.elements) for one in Import.of(file, databases={17: 3, 0: 0})]
+        list(ImportSource.of(file))
+    found = [(item.database, item.elements) for item in ImportSource.of(file, databases={17: 3, 0: 0})]
     assert found == [(0, [b"0"]), (3, [b"17"])]
 
 
 def test_large_container_is_read_in_pieces(tmp_path: Path) -> None:
     with running(tmp_path) as client:
-        client.zadd("z", {b"member %d" % one: one for one in range(20_000)})
+        client.zadd("z", {b"member %d" % number: number for number in range(20_000)})
         client.rpush("l", *(b"x" * 1000 for _ in range(5000)))
         client.pexpireat("z", 1 << 42)
         client.save()
-        theirs = contents_of_redis(client)
-    pieces = [one for one in Import.of(tmp_path / "dump.rdb") if isinstance(one, Piece)]
-    assert max(len(one.elements) for one in pieces) <= 512
-    assert sum(one.first for one in pieces) == sum(one.last for one in pieces) == 2
+        expected = contents_of_redis(client)
+    pieces = [item for item in ImportSource.of(tmp_path / "dump.rdb") if isinstance(item, Piece)]
+    assert max(len(piece.elements) for piece in pieces) <= 512
+    assert sum(piece.first for piece in pieces) == sum(piece.last for piece in pieces) == 2
     machine, _ = imported(pieces, 1)
-    assert not differences(contents_of(machine.keyspace), theirs)
+    assert not differences(contents_of(machine.keyspace), expected)
 
 
 def append(client: redis.Redis, rng: Random, now_ms: int) -> None:
@@ -306,19 +306,19 @@ def test_aof_import_matches_redis(tmp_path: Path, preamble: str) -> None:
             assert time.monotonic() < deadline
             time.sleep(0.05)
         append(client, Random(8), now_ms)
-        theirs = contents_of_redis(client)
+        expected = contents_of_redis(client)
     folder = tmp_path / "appendonlydir"
-    whole = Import.of(folder)
+    whole = ImportSource.of(folder)
     assert len(whole.paths) == 2
     machine, rest = imported(whole, now_ms)
     assert not rest
-    assert whole.replays
-    assert not differences(contents_of(machine.keyspace), theirs)
+    assert whole.has_commands
+    assert not differences(contents_of(machine.keyspace), expected)
     # The format before Redis 7: a single file with an RDB preamble followed by commands.
     single = tmp_path / "single.aof"
-    single.write_bytes(b"".join(one.read_bytes() for one in whole.paths))
-    machine, rest = imported(Import.of(single), now_ms)
-    assert not differences(contents_of(machine.keyspace), theirs)
+    single.write_bytes(b"".join(path.read_bytes() for path in whole.paths))
+    machine, rest = imported(ImportSource.of(single), now_ms)
+    assert not differences(contents_of(machine.keyspace), expected)
 
 
 def write_incremental(folder: Path, commands_: Iterable[list[bytes]]) -> None:
@@ -330,7 +330,7 @@ def write_incremental(folder: Path, commands_: Iterable[list[bytes]]) -> None:
 
 
 PAST, LATER = b"1600000000000", b"4102444800000"
-LIVES: dict[str, list[str]] = {
+AOF_SCENARIOS: dict[str, list[str]] = {
     "ttl extended": ["SET k v PXAT past", "PEXPIREAT k later"],
     "ttl removed": ["RPUSH k a b", "PEXPIREAT k past", "RPUSH k c", "PERSIST k"],
     "expired then changed": ["SET k 41 PXAT past", "INCR k"],
@@ -358,24 +358,24 @@ LIVES: dict[str, list[str]] = {
 }
 
 
-@pytest.mark.parametrize("lives", LIVES)
+@pytest.mark.parametrize("lives", AOF_SCENARIOS)
 def test_aof_commands_replay_as_in_redis(tmp_path: Path, lives: str) -> None:
     times = {b"past": PAST, b"later": LATER}
     lines = [
         [times.get(word, word).replace(b"~", b" ") for word in line.encode().split()]
-        for line in ["SELECT 0", *LIVES[lives]]
+        for line in ["SELECT 0", *AOF_SCENARIOS[lives]]
     ]
     write_incremental(tmp_path, lines)
     now_ms = time.time_ns() // 1_000_000
-    machine, rest = imported(Import.of(tmp_path / "appendonlydir"), now_ms)
+    machine, rest = imported(ImportSource.of(tmp_path / "appendonlydir"), now_ms)
     with running(tmp_path, appendonly="yes") as client:
-        theirs = contents_of_redis(client)
+        expected = contents_of_redis(client)
     ours = contents_of(machine.keyspace)
-    for at, (kind, value, expire_at_ms) in theirs.items():
+    for at, (kind, value, expire_at_ms) in expected.items():
         if at in ours and 0 < abs(ours[at][2] - expire_at_ms) < 20_000:  # TTLs relative to load time
             ours[at] = kind, value, expire_at_ms
     assert not rest
-    assert not differences(ours, theirs)
+    assert not differences(ours, expected)
 
 
 HISTORY = (
@@ -389,7 +389,7 @@ HISTORY = (
 SCRIPT = "redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]); redis.call('INCR', KEYS[2]); return redis.call('PTTL', KEYS[1])"
 
 
-def live_through(client: redis.Redis, rng: Random) -> None:
+def run_random_history(client: redis.Redis, rng: Random) -> None:
     """Run random commands, some in transactions and scripts. Many of them fail, as in real traffic."""
     names = {letter: [b"%s%d" % (letter.encode(), number) for number in range(4)] for letter in "knlshz"}
     names["any"] = [key for keys in names.values() for key in keys]
@@ -423,18 +423,18 @@ def test_random_aof_history_imports_as_redis_loads_it(tmp_path: Path, seed: int)
     rng = Random(seed)
     settings = {"appendonly": "yes", "aof_use_rdb_preamble": rng.choice(("yes", "no")), "aof_timestamp_enabled": "yes"}
     with running(tmp_path, **settings) as client:
-        live_through(client, rng)
+        run_random_history(client, rng)
         while client.info("persistence")["aof_rewrite_in_progress"]:
             time.sleep(0.01)
-    source = Import.of(tmp_path / "appendonlydir", skip_unsupported=True)
+    source = ImportSource.of(tmp_path / "appendonlydir", skip_unsupported=True)
     now_ms = time.time_ns() // 1_000_000
     machine, rest = imported(source, now_ms)
     with running(tmp_path, **settings) as client:
-        theirs = contents_of_redis(client)
-    assert {one.kind for one in rest if isinstance(one, Skipped)} <= {"function", "FUNCTION"}
-    assert len(theirs) > 10
-    ours = {at: one for at, one in contents_of(machine.keyspace).items() if one[2] < 0 or one[2] > now_ms + 5000}
-    assert not differences(ours, {at: one for at, one in theirs.items() if one[2] < 0 or one[2] > now_ms + 5000})
+        expected = contents_of_redis(client)
+    assert {item.kind for item in rest if isinstance(item, Skipped)} <= {"function", "FUNCTION"}
+    assert len(expected) > 10
+    ours = {at: item for at, item in contents_of(machine.keyspace).items() if item[2] < 0 or item[2] > now_ms + 5000}
+    assert not differences(ours, {at: item for at, item in expected.items() if item[2] < 0 or item[2] > now_ms + 5000})
 
 
 def test_torn_aof_tail_is_dropped_as_in_redis(tmp_path: Path) -> None:
@@ -447,13 +447,13 @@ def test_torn_aof_tail_is_dropped_as_in_redis(tmp_path: Path) -> None:
     transaction = content.index(b"*1\r\n$5\r\nMULTI")
     for cut in range(1, len(content), 3):
         increment.write_bytes(content[:cut])
-        machine, rest = imported(Import.of(tmp_path / "appendonlydir"), 1)
+        machine, rest = imported(ImportSource.of(tmp_path / "appendonlydir"), 1)
         keys = {key for _, key in contents_of(machine.keyspace)}
         assert keys == ({b"a"} if cut >= transaction else set()), cut
         assert cut == transaction or not keys or rest == [Truncated(str(increment), transaction)]
     for cut in (transaction - 3, transaction + 30):
         increment.write_bytes(content[:cut])
-        machine, _ = imported(Import.of(tmp_path / "appendonlydir"), 1)
+        machine, _ = imported(ImportSource.of(tmp_path / "appendonlydir"), 1)
         with running(tmp_path, appendonly="yes") as client:
             assert set(client.scan_iter()) == {key for _, key in contents_of(machine.keyspace)}
 
@@ -465,7 +465,7 @@ def test_bytes_after_the_end_of_an_rdb_are_ignored(tmp_path: Path) -> None:
         client.save()
     file = tmp_path / "dump.rdb"
     file.write_bytes(file.read_bytes() + b"0f" * 20)
-    machine, rest = imported(Import.of(file), 1)
+    machine, rest = imported(ImportSource.of(file), 1)
     assert not rest
     assert contents_of(machine.keyspace) == {(0, b"k"): ("string", b"v", -1)}
 
@@ -474,7 +474,7 @@ def test_release_candidate_functions_are_reported_as_skipped(tmp_path: Path) -> 
     o = old_rdb
     parts = [o.string(b"mylib"), o.string(b"LUA"), o.length(1), o.string(b"what it is for"), o.string(b"return 1")]
     (tmp_path / "dump.rdb").write_bytes(o.rdb(10, b"\xf6" + b"".join(parts), o.key(b"k", 0, o.string(b"v"))))
-    machine, rest = imported(Import.of(tmp_path / "dump.rdb", skip_unsupported=True), 1)
+    machine, rest = imported(ImportSource.of(tmp_path / "dump.rdb", skip_unsupported=True), 1)
     assert rest == [Skipped("function", "mylib")]
     assert contents_of(machine.keyspace) == {(0, b"k"): ("string", b"v", -1)}
 
@@ -485,23 +485,23 @@ def test_functions_are_imported_with_the_keys(tmp_path: Path) -> None:
         client.function_load(library)
         client.set("kept", 1)
         client.save()
-    events = list(Import.of(tmp_path / "dump.rdb"))
-    assert [one for one in events if not isinstance(one, Piece)] == [Library(library.encode())]
+    events = list(ImportSource.of(tmp_path / "dump.rdb"))
+    assert [event for event in events if not isinstance(event, Piece)] == [Library(library.encode())]
     write_incremental(tmp_path, [[b"FUNCTION", b"LOAD", library.encode()], [b"SET", b"k", b"v"]])
-    loaded = Loaded(1)
-    for event in Import.of(tmp_path / "appendonlydir"):
-        loaded.take(event)
+    loaded = AofLoader(1)
+    for event in ImportSource.of(tmp_path / "appendonlydir"):
+        loaded.apply(event)
     assert (loaded.functions(), loaded.failed) == ([Library(library.encode())], 0)
 
 
 def old_file(version: int) -> bytes:
     o = old_rdb
-    words = [b"%d" % one for one in INTEGERS] + [b"", b"a", b"x" * 63, b"y" * 64, b"z" * 300, b"w" * 17000]
+    words = [b"%d" % integer for integer in INTEGERS] + [b"", b"a", b"x" * 63, b"y" * 64, b"z" * 300, b"w" * 17000]
     pairs = list(zip(words, reversed(words), strict=True))
-    flat = [one for pair in pairs for one in pair]
+    flat = [item for pair in pairs for item in pair]
     scores = [0.0, 1.5, -3.0, float("inf"), float("-inf"), 1e17, 0.1, 2.0000000000000004]
     scored = [(b"m%d" % place, score) for place, score in enumerate(scores)]
-    texts = [one for member, score in scored for one in (member, b"%.17g" % score)]
+    texts = [item for member, score in scored for item in (member, b"%.17g" % score)]
     parts = [
         b"\xfe\x00",
         o.key(b"int8", 0, b"\xc0\x85"),
@@ -541,24 +541,24 @@ def old_file(version: int) -> bytes:
 def test_old_rdb_versions_import_as_redis_loads_them(tmp_path: Path, version: int) -> None:
     (tmp_path / "dump.rdb").write_bytes(old_file(version))
     with running(tmp_path) as client:
-        theirs = contents_of_redis(client)
-    machine, rest = imported(Import.of(tmp_path / "dump.rdb"), 1)
+        expected = contents_of_redis(client)
+    machine, rest = imported(ImportSource.of(tmp_path / "dump.rdb"), 1)
     assert not rest
-    assert len(theirs) >= 13
-    assert not differences(contents_of(machine.keyspace), theirs)
+    assert len(expected) >= 13
+    assert not differences(contents_of(machine.keyspace), expected)
 
 
 def test_redis_72_listpack_sets_are_read(tmp_path: Path) -> None:
     o = old_rdb
     (tmp_path / "dump.rdb").write_bytes(o.rdb(11, o.key(b"s", 20, o.string(o.listpack([b"a", b"-7", b"x" * 200])))))
-    machine, _ = imported(Import.of(tmp_path / "dump.rdb"), 1)
+    machine, _ = imported(ImportSource.of(tmp_path / "dump.rdb"), 1)
     assert contents_of(machine.keyspace) == {(0, b"s"): ("set", {b"a", b"-7", b"x" * 200}, -1)}
     (tmp_path / "dump.rdb").write_bytes(o.rdb(15))
     with pytest.raises(ImportedFileError, match="version 15; versions 1 to 14"):
-        list(Import.of(tmp_path / "dump.rdb"))
+        list(ImportSource.of(tmp_path / "dump.rdb"))
     (tmp_path / "dump.rdb").write_bytes(b"VALKEY081" + bytes(20))
     with pytest.raises(ImportedFileError, match="version 81"):
-        list(Import.of(tmp_path / "dump.rdb"))
+        list(ImportSource.of(tmp_path / "dump.rdb"))
 
 
 def test_redis_loads_the_commands_of_a_snapshot(tmp_path: Path) -> None:

@@ -11,29 +11,29 @@ import zipfile
 import pytest
 
 from raftkv.errors import CommandError
-from raftkv.offline.aof import Replay
-from raftkv.offline.importing import Import
-from raftkv.offline.loading import Loaded
-from raftkv.offline.mirror import Batch, Mirror
+from raftkv.migration.aof import AofCommands
+from raftkv.migration.aof_loader import AofLoader
+from raftkv.migration.file_source import ImportSource
+from raftkv.migration.mirror import Mirror, MirrorBatch
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import RequestParser
-from raftkv.store import payloads
-from raftkv.store.rdb_newer import FIELD_DEADLINES
-from raftkv.store.rdb_reader import ImportedFileError, Library, Skipped, UnsupportedError
-from raftkv.store.stream_files import PRODUCERS
-from tests.differential.newer import FILES, LIBRARY, promised
+from raftkv.store.rdb import payloads
+from raftkv.store.rdb.newer_types import FIELD_DEADLINES
+from raftkv.store.rdb.reader import ImportedFileError, Library, Skipped, UnsupportedError
+from raftkv.store.rdb.stream_commands import PRODUCERS
+from tests.differential.newer import FILES, LIBRARY, without_deleted_pending
 from tests.differential.test_import import contents_of, differences
 
 NOW_MS = 4_000_000_000_000
 _HASHES = {"small": FIELD_DEADLINES, "large": FIELD_DEADLINES}
 _REDIS_8 = _HASHES | {"both": FIELD_DEADLINES, "once": PRODUCERS, "vectors": "module"}
-LEFT_OUT = {
+UNSUPPORTED_KEYS = {
     "redis-7.4.7": _HASHES,
     "redis-8.6.2": _REDIS_8,
     "redis-8.8.0": _REDIS_8 | {"array": "array"},
     "valkey-9.1.0": _HASHES | {"both": FIELD_DEADLINES},
 }
-servers = pytest.mark.parametrize("server", LEFT_OUT)
+servers = pytest.mark.parametrize("server", UNSUPPORTED_KEYS)
 forms = pytest.mark.parametrize("form", ["rdb", "aof"])
 
 
@@ -43,16 +43,16 @@ def file(server, name):
 
 
 def load(content, **options):
-    loaded, skipped = Loaded(NOW_MS), []
-    for event in Import(stream=io.BytesIO(content), **options):
-        (skipped.append if isinstance(event, Skipped) else loaded.take)(event)
+    loaded, skipped = AofLoader(NOW_MS), []
+    for event in ImportSource(stream=io.BytesIO(content), **options):
+        (skipped.append if isinstance(event, Skipped) else loaded.apply)(event)
     assert not loaded.failed
     return loaded, skipped
 
 
 def check(loaded, server):
     expected = ast.literal_eval(file(server, "whole.expected").decode())
-    assert not differences(promised(contents_of(loaded.keyspace)), promised(expected))
+    assert not differences(without_deleted_pending(contents_of(loaded.keyspace)), without_deleted_pending(expected))
     assert loaded.functions() == [Library(LIBRARY)]
 
 
@@ -63,17 +63,17 @@ def test_supported_data_is_imported_completely(server, form):
 
 
 def test_mirroring_sends_only_supported_commands():
-    mirror, cluster = Mirror(None, NOW_MS), Loaded(NOW_MS)
-    cluster.take(Library(LIBRARY))
-    for event in Import(stream=io.BytesIO(file("redis-8.8.0", "whole.aof"))):
-        assert isinstance(event, Replay)
-        batch = Batch(NOW_MS)
+    mirror, cluster = Mirror(None, NOW_MS), AofLoader(NOW_MS)
+    cluster.apply(Library(LIBRARY))
+    for event in ImportSource(stream=io.BytesIO(file("redis-8.8.0", "whole.aof"))):
+        assert isinstance(event, AofCommands)
+        batch = MirrorBatch(NOW_MS)
         for argv in event.commands:
             assert not mirror.run(event.database, argv, NOW_MS, batch)
-        for database, argv in [*batch.steps, *mirror.whole(batch.whole)]:
+        for database, argv in [*batch.steps, *mirror.rewrite_commands(batch.rewrites)]:
             cluster.run(max(database, 0), argv, NOW_MS)
     check(cluster, "redis-8.8.0")
-    lacking = mirror.run(0, b"HSETEX h PXAT 9 FIELDS 1 a 1".split(), NOW_MS, Batch(0))
+    lacking = mirror.run(0, b"HSETEX h PXAT 9 FIELDS 1 a 1".split(), NOW_MS, MirrorBatch(0))
     assert (lacking, (0, b"h") in mirror) == ([Skipped(FIELD_DEADLINES, "h")], True)
 
 
@@ -81,13 +81,13 @@ def test_mirroring_sends_only_supported_commands():
 @forms
 def test_unsupported_data_is_rejected_or_reported(server, form):
     content = file(server, f"lacking.{form}")
-    with pytest.raises(UnsupportedError, match=f"({'|'.join(LEFT_OUT[server])}).*--skip-unsupported"):
+    with pytest.raises(UnsupportedError, match=f"({'|'.join(UNSUPPORTED_KEYS[server])}).*--skip-unsupported"):
         load(content)
     loaded, skipped = load(content, skip_unsupported=True)
-    expected = {name + end: kind for name, kind in LEFT_OUT[server].items() for end in ("", "-restored")}
+    expected = {name + end: kind for name, kind in UNSUPPORTED_KEYS[server].items() for end in ("", "-restored")}
     kinds = {"VADD": "module", "ARINSERT": "array"}
-    assert {one.name.removesuffix(", of vectorset"): kinds.get(one.kind, one.kind) for one in skipped} == expected
-    found = {key.decode(): one[1] for (_, key), one in contents_of(loaded.keyspace).items()}
+    assert {item.name.removesuffix(", of vectorset"): kinds.get(item.kind, item.kind) for item in skipped} == expected
+    found = {key.decode(): item[1] for (_, key), item in contents_of(loaded.keyspace).items()}
     assert found.keys() == {
         "last",
         "last-restored",
@@ -109,12 +109,14 @@ def test_only_non_empty_module_data_is_reported():
 
 @servers
 def test_restore_still_rejects_newer_payloads(server):
-    dumped = {one[1]: one[3] for one in RequestParser().feed(file(server, "lacking.aof")) if one[0] == b"RESTORE"}
+    dumped = {item[1]: item[3] for item in RequestParser().feed(file(server, "lacking.aof")) if item[0] == b"RESTORE"}
     with pytest.raises(CommandError, match="payload version"):
-        Loaded(0).run(0, [b"RESTORE", b"k", b"0", dumped[b"last-restored"]], 0)
-    for name in LEFT_OUT[server]:
+        AofLoader(0).run(0, [b"RESTORE", b"k", b"0", dumped[b"last-restored"]], 0)
+    for name in UNSUPPORTED_KEYS[server]:
         with pytest.raises(CommandError, match="Bad data format"):
-            Loaded(0).run(0, [b"RESTORE", b"k", b"0", payloads.backdated(dumped[f"{name}-restored".encode()])], 0)
+            AofLoader(0).run(
+                0, [b"RESTORE", b"k", b"0", payloads.with_own_version(dumped[f"{name}-restored".encode()])], 0
+            )
 
 
 def test_valkey_file_with_a_slot_migration_is_rejected():
@@ -126,7 +128,11 @@ def test_corruption_at_any_byte_is_detected():
     content = file("redis-8.8.0", "lacking.rdb")
     for at, byte in enumerate(content[9:], 9):  # skip the version: 14 would become 4, which has no checksum
         with pytest.raises(ImportedFileError):
-            list(Import(stream=io.BytesIO(content[:at] + bytes([byte ^ 1]) + content[at + 1 :]), skip_unsupported=True))
+            list(
+                ImportSource(
+                    stream=io.BytesIO(content[:at] + bytes([byte ^ 1]) + content[at + 1 :]), skip_unsupported=True
+                )
+            )
 
 
 @pytest.mark.parametrize("line", [b"HSETEX h", b"MSETEX 2 a 1", b"XDELEX s IDS x", b"RESTORE k 0 \x63"])

@@ -12,10 +12,10 @@ import pytest
 
 from raftkv.scripting import engine
 from raftkv.versions import LATEST
-from tests.differential.harness import redis_server, see
+from tests.differential.harness import as_wire_reply, redis_server
 from tests.differential.lua_programs import SHOW, library_call, program
 from tests.differential.resp import Connection
-from tests.unit.script_replica import Replica
+from tests.unit.scripting.script_replica import Replica
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -43,12 +43,14 @@ def other_replica(monkeypatch: pytest.MonkeyPatch) -> Replica:
 def compare(oracle: Connection, other: Replica, generate: Callable[[Random], str], seeds: range) -> None:
     """Compare generated scripts with Redis on a fresh replica, and on ``other`` in reverse order."""
     scripts = [generate(Random(seed)) for seed in seeds]
-    expected = oracle.ask([[b"EVAL", script.encode(), b"0"] for script in scripts])
+    expected = oracle.request([[b"EVAL", script.encode(), b"0"] for script in scripts])
     rows = list(zip(seeds, scripts, expected, strict=True))
     for replica, order in ((Replica(LATEST), rows), (other, rows[::-1])):
         for seed, script, wanted in order:
             assert wanted[0] == "bulk", f"{generate.__name__}({seed}) is not a valid script: {wanted}"
-            assert see(replica.eval(script), 2) == wanted, f"{generate.__name__}({seed}):\n{script.removeprefix(SHOW)}"
+            assert as_wire_reply(replica.eval(script), 2) == wanted, (
+                f"{generate.__name__}({seed}):\n{script.removeprefix(SHOW)}"
+            )
 
 
 @pytest.mark.parametrize(("generate", "count"), [(library_call, 1200), (program, 100)])
@@ -64,5 +66,5 @@ def test_many_generated_scripts(
     oracle: Connection, monkeypatch: pytest.MonkeyPatch, generate: Callable[[Random], str], count: int
 ) -> None:
     for first in range(0, count, 2000):
-        oracle.ask([[b"SCRIPT", b"FLUSH"]])
+        oracle.request([[b"SCRIPT", b"FLUSH"]])
         compare(oracle, other_replica(monkeypatch), generate, range(first, first + 2000))

@@ -57,7 +57,7 @@ CALLS = [
     ["EVAL_RO", "return redis.call('SET', 'a', 1)", "0"], ["EVAL_RO", "return redis.call('GET', 'missing')", "0"],
     ["EVAL_RO", "return redis.pcall('DEL', 'a')", "0"], ["SCRIPT", "FLUSH", "NOW"], ["SCRIPT", "FLUSH", "ASYNC"], ["SCRIPT", "KILL"],
     ["SCRIPT", "EXISTS", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2"], ["SCRIPT", "NONSENSE"],
-    *(["EVAL", one, "0"] for one in SHEBANGS), *(["EVAL_RO", one, "0"] for one in SHEBANGS),
+    *(["EVAL", shebang, "0"] for shebang in SHEBANGS), *(["EVAL_RO", shebang, "0"] for shebang in SHEBANGS),
 ]  # fmt: skip
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -71,11 +71,11 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 def compare(port: int, proto: int, commands: list[list[bytes]]) -> None:
     connection, subject = Connection(port), Subject(proto)
-    connection.ask([[b"HELLO", b"%d" % proto], [b"FLUSHALL"], [b"SCRIPT", b"FLUSH"], [b"FUNCTION", b"FLUSH"]])
-    theirs = connection.ask(commands)
+    connection.request([[b"HELLO", b"%d" % proto], [b"FLUSHALL"], [b"SCRIPT", b"FLUSH"], [b"FUNCTION", b"FLUSH"]])
+    expected = connection.request(commands)
     connection.close()
     ours = [subject.run(argv) for argv in commands]
-    different = [row for row in zip(commands, ours, theirs, strict=True) if row[1] != row[2]]
+    different = [row for row in zip(commands, ours, expected, strict=True) if row[1] != row[2]]
     assert not different, "\n".join(f"{argv}\n  raftkv {found}\n  redis  {wanted}" for argv, found, wanted in different)
     subject.check()
 
@@ -116,12 +116,12 @@ def test_application_scripts_match_redis(port: int, proto: int) -> None:
 
 def test_function_dumps_are_interchangeable_with_redis(port: int) -> None:
     connection, subject = Connection(port), Subject(2)
-    connection.ask([[b"FUNCTION", b"FLUSH"], [b"FUNCTION", b"LOAD", LIBRARY]])
-    [(_, dumped)] = connection.ask([[b"FUNCTION", b"DUMP"]])
+    connection.request([[b"FUNCTION", b"FLUSH"], [b"FUNCTION", b"LOAD", LIBRARY]])
+    [(_, dumped)] = connection.request([[b"FUNCTION", b"DUMP"]])
     assert subject.run([b"FUNCTION", b"RESTORE", dumped]) == ("simple", "OK")
     assert subject.run([b"FUNCTION", b"RESTORE", dumped])[0] == "error"
     assert subject.run([b"FCALL", b"add", b"1", b"k", b"f", b"2"]) == ("integer", 2)
     _, ours = subject.run([b"FUNCTION", b"DUMP"])
-    restored = connection.ask([[b"FUNCTION", b"RESTORE", ours, b"FLUSH"], [b"FCALL", b"where", b"0", b"x"]])
+    restored = connection.request([[b"FUNCTION", b"RESTORE", ours, b"FLUSH"], [b"FCALL", b"where", b"0", b"x"]])
     assert restored == [("simple", "OK"), ("array", [("bulk", b"shop:x"), ("integer", 0), ("integer", 1)])]
     connection.close()

@@ -12,31 +12,31 @@ import pytest
 
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import RaftKVError
-from raftkv.offline.importing import Import
-from raftkv.store import rdb
+from raftkv.migration.file_source import ImportSource
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.rdb_reader import ImportedFileError
+from raftkv.store.rdb import writer
+from raftkv.store.rdb.reader import ImportedFileError
 from tests.differential import old_rdb as o
 from tests.differential.groups import STREAMS
-from tests.differential.harness import Subject, see
-from tests.differential.resp import Connection, Seen
+from tests.differential.harness import Subject, as_wire_reply
+from tests.differential.resp import Connection, WireReply
 from tests.differential.test_import import imported, running
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
 KEYS = (b"x", b"xx", b"xxx")
-WHOLE = [b"FULL", b"COUNT", b"0"]
+FULL_INFO = [b"FULL", b"COUNT", b"0"]
 
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def plain(seen: Seen) -> Any:
+def plain(seen: WireReply) -> Any:
     kind, value = seen
     if kind == "map":
-        return {key[1].decode(): plain(one) for key, one in value}
-    return [plain(one) for one in value] if kind == "array" else value
+        return {key[1].decode(): plain(item) for key, item in value}
+    return [plain(item) for item in value] if kind == "array" else value
 
 
 def contents(described: Any, *, deleted: bool) -> Any:
@@ -45,31 +45,31 @@ def contents(described: Any, *, deleted: bool) -> Any:
     """
     if not isinstance(described, dict):
         return described
-    there = {entry[0] for entry in described["entries"]}
-    facts = {name: value for name, value in described.items() if not name.startswith("radix")}
-    facts["groups"] = [
+    live_ids = {entry[0] for entry in described["entries"]}
+    info = {name: value for name, value in described.items() if not name.startswith("radix")}
+    info["groups"] = [
         [
             group["name"], group["last-delivered-id"], group["entries-read"],
-            *([one["name"], [row for row in one["pending"] if deleted or row[0] in there]] for one in group["consumers"]),
+            *([item["name"], [row for row in item["pending"] if deleted or row[0] in live_ids]] for item in group["consumers"]),
         ]
         for group in described["groups"]
     ]  # fmt: skip
-    return facts
+    return info
 
 
-def ours(keyspace: Keyspace, key: bytes, *, deleted: bool) -> Any:
-    argv = [b"XINFO", b"STREAM", key, *WHOLE]
+def describe_local(keyspace: Keyspace, key: bytes, *, deleted: bool) -> Any:
+    argv = [b"XINFO", b"STREAM", key, *FULL_INFO]
     try:
-        return contents(plain(see(lookup(argv).function(Context(keyspace), argv), 3)), deleted=deleted)
+        return contents(plain(as_wire_reply(lookup(argv).function(Context(keyspace), argv), 3)), deleted=deleted)
     except RaftKVError as error:
         return str(error)
 
 
-def theirs(port: int, keys: tuple[bytes, ...], *, deleted: bool) -> list[Any]:
+def describe_in_redis(port: int, keys: tuple[bytes, ...], *, deleted: bool) -> list[Any]:
     connection = Connection(port)
-    found = connection.ask([[b"HELLO", b"3"], *([b"XINFO", b"STREAM", key, *WHOLE] for key in keys)])[1:]
+    found = connection.request([[b"HELLO", b"3"], *([b"XINFO", b"STREAM", key, *FULL_INFO] for key in keys)])[1:]
     connection.close()
-    return [contents(plain(one), deleted=deleted) for one in found]
+    return [contents(plain(item), deleted=deleted) for item in found]
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -77,12 +77,12 @@ def test_streams_of_redis_are_imported(tmp_path: Path, seed: int) -> None:
     with running(tmp_path) as client:
         port = client.connection_pool.connection_kwargs["port"]
         connection = Connection(port)
-        connection.ask([*STREAMS.generate(Random(f"files/{seed}"), 600), [b"SAVE"]])
+        connection.request([*STREAMS.generate(Random(f"files/{seed}"), 600), [b"SAVE"]])
         connection.close()
-        expected = theirs(port, KEYS, deleted=False)
-    machine, rest = imported(Import.of(tmp_path / "dump.rdb"), now_ms())
+        expected = describe_in_redis(port, KEYS, deleted=False)
+    machine, rest = imported(ImportSource.of(tmp_path / "dump.rdb"), now_ms())
     assert not rest
-    assert [ours(machine.keyspace, key, deleted=False) for key in KEYS] == expected
+    assert [describe_local(machine.keyspace, key, deleted=False) for key in KEYS] == expected
 
 
 @pytest.mark.parametrize("seed", range(8))
@@ -94,14 +94,14 @@ def test_redis_loads_our_streams(tmp_path: Path, seed: int) -> None:
         subject.run(
             [b"XADD", b"long", b"%d-%d" % (1 << number % 40, number), b"f", b"v" * number, b"g", b"%d" % -number]
         )
-    (tmp_path / "dump.rdb").write_bytes(b"".join(rdb.dump(subject.keyspace.databases, {})))
+    (tmp_path / "dump.rdb").write_bytes(b"".join(writer.dump(subject.keyspace.databases, {})))
     keys = (*KEYS, b"long")
     with running(tmp_path, sanitize_dump_payload="yes") as client:
-        found = theirs(client.connection_pool.connection_kwargs["port"], keys, deleted=True)
-    assert found == [ours(subject.keyspace, key, deleted=True) for key in keys]
+        found = describe_in_redis(client.connection_pool.connection_kwargs["port"], keys, deleted=True)
+    assert found == [describe_local(subject.keyspace, key, deleted=True) for key in keys]
 
 
-def written(code: int) -> bytes:
+def encoded_stream(code: int) -> bytes:
     """Encode a stream with one group in the RDB type of Redis before 7.0 (15), 7.0 (19) or 7.2 (21)."""
     new, active = code > 15, code > 19
     node = [
@@ -141,24 +141,24 @@ def written(code: int) -> bytes:
 
 @pytest.mark.parametrize("code", [15, 19, 21])
 def test_every_stream_rdb_type_is_read(tmp_path: Path, code: int) -> None:
-    (tmp_path / "dump.rdb").write_bytes(o.rdb(11 if code == 21 else 10, o.key(b"s", code, written(code))))
-    machine, _ = imported(Import.of(tmp_path / "dump.rdb"), now_ms())
-    found = ours(machine.keyspace, b"s", deleted=True)
+    (tmp_path / "dump.rdb").write_bytes(o.rdb(11 if code == 21 else 10, o.key(b"s", code, encoded_stream(code))))
+    machine, _ = imported(ImportSource.of(tmp_path / "dump.rdb"), now_ms())
+    found = describe_local(machine.keyspace, b"s", deleted=True)
     assert found["entries"] == [[b"5-3", [b"f", b"v"]], [b"7-2", [b"g", b"w"]]]
     pending = [b"consumer", [[b"5-3", 1_700_000_000_000, 4]]]
     assert found["groups"] == [[b"group", b"7-2", 2 if code > 15 else None, pending]]
     if code < 21:
         with running(tmp_path) as client:
-            [expected] = theirs(client.connection_pool.connection_kwargs["port"], (b"s",), deleted=True)
+            [expected] = describe_in_redis(client.connection_pool.connection_kwargs["port"], (b"s",), deleted=True)
         assert {**expected, "groups": found["groups"]} == found
 
 
 def test_a_damaged_stream_is_refused(tmp_path: Path) -> None:
-    whole = written(19)
+    whole = encoded_stream(19)
     for at in range(len(whole)):
         for changed in (whole[:at] + bytes([whole[at] ^ 0x41]) + whole[at + 1 :], whole[:at]):
             (tmp_path / "dump.rdb").write_bytes(o.rdb(10, o.key(b"s", 19, changed)))
             try:
-                imported(Import.of(tmp_path / "dump.rdb"), now_ms())
+                imported(ImportSource.of(tmp_path / "dump.rdb"), now_ms())
             except ImportedFileError:
                 continue

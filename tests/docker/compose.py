@@ -20,7 +20,7 @@ from redis import Redis
 from redis.exceptions import RedisError
 
 from chaos.cluster import wait_until
-from raftkv.cli import probe
+from raftkv.admin import probe
 from raftkv.client import BoltClient
 from tests.ports import free_ports
 
@@ -36,13 +36,13 @@ def run(*words: str, env: dict[str, str] | None = None) -> str:
     return done.stdout
 
 
-def works(*words: str, env: dict[str, str] | None = None) -> bool:
+def succeeds(*words: str, env: dict[str, str] | None = None) -> bool:
     return subprocess.run(words, env=env, capture_output=True, check=False).returncode == 0
 
 
 def compose_command() -> list[str]:
     """Return the command for the Compose plugin, or for the older standalone docker-compose."""
-    if works("docker", "compose", "version"):
+    if succeeds("docker", "compose", "version"):
         return ["docker", "compose"]
     assert shutil.which("docker-compose"), "install Docker's plugin compose, or the Debian package docker-compose"
     return ["docker-compose"]
@@ -55,7 +55,7 @@ def builder() -> dict[str, str]:
     for folder in os.get_exec_path():
         client = Path(folder, "docker")
         chosen = {"DOCKER_BUILDKIT": "1", "PATH": f"{folder}{os.pathsep}{os.environ['PATH']}"}
-        if client.exists() and works(str(client), "build", "--help", env=os.environ | chosen):
+        if client.exists() and succeeds(str(client), "build", "--help", env=os.environ | chosen):
             return chosen
     return {}
 
@@ -129,7 +129,7 @@ def test_http_api_serves_volt_style_requests(compose):
 def test_single_container_serves_a_bolt_client(compose):
     (port,) = free_ports(1)
     settings = ("ADMIN_PASSWORD=secret", f"ADVERTISE=127.0.0.1:{port}", "MAXMEMORY=25%")
-    words = ["-p", f"127.0.0.1:{port}:7379", *(f"--env=RAFTKV_{one}" for one in settings)]
+    words = ["-p", f"127.0.0.1:{port}:7379", *(f"--env=RAFTKV_{setting}" for setting in settings)]
     container = run("docker", "run", "-d", *words, compose.env["IMAGE"]).strip()
     try:
         probe.wait_leader([("127.0.0.1", port)], user="admin", password="secret")
@@ -181,11 +181,11 @@ def test_acknowledged_writes_survive_kill_9_of_the_leader_container(compose):
     run("docker", "start", container)
     for node in NODES:
         client = compose.client(node)
-        wait_until(lambda client=client: answers(client), f"{node} serves", 60)
+        wait_until(lambda client=client: is_serving(client), f"{node} serves", 60)
         assert client.mget([f"key:{number}" for number in acknowledged]) == [str(number) for number in acknowledged]
 
 
-def answers(client: Redis) -> bool:
+def is_serving(client: Redis) -> bool:
     try:
         return client.exists("nothing") == 0
     except RedisError:

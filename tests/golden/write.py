@@ -2,7 +2,7 @@
 
 There is one file for every format version ever released, with its decoded content next to it as JSON (``.expected``).
 Golden files are never rewritten. A new format version adds files, and the old ones must stay readable
-(tests/unit/test_golden.py), so this script creates only missing files.
+(tests/unit/persistence/test_golden.py), so this script creates only missing files.
 
 ``snapshot-1-state-1`` was written by this script at commit 67d302b, before alarms existed, and lacks the last entry.
 ``snapshot-1-state-2-keys-2-streams`` was written at commit 0d5f867.
@@ -26,29 +26,29 @@ import persistence.directory
 import persistence.entries
 import persistence.segment
 import persistence.snapshot_file
-import raftkv.eventual.saved
+import raftkv.eventual.disk_format
 import raftkv.machine.batch
 import raftkv.store.dump
 from persistence import apply_progress
-from persistence.backup import Backup, EventualPart, Origin, save_backup
+from persistence.backup import Backup, BackupHeader, EventualPart, save_backup
 from persistence.directory import DataDirectory
-from persistence.entries import Archived, EntriesWriter, read_entries
+from persistence.entries import ArchivedEntry, EntriesWriter, read_entries
 from persistence.files import OsFiles
 from persistence.inspect import records
 from persistence.records import ENTRY, KIND_NAMES
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from persistence.wal import Log, LogOptions
-from raftkv.access.rules import line_of
+from raftkv.access.rules import format_user
 from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
-from raftkv.consensus import aborts
-from raftkv.consensus.configuration import Configuration, Member, wrap
+from raftkv.consensus.membership.configuration import Configuration, Member, wrap
+from raftkv.consensus.repair import aborts
 from raftkv.errors import Position
 from raftkv.eventual.chunks import CHUNK_MARK, Chunk
+from raftkv.eventual.disk_format import dump, encode_entry, load, replay
 from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
-from raftkv.eventual.saved import dump, entry_of, load, replay
-from raftkv.eventual.states import SHARD_MARK, State
+from raftkv.eventual.states import SHARD_MARK, ShardState
 from raftkv.eventual.store import Store
 from raftkv.machine.batch import (
     ALARM,
@@ -60,26 +60,26 @@ from raftkv.machine.batch import (
     TXN,
     WATCH,
     Group,
-    Run,
-    Watched,
+    SessionRequest,
+    WatchedKey,
     encode_group,
     header,
     plain,
 )
+from raftkv.machine.blocked_clients import block_group
+from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import evicting, filling, setting
+from raftkv.machine.memory import evict_group, full_group, settings_group
 from raftkv.machine.modes import modes_group
-from raftkv.machine.receipts import once
 from raftkv.machine.summary import StateSummary
-from raftkv.machine.users import Roster, change_group
-from raftkv.machine.waiting import asking
+from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, members
-from raftkv.offline.eventual import loaded
+from raftkv.offline.eventual import store_from_snapshot
 from raftkv.offline.snapshot import as_json
 from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
-from raftkv.store.rebuild import index_commands
+from raftkv.store.rdb.rebuild import index_commands
 from raftkv.versions import V4
 
 HERE = Path(__file__).parent
@@ -91,18 +91,18 @@ FILES = OsFiles()
 def entries() -> list[bytes]:
     """Return log entries 1 and up, one of every kind."""
     stamp = header(STAMP_MS)
-    words = [
+    argv = [
         (b"SET", b"text", b"value"), (b"SET", b"binary", bytes(range(256)), b"PXAT", b"1800000000123"), (b"RPUSH", b"list", b"a", b"", b"3"),
         (b"SADD", b"set", b"1", b"x"), (b"HSET", b"hash", b"f", b"v", b"g", b"-1"), (b"ZADD", b"zset", b"-inf", b"m", b"0.1", b"n", b"3", b"o"),
     ]  # fmt: skip
-    run = Run(bytes(range(16)), 1, 0)
+    run = SessionRequest(bytes(range(16)), 1, 0)
     return [
         b"\x01",
         MEMBERS.encode(),
-        stamp + b"".join(plain(0, len(words), [encode_command(one) for one in words])),
+        stamp + b"".join(plain(0, len(argv), [encode_command(item) for item in argv])),
         stamp + encode_group(Group(OPEN, 0, 0, b"", numbers=(60_000,))),
         stamp + encode_group(Group(WATCH, 0, 1, encode_command([b"text", b"missing"]))),
-        stamp + encode_group(Group(TXN, 15, 1, encode_command([b"SET", b"k", b"1"]), (Watched(0, b"text", 5),))),
+        stamp + encode_group(Group(TXN, 15, 1, encode_command([b"SET", b"k", b"1"]), (WatchedKey(0, b"text", 5),))),
         stamp + encode_group(Group(0, 3, 1, encode_command([b"INCR", b"n"]), run=run)),
         stamp + encode_group(Group(TICK, 0, 0, b"")) + b"".join(plain(2, 1, [encode_command([b"SET", b"a", b"b" * 300])])),
         stamp + encode_group(Group(DIGEST, 0, 0, b"", numbers=(0, 0))),
@@ -124,14 +124,14 @@ ADA = User(
     enabled=True, passwords=(b"0" * 64, b"scrypt:15:%b:%b" % (b"1" * 32, b"2" * 64)), secret=b"secret",
     selectors=(Selector((b"+@all", b"-del"), ((b"a*", 3), (b"b?", 1)), (b"news",)), Selector()),
 )  # fmt: skip
-NEW_USERS = change_group(Roster(), "admin@h:1", {"ada": ADA, "zoë": User(nopass=True)})
+NEW_USERS = change_group(UserTable(), "admin@h:1", {"ada": ADA, "zoë": User(nopass=True)})
 
 
-def together(*commands: list[bytes]) -> Group:
+def plain_group(*commands: list[bytes]) -> Group:
     return Group(PLAIN, 0, len(commands), encode_commands(commands))
 
 
-FORWARDED_BATCH = Group(FORWARDED, 0, 0, encode_group(together([b"DEL", b"text"])), numbers=(0x0123456789, 2, 0))
+FORWARDED_BATCH = Group(FORWARDED, 0, 0, encode_group(plain_group([b"DEL", b"text"])), numbers=(0x0123456789, 2, 0))
 
 
 def state(*more: Group, cluster_version: int = 1) -> bytes:
@@ -191,12 +191,12 @@ def write_identity(path: Path, kind: str) -> None:
             directory.set_aside("disk2", b"")
             directory.set_aside("disk3", b"")
         if kind == "2-aside":
-            _set_aside_in_part(directory)
+            _interrupt_set_aside(directory)
     (folder / "identity").rename(path)
     shutil.rmtree(folder)
 
 
-def _set_aside_in_part(directory: DataDirectory) -> None:
+def _interrupt_set_aside(directory: DataDirectory) -> None:
     """Interrupt ``set_aside`` before the log and snapshots are moved, as a crash would."""
     with (
         mock.patch.object(DataDirectory, "finish_setting_aside", side_effect=InterruptedError),
@@ -216,17 +216,17 @@ def write_backup(path: Path, *, eventual: bool = False) -> None:
         writer = store.begin(SnapshotMeta(0, 0, b""))
         writer.write(bytes.fromhex((HERE / "eventual-2").read_text(encoding="ascii").split()[1]))
         info = writer.commit()
-        data += store.raw(info, 0, info.size_bytes)
+        data += store.read_raw(info, 0, info.size_bytes)
         shutil.rmtree(part)
         fields["eventual"] = EventualPart("1", 6, info.size_bytes, "n3")
-    origin = Origin(**fields, taken_ms=STAMP_MS, program="raftkv 0.1.0")
+    origin = BackupHeader(**fields, taken_ms=STAMP_MS, program="raftkv 0.1.0")
     save_backup(FILES, str(path.parent), str(path), origin, lambda at, size: data[at : at + size], StateSummary())
 
 
 def write_entries(path: Path) -> None:
     writer = EntriesWriter("c", 0, bytes(range(32)))
     for index, payload in enumerate(entries(), 1):
-        writer.add(Archived(index, 1, STAMP_MS, payload))
+        writer.add(ArchivedEntry(index, 1, STAMP_MS, payload))
     path.write_bytes(writer.finish()[1])
 
 
@@ -237,16 +237,16 @@ def write_batch(path: Path, version: int) -> None:
         return
     if version == 3:
         script = [b"RAFT.AS", b"~a* resetchannels -@all +get", b"0123:7", b"EVAL", b"return 1", b"0"]
-        path.write_bytes(header(STAMP_MS, 3) + encode_group(together(script)) + encode_group(NEW_USERS))
+        path.write_bytes(header(STAMP_MS, 3) + encode_group(plain_group(script)) + encode_group(NEW_USERS))
         return
-    words = [b"SET", b"text", b"value"] if version == 1 else [b"SETBIT", b"bits", b"7", b"1"]
-    path.write_bytes(header(STAMP_MS, version) + b"".join(plain(0, 1, [encode_command(words)])))
+    argv = [b"SET", b"text", b"value"] if version == 1 else [b"SETBIT", b"bits", b"7", b"1"]
+    path.write_bytes(header(STAMP_MS, version) + b"".join(plain(0, 1, [encode_command(argv)])))
 
 
 def write_eventual(path: Path) -> None:
     """Write an eventual log entry and snapshot with every kind of operation, each as one line of hexadecimal."""
     store = Store(bytes(range(6)), lambda: STAMP_MS)
-    store.format = raftkv.eventual.saved.VERSION
+    store.format = raftkv.eventual.disk_format.VERSION
     store.open(1)
     records: list[bytes] = []
     runner = EventualRunner(store, lambda found: records.extend(raw for _, _, raw in found), strict=False)
@@ -263,24 +263,24 @@ def write_eventual(path: Path) -> None:
     snapshot = b"".join(dump(store))
     runner.run(Context(store.keyspace, 1, 0), [[b"FLUSHDB"]])
     runner.finish(1)
-    records.insert(0, SHARD_MARK + encode(State(0, [], [])))
+    records.insert(0, SHARD_MARK + encode(ShardState(0, [], [])))
     records.insert(0, CHUNK_MARK + encode(Chunk(bytes(6), 0, 0, [], [], [], [])))
-    path.write_text(f"{entry_of(records).hex()}\n{snapshot.hex()}\n", encoding="ascii")
+    path.write_text(f"{encode_entry(records).hex()}\n{snapshot.hex()}\n", encoding="ascii")
 
 
 # ---------------------------------------------------------------- reading
 def read_log(path: Path) -> Any:
     """Decode every record of a log. The test checks the recovered state separately."""
     found = []
-    for name, one, body in records(str(path), FILES):
+    for name, item, body in records(str(path), FILES):
         row: dict[str, Any] = {
             "segment": name,
-            "kind": KIND_NAMES[one.kind],
-            "term": one.term,
-            "index": one.entry_index,
+            "kind": KIND_NAMES[item.kind],
+            "term": item.term,
+            "index": item.entry_index,
         }
-        row |= {"flags": one.flags, "bytes": len(body), "body": hashlib.sha256(body).hexdigest()}
-        found.append(row | (explain(body, one.entry_index) if one.kind == ENTRY else {}))
+        row |= {"flags": item.flags, "bytes": len(body), "body": hashlib.sha256(body).hexdigest()}
+        found.append(row | (explain(body, item.entry_index) if item.kind == ENTRY else {}))
     return found
 
 
@@ -289,23 +289,29 @@ def read_snapshot(path: Path) -> Any:
     machine = loaded.machine
     assert loaded.configuration is not None
     sessions = {
-        one.hex(): [found.ttl_ms, found.used_ms, found.acknowledged, sorted(found.replies)]
-        for one, found in machine.sessions.by_id.items()
+        item.hex(): [found.ttl_ms, found.used_ms, found.acknowledged, sorted(found.replies)]
+        for item, found in machine.sessions.by_id.items()
     }
     waiting = [
-        [one.home.decode(), one.client, one.turn, *one.since, *map(bytes.decode, one.argv or one.answer or ())]
-        for places in machine.waiting.homes.values()
-        for one in places.values()
+        [
+            command.origin.decode(),
+            command.client,
+            command.sequence,
+            *command.since,
+            *map(bytes.decode, command.argv or command.reply or ()),
+        ]
+        for places in machine.blocked.by_origin.values()
+        for command in places.values()
     ]
     scripts, functions = machine.keyspace.library.state()
     found = {
-        "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.roster),
+        "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.table),
         "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()}, "full": machine.memory.full,
-        "indexes": [b" ".join(words).decode() for words in index_commands(machine.keyspace[0])],
+        "indexes": [b" ".join(argv).decode() for argv in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
-        "receipts": {name.hex(): one.hex() for name, one in machine.receipts.by_name.items()},
+        "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
         "cluster_version": machine.cluster_version if machine.cluster_version >= V4 else None,
-        "quarantine": [[one.name.decode(), one.width, one.count, one.until_ms] for one in machine.quarantine.strikes.values()],
+        "quarantine": [[strikes.name.decode(), strikes.width, strikes.count, strikes.until_ms] for strikes in machine.quarantine.strikes.values()],
         "origins": machine.origins.last,
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }  # fmt: skip
@@ -317,13 +323,15 @@ def read_snapshot(path: Path) -> Any:
         "state": [machine.index, machine.stamp_ms, machine.digest()[0]],
         "sessions": sessions,
         "watches": [[database, key.decode()] for database, key in machine.watches.by_key],
-        "alarms": [list(one) for one in machine.alarms.standing],
+        "alarms": [list(alarm) for alarm in machine.alarms.active],
         "keys": list(as_json(loaded.keyspace)),
     } | {name: value for name, value in found.items() if value}
 
 
-def _users(roster: Roster) -> Any:
-    return [[roster.revision, line_of(name, one).decode(), one.secret.hex()] for name, one in roster.users.items()]
+def _users(roster: UserTable) -> Any:
+    return [
+        [roster.revision, format_user(name, user).decode(), user.secret.hex()] for name, user in roster.users.items()
+    ]
 
 
 def read_identity(path: Path) -> Any:
@@ -346,7 +354,7 @@ def read_backup(path: Path) -> Any:
             "summary": list(summary.finish()),
         }
         if origin.eventual is not None:
-            view = loaded(backup.eventual_content(), STAMP_MS).views[1]
+            view = store_from_snapshot(backup.eventual_content(), STAMP_MS).views[1]
             keys = [[key.decode(), view.expire_at(key), repr(_plain(view.get(key)))] for key in sorted(view.keys())]
             found["eventual"] = [origin.eventual.databases, origin.eventual.keys, origin.eventual.missing, keys]
         return found
@@ -355,7 +363,8 @@ def read_backup(path: Path) -> Any:
 def read_archived(path: Path) -> Any:
     with contextlib.closing(FILES.open_read(str(path))) as file:
         return [
-            [one.index, one.term, one.stamp_ms, hashlib.sha256(one.payload).hexdigest()] for one in read_entries(file)
+            [entry.index, entry.term, entry.stamp_ms, hashlib.sha256(entry.payload).hexdigest()]
+            for entry in read_entries(file)
         ]
 
 
@@ -396,7 +405,7 @@ def read_progress(path: Path) -> Any:
 
 READERS = {
     "eventual": read_eventual,
-    "users": lambda path: _users(files.read_copy(path)),
+    "users": lambda path: _users(files.read_user_cache(path)),
     "log": read_log,
     "snapshot": read_snapshot,
     "identity": read_identity,
@@ -419,42 +428,48 @@ def current() -> Iterator[tuple[str, Any]]:
     yield f"log-{log}-lz4", lambda path: write_log(path, lz4=True, salt=0x5A17 << 40)
     yield f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}", write_snapshot
     # Newer state formats, and identity format 2, are written only when the content requires them.
-    room = Group(ALARM, 0, 1, encode_command([b"CLEAR", b"n2", b"NOSPACE"]))
-    waits = asking(b"n1/0123", 7, 1, 1500, 0, [b"BLPOP", b"queue", b"other", b"1.5"])
-    taken = asking(b"n1/0123", 8, 3, 0, 0, [b"BRPOP", b"list", b"0"])
+    clear_alarm = Group(ALARM, 0, 1, encode_command([b"CLEAR", b"n2", b"NOSPACE"]))
+    blocked = block_group(b"n1/0123", 7, 1, 1500, 0, [b"BLPOP", b"queue", b"other", b"1.5"])
+    served = block_group(b"n1/0123", 8, 3, 0, 0, [b"BRPOP", b"list", b"0"])
     for cluster_version, more in (
         (1, [modes_group([5])]),
-        (2, [modes_group([5]), room, together(*SCRIPTS), waits, taken]),
+        (2, [modes_group([5]), clear_alarm, plain_group(*SCRIPTS), blocked, served]),
         (3, [NEW_USERS]),
         (4, [NEW_USERS, FORWARDED_BATCH]),
     ):
         version = state_version(state(*more, cluster_version=cluster_version))
         name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{version}"
-        yield name, lambda path, more=more, one=cluster_version: write_snapshot(path, *more, cluster_version=one)
-    streams = together(*(row.encode().split() for row in STREAM))
+        yield name, lambda path, more=more, item=cluster_version: write_snapshot(path, *more, cluster_version=item)
+    streams = plain_group(*(row.encode().split() for row in STREAM))
     name = f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-2"
     yield name, lambda path: write_snapshot(path, streams)  # has no streams: the alarm rejects the commands
-    yield f"{name}-streams", lambda path: write_snapshot(path, room, streams)
+    yield f"{name}-streams", lambda path: write_snapshot(path, clear_alarm, streams)
     yield (
         f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
-        lambda path: write_snapshot(path, room, together(*(row.encode().split() for row in DOCUMENTS))),
+        lambda path: write_snapshot(path, clear_alarm, plain_group(*(row.encode().split() for row in DOCUMENTS))),
     )
-    memory = (evicting(0, [b"text", b"binary"], 0, expiring=True), setting({"maxmemory": "75%"}), filling(full=True))
+    memory = (
+        evict_group(0, [b"text", b"binary"], 0, expiring=True),
+        settings_group({"maxmemory": "75%"}),
+        full_group(full=True),
+    )
     yield "snapshot-1-state-5-memory", lambda path: write_snapshot(path, *memory)
-    named = once(b"ada", b"name", b"print", [[b"LPOP", b"list"]], database=0, proto=2, window_ms=600_000, room=1 << 20)
+    named = idempotent_group(
+        b"ada", b"name", b"print", [[b"LPOP", b"list"]], database=0, proto=2, window_ms=600_000, capacity=1 << 20
+    )
     yield "snapshot-1-state-5-receipts", lambda path: write_snapshot(path, named)
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
-        yield f"identity-{kind}", lambda path, one=kind: write_identity(path, one)
-    yield f"users-{files.VERSION}", lambda path: files.write_copy(path, Roster(7, {"ada": ADA}))
+        yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)
+    yield f"users-{files.VERSION}", lambda path: files.write_user_cache(path, UserTable(7, {"ada": ADA}))
     yield "backup-1", write_backup
     yield f"backup-{persistence.backup.FORMAT_VERSION}", lambda path: write_backup(path, eventual=True)
     yield f"entries-{persistence.entries.FORMAT_VERSION}", write_entries
     for version in range(1, raftkv.machine.batch.VERSION + 1):
-        yield f"batch-{version}", lambda path, one=version: write_batch(path, one)
+        yield f"batch-{version}", lambda path, item=version: write_batch(path, item)
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
     yield f"progress-{apply_progress.VERSION}", write_progress
-    yield f"eventual-{raftkv.eventual.saved.VERSION}", write_eventual
+    yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual
 
 
 if __name__ == "__main__":

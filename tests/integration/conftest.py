@@ -50,13 +50,13 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
 
     With ``start=False``, no node is started.
     """
-    made: list[Cluster] = []
+    clusters: list[Cluster] = []
     shown = request.node.stash.setdefault(CLUSTERS, [])
 
     def make(nodes: int = 3, spares: int = 0, *, start: bool = True, wait: bool = True, **settings: object) -> Cluster:
-        members = free_layout(nodes + spares, tmp_path / f"cluster{len(made) + 1}")
+        members = free_layout(nodes + spares, tmp_path / f"cluster{len(clusters) + 1}")
         cluster = Cluster(members, spares, **settings)
-        made.append(cluster)
+        clusters.append(cluster)
         shown.append(cluster)
         if start:
             cluster.start_all()
@@ -69,9 +69,9 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
     try:
         yield make
     finally:
-        for cluster in made:
-            end(cluster)
-    for cluster in made:
+        for cluster in clusters:
+            kill_cluster(cluster)
+    for cluster in clusters:
         assert_no_internal_errors(cluster)
 
 
@@ -94,9 +94,11 @@ def assert_no_internal_errors(cluster: Cluster) -> None:
         assert found is None, f"{member.log}: {found[0]}"
 
 
-def end(cluster: Cluster) -> None:
+def kill_cluster(cluster: Cluster) -> None:
     """Kill every node. A graceful stop would spend seconds transferring leadership to nodes that are also stopping."""
-    cluster.kill(*(place for place, one in enumerate(cluster.processes) if one is not None and one.poll() is None))
+    cluster.kill(
+        *(place for place, process in enumerate(cluster.processes) if process is not None and process.poll() is None)
+    )
 
 
 @pytest.fixture
@@ -155,7 +157,7 @@ def powered(make_cluster: Callable[..., Cluster], power_library: Path) -> Callab
         for member in cluster.members:
             member.directory.mkdir(parents=True)
         powers = [Power(power_library, member.data) for member in cluster.members]
-        cluster.variables = {place: power.environment() for place, power in enumerate(powers)}
+        cluster.extra_env = {place: power.environment() for place, power in enumerate(powers)}
         return cluster, powers
 
     return make
@@ -164,7 +166,7 @@ def powered(make_cluster: Callable[..., Cluster], power_library: Path) -> Callab
 @pytest.fixture
 def mounts(tmp_path: Path) -> Iterator[Callable[..., Path]]:
     """``mounts(name, *arguments)`` mounts a file system for the test, or skips the test if that is not allowed."""
-    made = []
+    mounted = []
 
     def mount(name: str, *arguments: str) -> Path:
         path = tmp_path / name
@@ -172,11 +174,11 @@ def mounts(tmp_path: Path) -> Iterator[Callable[..., Path]]:
         done = subprocess.run(["mount", *arguments, str(path)], capture_output=True, text=True, check=False)
         if done.returncode:
             pytest.skip(f"a file system cannot be mounted here: {done.stderr.strip()}")
-        made.append(path)
+        mounted.append(path)
         return path
 
     yield mount
-    for path in reversed(made):
+    for path in reversed(mounted):
         subprocess.run(["umount", "-l", str(path)], check=False)
 
 
@@ -198,7 +200,7 @@ def session_cluster(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pyte
         cluster.wait_ready()
         yield cluster
     finally:
-        end(cluster)
+        kill_cluster(cluster)
     assert_no_internal_errors(cluster)
 
 
@@ -208,7 +210,7 @@ def shared_cluster(session_cluster: Cluster, request: pytest.FixtureRequest) -> 
     request.node.stash.setdefault(CLUSTERS, []).append(session_cluster)
     session_cluster.heal()
     with session_cluster.connect(session_cluster.leader()) as connection:
-        connection.ask("FLUSHALL")
+        connection.request("FLUSHALL")
     return session_cluster
 
 
@@ -225,7 +227,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
     """Stop the shared cluster before tests in other folders, to free the CPU. ``heal`` restarts it if needed."""
     shared = item.config.stash.get(SHARED, None)
     if shared is not None and nextitem is not None and Path(__file__).parent not in nextitem.path.parents:
-        end(shared)
+        kill_cluster(shared)
 
 
 @pytest.hookimpl(wrapper=True)

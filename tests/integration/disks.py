@@ -12,19 +12,19 @@ from typing import Any
 from chaos.cluster import wait_until
 
 
-def log_of(cluster: Any, place: int) -> str:
-    return cluster.members[place].log.read_text()
+def log_of(cluster: Any, node: int) -> str:
+    return cluster.members[node].log.read_text()
 
 
-def ended(cluster: Any, place: int) -> int:
+def wait_for_exit(cluster: Any, node: int) -> int:
     """Wait for the node's process to exit by itself, and return its exit code."""
-    return wait_until(lambda: (cluster.processes[place].poll(),) if cluster.processes[place].poll() is not None else None,
+    return wait_until(lambda: (cluster.processes[node].poll(),) if cluster.processes[node].poll() is not None else None,
                       "the process ends", 30.0)[0]  # fmt: skip
 
 
-def move_to(cluster: Any, place: int, disk: Path) -> None:
+def move_to(cluster: Any, node: int, disk: Path) -> None:
     """Move a stopped node's data directory to the file system mounted at ``disk``."""
-    data = cluster.members[place].data
+    data = cluster.members[node].data
     shutil.move(data, disk / "data")
     subprocess.run(["sync", "-f", str(disk)], check=True)  # the node had synced these files too
     data.symlink_to(disk / "data", target_is_directory=True)
@@ -43,14 +43,14 @@ def fill_up(disk: Path, *, leave: int = 0) -> Path:
     return ballast
 
 
-def info(cluster: Any, place: int) -> dict[str, str]:
-    with cluster.connect(place) as client:
+def info(cluster: Any, node: int) -> dict[str, str]:
+    with cluster.connect(node) as client:
         lines = client.call(b"INFO", b"persistence").decode().splitlines()
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
 
-def delete_much(cluster: Any, place: int, count: int) -> None:
+def grow_log_with_deletes(cluster: Any, node: int, count: int) -> None:
     """Send ``count`` DEL commands that each take 4 KB of log space."""
-    with cluster.connect(place) as client:
+    with cluster.connect(node) as client:
         for number in range(count):
             assert client.call(b"DEL", b"%04000d" % number) == 0

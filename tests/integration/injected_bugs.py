@@ -30,8 +30,8 @@ def _inject(_context, argv):
     module, _, path = argv[1].decode().partition(":")
     *classes, name = path.split(".")
     owner = import_module(f"raftkv.{module}")
-    for one in classes:
-        owner = getattr(owner, one)
+    for item in classes:
+        owner = getattr(owner, item)
     original, marker = getattr(owner, name), argv[2].decode()
 
     def broken(*arguments, **keywords):

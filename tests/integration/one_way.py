@@ -13,7 +13,7 @@ RESET: Final = struct.pack("ii", 1, 0)
 """The SO_LINGER value that makes close() reset the connection."""
 
 
-class WayTo:
+class OneWayProxy:
     """Forwards connections to a local port."""
 
     def __init__(self, port: int) -> None:
@@ -21,9 +21,9 @@ class WayTo:
         self._listener = socket.create_server((LOOPBACK, 0))
         self.address = f"{LOOPBACK}:{self._listener.getsockname()[1]}"
         self._pairs: list[tuple[socket.socket, socket.socket]] = []
-        self.swallows = False
+        self.drops = False
         """Whether data from the connecting side is silently dropped."""
-        self.swallowed_bytes = 0
+        self.dropped_bytes = 0
 
     def __enter__(self) -> Self:
         threading.Thread(target=self._accept, daemon=True).start()
@@ -45,21 +45,21 @@ class WayTo:
     def _accept(self) -> None:
         with contextlib.suppress(OSError):  # closed
             while True:
-                dialler, _ = self._listener.accept()
+                client, _ = self._listener.accept()
                 try:
                     target = socket.create_connection(self._target)
                 except OSError:  # the node is down
-                    dialler.close()
+                    client.close()
                     continue
-                self._pairs.append((dialler, target))
-                threading.Thread(target=self._carry, args=(dialler, target, True), daemon=True).start()
-                threading.Thread(target=self._carry, args=(target, dialler, False), daemon=True).start()
+                self._pairs.append((client, target))
+                threading.Thread(target=self._pump, args=(client, target, True), daemon=True).start()
+                threading.Thread(target=self._pump, args=(target, client, False), daemon=True).start()
 
-    def _carry(self, source: socket.socket, sink: socket.socket, there: bool) -> None:
+    def _pump(self, source: socket.socket, sink: socket.socket, inbound: bool) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
-                if there and self.swallows:
-                    self.swallowed_bytes += len(data)
+                if inbound and self.drops:
+                    self.dropped_bytes += len(data)
                 else:
                     sink.sendall(data)
         for end in (source, sink):

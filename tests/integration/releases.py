@@ -10,8 +10,8 @@ from typing import Final
 import pytest
 
 from chaos.cluster import Cluster
-from raftkv.cli.children import search_path
-from raftkv.cli.topology import server_command
+from raftkv.admin.children import search_path
+from raftkv.admin.topology import server_command
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
@@ -32,23 +32,23 @@ class Releases:
         tree = self._folder / release
         if not tree.exists():
             try:
-                words = ["git", "archive", release, "raftkv", "persistence", "chaos"]
-                archive = subprocess.run(words, cwd=ROOT, capture_output=True, check=True).stdout
+                command = ["git", "archive", release, "raftkv", "persistence", "chaos"]
+                archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
             except (OSError, subprocess.CalledProcessError):
                 pytest.skip(f"commit {release} is not in the git history here (a shallow clone or a source archive)")
             tree.mkdir()
             subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
         return tree
 
-    def start(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
+    def start(self, cluster: Cluster, place: int, release: str, *args: str) -> None:
         """Start a stopped node with the given release and extra command line ``args``."""
         if release == CURRENT:
-            cluster.words[place] = list(words)
+            cluster.extra_args[place] = list(args)
             cluster.start(place)
             return
         member, tree = cluster.members[place], self.tree(release)
         member.directory.mkdir(parents=True, exist_ok=True)
-        command = server_command(member, [] if "--join" in words else cluster.founders, words)
+        command = server_command(member, [] if "--join" in args else cluster.founders, args)
         with member.log.open("ab") as log:
             cluster.processes[place] = subprocess.Popen(
                 command,
@@ -68,15 +68,15 @@ class Releases:
             with cluster.connect(cluster.leader()) as connection:
                 words = connection.call("RAFT.MEMBERS")
             members = _fields(words)[b"members"]
-            return all(_fields(one)[b"disk"] for one in members) and not _fields(words)[b"changing"]
+            return all(_fields(member)[b"disk"] for member in members) and not _fields(words)[b"changing"]
 
         cluster.wait_until(registered, "all members are registered")
         return cluster
 
-    def restart(self, cluster: Cluster, place: int, release: str, *words: str) -> None:
+    def restart(self, cluster: Cluster, place: int, release: str, *args: str) -> None:
         """Perform one step of a rolling upgrade or rollback."""
         assert cluster.stop(place) == 0
-        self.start(cluster, place, release, *words)
+        self.start(cluster, place, release, *args)
         cluster.wait_ready()
 
 

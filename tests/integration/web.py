@@ -9,13 +9,13 @@ from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 from chaos.cluster import Cluster
-from tests.integration.conftest import end
+from tests.integration.conftest import kill_cluster
 from tests.ports import free_layout, free_ports
 
 TIMEOUT_S = 30
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     headers: http.client.HTTPMessage
     body: bytes
@@ -43,7 +43,7 @@ class Answer(NamedTuple):
         return self.status, self.problem["code"]
 
 
-class Web(NamedTuple):
+class ApiClient(NamedTuple):
     """A client for one node's HTTP API."""
 
     port: int
@@ -63,7 +63,7 @@ class Web(NamedTuple):
         with self.connect() as own:
             connection = over or own
             connection.request(*line.split(" "), json.dumps(body).encode() if isinstance(body, dict) else body, sent)
-            return Answer.of(connection.getresponse())
+            return Response.of(connection.getresponse())
 
     def send(self, data):
         """Send raw bytes, for requests that no HTTP library would produce."""
@@ -71,36 +71,36 @@ class Web(NamedTuple):
             connection.sendall(data)
             with http.client.HTTPResponse(connection) as response:
                 response.begin()
-                return Answer.of(response)
+                return Response.of(response)
 
 
 @contextmanager
 def serving(directory, nodes, **settings):
     """Yield a ready cluster and an API client for each node."""
     cluster = Cluster(free_layout(nodes, directory), disk_reserve_bytes=0, **settings)
-    webs = [Web(port, cluster.password) for port in free_ports(nodes)]
-    cluster.words = {place: ["--api-listen", f"127.0.0.1:{web.port}"] for place, web in enumerate(webs)}
+    webs = [ApiClient(port, cluster.password) for port in free_ports(nodes)]
+    cluster.extra_args = {place: ["--api-listen", f"127.0.0.1:{web.port}"] for place, web in enumerate(webs)}
     try:
         cluster.start_all()
         cluster.wait_ready()
         yield cluster, webs
     finally:
-        end(cluster)
+        kill_cluster(cluster)
 
 
 def ask(cluster, *words, at=0):
     """Run one command over RESP."""
     with cluster.connect(at) as connection:
-        return connection.ask(*words)
+        return connection.request(*words)
 
 
 @contextmanager
 def setting(cluster, name, value, at=0):
     """Change a setting for the duration of the ``with`` block."""
     with cluster.connect(at) as connection:
-        _, before = connection.ask("CONFIG", "GET", name)
-        connection.ask("CONFIG", "SET", name, value)
+        _, before = connection.request("CONFIG", "GET", name)
+        connection.request("CONFIG", "SET", name, value)
         try:
             yield
         finally:
-            connection.ask("CONFIG", "SET", name, before)
+            connection.request("CONFIG", "SET", name, before)

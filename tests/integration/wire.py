@@ -6,16 +6,16 @@ import socket
 import time
 from typing import Self
 
-from tests.differential.resp import Connection, Seen
+from tests.differential.resp import Connection, WireReply
 
-PONG: Seen = ("simple", "PONG")
-OK: Seen = ("simple", "OK")
-QUEUED: Seen = ("simple", "QUEUED")
+PONG: WireReply = ("simple", "PONG")
+OK: WireReply = ("simple", "OK")
+QUEUED: WireReply = ("simple", "QUEUED")
 
 
-def resp(*words: bytes | str | int) -> bytes:
+def resp(*args: bytes | str | int) -> bytes:
     """Encode one command."""
-    encoded = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+    encoded = [word if isinstance(word, bytes) else str(word).encode() for word in args]
     return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in encoded)
 
 
@@ -38,9 +38,9 @@ class Wire(Connection):
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
 
-    def do(self, *words: bytes | str | int) -> Seen:
+    def do(self, *args: bytes | str | int) -> WireReply:
         """Send one command and return its reply."""
-        self.send(resp(*words))
+        self.send(resp(*args))
         return self.read()
 
     def half_close(self) -> None:

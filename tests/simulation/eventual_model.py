@@ -11,7 +11,7 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-from chaos.sim.eventual import BEGAN_MS, DATABASE, EventualWorld, plain
+from chaos.sim.variants.eventual import BEGAN_MS, DATABASE, EventualSimulation, plain
 from tests.simulation.eventual_single_writer import SCRIPT, drain, removed_member_writes
 
 KINDS = {
@@ -51,7 +51,7 @@ class Key:
         self.clock, self.created, self.removed = clock, set(), set()
 
     def facts(self, *what):
-        return sorted(one for one in self.created - self.removed if not what or one.what in what)
+        return sorted(item for item in self.created - self.removed if not what or item.what in what)
 
     def put(self, *fields):
         self.created.add(Fact(next(self.clock), *fields))
@@ -60,57 +60,59 @@ class Key:
     @property
     def kind(self):
         """The visible type, which is the type of the newest write."""
-        return next((one.kind for one in reversed(self.facts("write", "add"))), None)
+        return next((fact.kind for fact in reversed(self.facts("write", "add"))), None)
 
     def cell(self, element):
-        return [one for one in self.facts("write", "add") if (one.kind, one.element) == (self.kind, element)]
+        return [fact for fact in self.facts("write", "add") if (fact.kind, fact.element) == (self.kind, element)]
 
     def elements(self):
         """Return each element's value: the newest write plus all increments that no write or delete has observed."""
         shown = {}
-        for element in sorted({one.element for one in self.facts("write", "add") if one.kind == self.kind}):
-            writes = [one.value for one in self.cell(element) if one.what == "write"]
-            adds = [one.value for one in self.cell(element) if one.what == "add"]
+        for element in sorted({fact.element for fact in self.facts("write", "add") if fact.kind == self.kind}):
+            writes = [item.value for item in self.cell(element) if item.what == "write"]
+            adds = [item.value for item in self.cell(element) if item.what == "add"]
             shown[element] = sum(adds, writes[-1] if writes else 0) if adds else writes[-1]
         return shown
 
     def identity(self):
-        strings = [one for one in self.facts("write", "add") if one.kind == "string"]
-        return frozenset(one.source or one.time for one in strings + self.facts("birth"))
+        strings = [fact for fact in self.facts("write", "add") if fact.kind == "string"]
+        return frozenset(item.source or item.time for item in strings + self.facts("birth"))
 
     def deadline(self):
         """Return the expiry time. The longest TTL wins, unless the value was replaced by a value without one."""
         ttls = self.facts("ttl")
-        known = {one for ttl in ttls for one in ttl.source}
-        if any(one.kind == "string" and one.time not in known for one in self.facts("write")):
+        known = {item for ttl in ttls for item in ttl.source}
+        if any(fact.kind == "string" and fact.time not in known for fact in self.facts("write")):
             return None
-        outlived_a_delete = not self.facts("birth") and any(one.kind != "string" for one in self.facts("write", "add"))
+        outlived_a_delete = not self.facts("birth") and any(
+            fact.kind != "string" for fact in self.facts("write", "add")
+        )
         if not ttls or not (known & self.identity() or outlived_a_delete):
             return None
-        longest = max(one.value for one in ttls)
+        longest = max(ttl.value for ttl in ttls)
         return None if longest == math.inf else longest
 
     # ---------------------------------------------------------------- commands
-    def run(self, life, name, *words):
+    def run(self, replica, name, *args):
         kind, before, deadline = self.kind, self.elements(), self.deadline()
         if name == "SET" or (name == "APPEND" and kind in (None, "string")):
-            value = words[0] if name == "SET" else int(f"{before.get('', '')}{words[0]}")
+            value = args[0] if name == "SET" else int(f"{before.get('', '')}{args[0]}")
             self.removed |= set(self.facts())
             self.put("write", "string", "", value)
-            if at := deadline if name == "APPEND" else words[2:] and words[2]:
+            if at := deadline if name == "APPEND" else args[2:] and args[2]:
                 self.put("ttl", "string", "", at, self.identity())
         elif name == "DEL" and kind:
             self.removed |= set(self.facts())
         elif (name == "PEXPIREAT" and kind) or (name == "PERSIST" and deadline):
             self.drop_hidden(kind)
-            self.set_deadline(words[0] if words else math.inf)
+            self.set_deadline(args[0] if args else math.inf)
         elif name in KINDS and kind in (None, KINDS[name]):
-            self.edit(life, name, words, before, deadline)
+            self.edit(replica, name, args, before, deadline)
 
-    def edit(self, life, name, words, before, deadline):
+    def edit(self, replica, name, args, before, deadline):
         kind = KINDS[name]
         if name in ("HDEL", "SREM", "ZREM", "LPOP", "LREM"):
-            gone = [one for one, value in before.items() if (value if name == "LREM" else one) in words[-1:]]
+            gone = [item for item, value in before.items() if (value if name == "LREM" else item) in args[-1:]]
             gone = list(before)[:1] if name == "LPOP" else gone
             if not gone:
                 return
@@ -126,26 +128,26 @@ class Key:
                 deadline = None
                 if kind != "string":
                     self.put("birth")
-            self.write(life, name, words)
+            self.write(replica, name, args)
         if self.deadline() != deadline:  # an edit never changes the TTL on its own node
             self.set_deadline(deadline or math.inf)
 
-    def write(self, life, name, words):
+    def write(self, replica, name, args):
         kind = KINDS[name]
-        words = words[::-1] if kind == "zset" else ("", *words) if kind == "string" else words
+        args = args[::-1] if kind == "zset" else ("", *args) if kind == "string" else args
         if kind == "list":
             left = name == "LPUSH" and self.kind  # later pushes lie further out; the first one counts as on the right
-            self.put("write", kind, next(self.clock) * (-1 if left else 1), words[0])
+            self.put("write", kind, next(self.clock) * (-1 if left else 1), args[0])
         elif "INCR" in name:
-            runs = [one.source for one in self.cell(words[0]) if one.what == "add" and one.source[0] == life]
-            self.put("add", kind, words[0], words[1], runs[0] if runs else (life, next(self.clock)))
+            runs = [item.source for item in self.cell(args[0]) if item.what == "add" and item.source[0] == replica]
+            self.put("add", kind, args[0], args[1], runs[0] if runs else (replica, next(self.clock)))
         else:
-            self.removed |= set(self.cell(words[0]))
-            self.put("write", kind, words[0], words[-1])
+            self.removed |= set(self.cell(args[0]))
+            self.put("write", kind, args[0], args[-1])
 
     def drop_hidden(self, kind):
         """Remove the losing type, as the next write does, along with the TTL that a string was written with."""
-        self.removed |= {one for one in self.facts() if one.kind not in ("", kind)}
+        self.removed |= {fact for fact in self.facts() if fact.kind not in ("", kind)}
         if kind == "string":
             self.removed |= set(self.facts("birth"))
 
@@ -161,7 +163,7 @@ class Key:
             "string": lambda: text[b""],
             "hash": lambda: sorted(text.items()),
             "set": lambda: sorted(text),
-            "zset": lambda: sorted(((one, float(score)) for one, score in text.items()), key=lambda one: one[::-1]),
+            "zset": lambda: sorted(((item, float(score)) for item, score in text.items()), key=lambda item: item[::-1]),
             "list": lambda: list(text.values()),
         }
         return kind and ((kind, value[kind]()), self.deadline())
@@ -193,7 +195,7 @@ def _commands(random, kinds, unique):
 
 
 def _send(member, commands, *, scripted):
-    argvs = [(name, "k", *words) for name, *words in commands]
+    argvs = [(name, "k", *args) for name, *args in commands]
     if scripted:
         argvs = [("EVAL", SCRIPT % "pcall", 0, *(word for argv in argvs for word in (len(argv), *argv)))]
     member.transaction(argvs)
@@ -213,14 +215,14 @@ def _sync(world, a, b):
 def check_against_model(seed, steps=60):
     """Run a random history. Raise AssertionError, with the seed and the history, at the first difference."""
     random, clock, unique = Random(seed), count(1), count(1000, 1000)
-    world = EventualWorld(seed, drain_threshold=random.choice((2, 10_000)), drain_delay_s=0.005)
+    world = EventualSimulation(seed, drain_threshold=random.choice((2, 10_000)), drain_delay_s=0.005)
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 1, 2)))
     models, history = {name: Key(clock) for name in world.names}, []
 
     def merge(*names):
         for name in names:
-            models[name].created = set().union(*(models[one].created for one in names))
-            models[name].removed = set().union(*(models[one].removed for one in names))
+            models[name].created = set().union(*(models[name].created for name in names))
+            models[name].removed = set().union(*(models[name].removed for name in names))
         for link in world.links:
             world.sever(*link)
 
@@ -249,8 +251,8 @@ def check_against_model(seed, steps=60):
             commands = _commands(random, kinds, unique)
             history.append(f"{a} {commands}")
             _send(world.members[a], commands, scripted=step % 3 == 0)
-            for words in commands:
-                models[a].run(world.members[a].store.clock.replica, *words)
+            for args in commands:
+                models[a].run(world.members[a].store.clock.replica, *args)
         world.step()
         for name, member in world.members.items():
             view = member.store.views[DATABASE]

@@ -5,13 +5,13 @@ from __future__ import annotations
 from random import Random
 from tempfile import TemporaryDirectory
 
-from chaos.sim.eventual import DATABASE, EventualWorld, Node, plain
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Node, plain
 from raftkv.commands.registry import Context
-from raftkv.eventual.saved import dump, load
+from raftkv.eventual.disk_format import dump, load
 from raftkv.machine.runner import Runner
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
-from tests.unit.test_eventual_fence import Raft
+from tests.unit.server.test_eventual_fence import Raft
 
 TEMPLATES = {
     "string": """
@@ -55,8 +55,8 @@ READS = {
     "key": "TTL K; EXPIRETIME K; PEXPIRETIME K; TOUCH K K; KEYS *",
 }
 """Reads sent to every node at the end. Replies are compared unordered, as nodes order sets and hashes differently."""
-COMMANDS = {group: [one.split() for one in text.split(";")] for group, text in TEMPLATES.items()}
-WORDS = {
+COMMANDS = {group: [part.split() for part in text.split(";")] for group, text in TEMPLATES.items()}
+PLACEHOLDERS = {
     "K": ("a", "a", "b", "{a}c"),
     "V": ("v", "w", "x", "yy", "zz"),
     "N": ("0", "1", "2", "-3", "10"),
@@ -78,9 +78,12 @@ return replies"""
 def _swarm(random):
     """Pick a subset of commands and values for one seed (swarm testing), which makes rare sequences far more likely."""
     kinds = random.sample(("string", "hash", "set", "zset", "list"), random.choice((1, 1, 2)))
-    templates = [one for kind in kinds for one in random.sample(COMMANDS[kind], len(COMMANDS[kind]) * 2 // 3)]
+    templates = [item for kind in kinds for item in random.sample(COMMANDS[kind], len(COMMANDS[kind]) * 2 // 3)]
     templates += random.sample(COMMANDS["key"], 6) + random.sample(COMMANDS["database"], random.random() < 0.2)
-    return templates, WORDS | {"V": WORDS["V"][: random.choice((2, 3, 5))], "K": WORDS["K"][: random.choice((1, 4))]}
+    return templates, PLACEHOLDERS | {
+        "V": PLACEHOLDERS["V"][: random.choice((2, 3, 5))],
+        "K": PLACEHOLDERS["K"][: random.choice((1, 4))],
+    }
 
 
 def _command(random, templates, choices):
@@ -93,19 +96,19 @@ def _command(random, templates, choices):
 def _request(random, swarm):
     """Draw a request: how its commands are sent, and the commands."""
     commands = [_command(random, *swarm) for _ in range(random.choice((1, 1, 2, 3, 6)))]
-    way = random.choice(("pipeline", "transaction", "script"))
+    mode = random.choice(("pipeline", "transaction", "script"))
     if any(argv[0] == b"SPOP" for argv in commands):  # its reply is in no particular order
         return "transaction", commands
-    if way == "script":
+    if mode == "script":
         words = [word for argv in commands for word in (b"%d" % len(argv), *argv)]
         commands = [[b"EVAL", (SCRIPT % random.choice(("call", "pcall"))).encode(), b"0", *words]]
-    return way, commands
+    return mode, commands
 
 
-def _answer(keyspace, runner, way, commands):
+def _execute(keyspace, runner, mode, commands):
     context = Context(keyspace, DATABASE, 1, Random(1), runner if keyspace.local else None)
-    if way == "pipeline":
-        return runner.answer(context, encode_commands(commands), len(commands), 3, 1 << 20).replies
+    if mode == "pipeline":
+        return runner.run_encoded(context, encode_commands(commands), len(commands), 3, 1 << 20).replies
     replies = runner.run(context, commands)
     return [
         sorted(reply) if argv[0] == b"SPOP" and isinstance(reply, list) else repr(reply)
@@ -141,7 +144,7 @@ def removed_member_writes(random):
         return fence.refusal() is None
 
 
-def _disturb(world, writer):
+def _inject_fault(world, writer):
     """Inject a random fault occasionally. Return the writer, and whether a member was replaced.
 
     The writer changes only when every node has all its writes.
@@ -170,7 +173,7 @@ def drain(world):
     """Connect all members and wait until they have received the same operations."""
     for _ in range(500):
         world.settle(0.02)
-        if all(one.store.seen == world.members["n1"].store.seen for one in world.members.values()):
+        if all(member.store.seen == world.members["n1"].store.seen for member in world.members.values()):
             return
     raise AssertionError("the members do not converge")
 
@@ -178,33 +181,33 @@ def drain(world):
 def check_single_writer(seed, form, requests=120):
     """Run a random history. Raise AssertionError, with the seed and the last requests, at the first difference."""
     random = Random(seed)
-    world = EventualWorld(seed, form=form, drain_threshold=random.choice((3, 10_000)), drain_delay_s=0.01)
+    world = EventualSimulation(seed, form=form, drain_threshold=random.choice((3, 10_000)), drain_delay_s=0.01)
     swarm = _swarm(random)
     keyspace, runner, writer, history = Keyspace(), Runner(), "n1", []
 
     def assert_shows(node):
         keyspace.now_ms, database = world.wall.ms, keyspace[DATABASE]
-        for key in {word.encode() for word in WORDS["K"]}:
+        for key in {word.encode() for word in PLACEHOLDERS["K"]}:
             node.store.keyspace.now_ms = world.wall.ms
             got, wanted = (
-                repr((one.get(key) is not None and plain(one.get(key)), one.expire_at(key)))
-                for one in (node.store.views[DATABASE], database)
+                repr((database.get(key) is not None and plain(database.get(key)), database.expire_at(key)))
+                for database in (node.store.views[DATABASE], database)
             )
             assert got == wanted, f"seed {seed}, format {form}, key {key}: {got} != {wanted} after {history[-4:]}"
 
     for _ in range(requests):
         node = world.members[writer]
-        way, commands = _request(random, swarm)
-        history.append((way, [b" ".join(argv)[-150:] for argv in commands]))
+        mode, commands = _request(random, swarm)
+        history.append((mode, [b" ".join(argv)[-150:] for argv in commands]))
         keyspace.now_ms = node.store.keyspace.now_ms = node.store.clock.now_ms
-        got = _answer(node.store.keyspace, node.runner, way, commands)
+        got = _execute(node.store.keyspace, node.runner, mode, commands)
         node.runner.finish(DATABASE)
-        wanted = _answer(keyspace, runner, way, commands)
+        wanted = _execute(keyspace, runner, mode, commands)
         assert got == wanted, f"seed {seed}, format {form}: {got} != {wanted} after {history[-4:]}"
         world.step(random.choice((0.005, 0.005, 0.05)))
-        writer, replaced = _disturb(world, writer)
+        writer, replaced = _inject_fault(world, writer)
         if replaced and removed_member_writes(Random(len(history) + seed)):
-            _answer(keyspace, runner, "transaction", [[b"SET", b"a", b"written at a removed member"]])
+            _execute(keyspace, runner, "transaction", [[b"SET", b"a", b"written at a removed member"]])
         assert_shows(world.members[writer])
     drain(world)
     for name in world.names:

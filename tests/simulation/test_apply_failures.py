@@ -6,14 +6,14 @@ from unittest import mock
 
 import pytest
 
-from chaos.sim.apply_failures import HOW, WHEN, BuggyRequest
-from chaos.sim.checks import Violation
-from chaos.sim.faults import cut_off
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.faults.apply_failures import HOW, WHEN, BuggyRequest
+from chaos.sim.faults.basic import cut_off
 from persistence.apply_progress import ApplyProgress
-from raftkv.consensus.messages import ApplyStatus
+from raftkv.consensus.transport.messages import ApplyStatus
 from raftkv.errors import AbortedError
 from raftkv.machine.machine import StateMachine
-from tests.simulation.repair_group import cluster
+from tests.simulation.repair_cluster import cluster
 
 
 def send(group, victims=None, when="during", how="exception", key=b"bug", **options):
@@ -37,7 +37,7 @@ def was_applied(group, member):
 
 
 def paused(*members):
-    return lambda: all(one.up and "failed at" in one.replica.core.apply_paused for one in members)
+    return lambda: all(member.up and "failed at" in member.replica.core.apply_paused for member in members)
 
 
 def force(group):
@@ -82,10 +82,12 @@ def test_the_result_of_any_replica_that_applied_the_entry_stands(who, when, how)
         group.write(5)
         leader, follower = group.leader(), group.followers()[0]
         victims = {"follower": [follower], "leader": [leader], "all but one follower": [leader, follower]}[who]
-        request = send(group, [one.id for one in victims], when, how)
-        group.until(lambda: all(one.up and one.replica.core.counters.get("state_repairs_completed") for one in victims))
+        request = send(group, [victim.id for victim in victims], when, how)
+        group.until(
+            lambda: all(victim.up and victim.replica.core.counters.get("state_repairs_completed") for victim in victims)
+        )
         finish(group, request)
-        assert all(was_applied(group, one) for one in group.members.values())
+        assert all(was_applied(group, member) for member in group.members.values())
 
 
 def test_a_transient_memory_error_causes_no_abort_and_no_repair():
@@ -94,13 +96,13 @@ def test_a_transient_memory_error_causes_no_abort_and_no_repair():
         request = send(group, how="memory", attempts=1)
         finish(group, request)
         assert request.outcome == [[1, 1, 1]]
-        assert not any("state_repairs_started" in one.replica.core.counters for one in group.members.values())
+        assert not any("state_repairs_started" in member.replica.core.counters for member in group.members.values())
 
 
 def test_partial_state_is_never_read_and_the_state_before_the_entry_can_be_snapshotted():
     with cluster() as group:
         group.write(2)
-        group.end(group.followers()[0])
+        group.shut_down(group.followers()[0])
         leader, seen = group.leader(), []
         leader.replica.apply_recovery.on_failure = lambda _error: leader.await_applied(
             0, lambda error: seen.append((error, group.get(leader), group.get(leader, b"bug:first")))
@@ -126,7 +128,7 @@ def test_with_a_voter_down_the_cluster_waits_for_it_or_for_the_operator():
     with cluster() as group:
         group.write(3)
         away, other = group.followers()
-        group.end(away)
+        group.shut_down(away)
         request = send(group)
         group.run(3)
         assert paused(group.leader(), other)()
@@ -141,7 +143,7 @@ def test_a_voter_that_comes_back_completes_the_decision():
     with cluster() as group:
         group.write(3)
         away = group.followers()[0]
-        group.end(away)
+        group.shut_down(away)
         request = send(group)
         group.run(1)
         away.start()
@@ -174,7 +176,7 @@ def restart_after_reporting(group):
     """Cut a follower's power after it reports a transient failure. Return whether it then applies the entry."""
     group.write(3)
     away, other = group.followers()
-    group.end(away)
+    group.shut_down(away)
     send(group, attempts=1)
     group.until(paused(group.leader(), other))
     group.bounce(other, power=True)
@@ -193,14 +195,14 @@ def test_an_acknowledged_entry_that_fails_on_replay_everywhere_is_not_aborted_au
     with cluster() as group:
         group.write(3)
         group.settle()
-        index, original = group.leader().log.last_index, StateMachine._pass_time
+        index, original = group.leader().log.last_index, StateMachine._expire_state
 
         def regression(machine):
             if machine.index == index:
                 raise ValueError
             original(machine)
 
-        with mock.patch.object(StateMachine, "_pass_time", regression):
+        with mock.patch.object(StateMachine, "_expire_state", regression):
             for member in group.members.values():
                 group.bounce(member)
             group.run(5)
@@ -214,14 +216,14 @@ def test_an_acknowledged_entry_that_fails_on_replay_everywhere_is_not_aborted_au
 def test_an_abort_is_honoured_when_the_log_is_replayed_without_the_bug():
     with cluster() as group:
         group.write(3)
-        with mock.patch("raftkv.consensus.snapshots.Snapshots.request"):
+        with mock.patch("raftkv.consensus.snapshots.manager.Snapshots.request"):
             request = send(group, attempts=1)
             finish(group, request)
             for member in group.members.values():
                 group.bounce(member, power=True)
             finish(group, request)
         assert not was_applied(group, group.leader())
-        assert not any(one.replica.core.counters.get("state_repairs_started") for one in group.members.values())
+        assert not any(member.replica.core.counters.get("state_repairs_started") for member in group.members.values())
 
 
 def test_a_client_that_keeps_sending_failing_commands_causes_three_aborts():
@@ -244,7 +246,7 @@ def test_a_failure_in_expiry_suspends_expiry_and_nothing_else():
             if machine.index >= first:
                 raise ValueError
 
-        with mock.patch.object(StateMachine, "_pass_time", broken):
+        with mock.patch.object(StateMachine, "_expire_state", broken):
             group.write(10)
             group.check()
         assert len(group.acknowledged) == 13
@@ -255,7 +257,7 @@ def test_the_final_check_catches_a_replica_that_continues_with_partial_state():
     with cluster(nodes=1) as group:
         group.write(1)
         with (
-            mock.patch("raftkv.consensus.apply_recovery.rebuild", return_value=iter(())),
+            mock.patch("raftkv.consensus.repair.apply_recovery.rebuild", return_value=iter(())),
             mock.patch.object(StateMachine, "discard", return_value=None),
             pytest.raises(Violation, match="failed apply"),
         ):
@@ -266,11 +268,11 @@ def test_a_rebuild_continues_while_the_abort_record_waits_for_a_quorum():
     with cluster() as group:
         group.write(3)
         leader = group.leader()
-        group.end(group.followers()[0])
-        with mock.patch("raftkv.consensus.apply_recovery.RELEASE_SLOTS", 1):  # holds the rebuild back
+        group.shut_down(group.followers()[0])
+        with mock.patch("raftkv.consensus.repair.apply_recovery.RELEASE_SLOTS", 1):  # holds the rebuild back
             send(group)
             group.until(paused(leader))
-        group.end(group.followers()[0])
+        group.shut_down(group.followers()[0])
         recovery = leader.replica.apply_recovery
         leader.call(recovery.force_abort, recovery.paused_at, lambda _result, _error: None)
         group.until(lambda: not leader.replica.core.state_invalid, 2.0)
@@ -292,7 +294,7 @@ def test_a_replica_that_needs_a_repair_waits_until_it_has_a_source():
 
 
 def test_a_kill_is_remembered_while_an_earlier_abort_is_replayed():
-    with cluster() as group, mock.patch("raftkv.consensus.snapshots.Snapshots.request"):
+    with cluster() as group, mock.patch("raftkv.consensus.snapshots.manager.Snapshots.request"):
         group.write(3)
         finish(group, send(group, key=b"first"))
         finish(group, send(group, key=b"second", how="kill"))

@@ -7,11 +7,11 @@ from collections import Counter
 
 import pytest
 
-from chaos.sim.coverage import AIMS_AT, PHASES, PHASES_OF_ROLE, cells, matrix
-from chaos.sim.nemesis import FAULTS
-from chaos.sim.plan import Plan
+from chaos.sim.explore.coverage import PHASES, PHASES_OF_ROLE, TARGET_ROLES, cells, matrix
+from chaos.sim.explore.plan import Plan
+from chaos.sim.explore.search import run
+from chaos.sim.faults.nemesis import FAULTS
 from chaos.sim.profiles import PROFILES
-from chaos.sim.search import run
 
 PLANS = [
     *(Plan(seed, "storm") for seed in (1, 2, 4)),
@@ -57,6 +57,6 @@ def test_the_matrix_distinguishes_visited_unvisited_and_impossible_cells():
 
 
 def test_the_tables_name_only_existing_faults_and_phases():
-    assert set(AIMS_AT) <= set(FAULTS)
+    assert set(TARGET_ROLES) <= set(FAULTS)
     assert set().union(*PHASES_OF_ROLE.values()) == set(PHASES)
     assert {kind for profile in PROFILES.values() for kind in profile.faults} <= set(FAULTS)

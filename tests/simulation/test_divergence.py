@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.divergence import DivergingWorld
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import judged, pinned
-from raftkv.consensus.verification import CPU_SHARE, PERIOD_S, REST_FAILED_S, RETRY_S, DigestVerifier
+from chaos.sim.simulation import pinned, run_checked
+from chaos.sim.variants.divergence import DivergenceSimulation
+from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
 from raftkv.machine.sessions import Session
-from tests.simulation.repair_group import Cluster
+from tests.simulation.repair_cluster import Cluster
 
 RARELY = 1_000_000
 
@@ -33,12 +33,14 @@ def compare(group):
 
 
 def repairs(group):
-    counts = {one.id: one.replica.core.counters.get("state_repairs_completed") for one in group.members.values()}
+    counts = {
+        member.id: member.replica.core.counters.get("state_repairs_completed") for member in group.members.values()
+    }
     return {node: count for node, count in counts.items() if count}
 
 
 def conflicts(group):
-    return [one.id for one in group.members.values() if one.up and one.replica.verifier.unresolved]
+    return [member.id for member in group.members.values() if member.up and member.replica.verifier.unresolved]
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -52,7 +54,7 @@ def test_the_majority_wins_in_an_idle_cluster(make, role):
     group.check()
     assert repairs(group) == {victim.id: 1}
     assert victim.outcomes == ["diverged"]
-    assert all("other_diverged" in one.outcomes for one in group.members.values() if one is not victim)
+    assert all("other_diverged" in member.outcomes for member in group.members.values() if member is not victim)
     assert victim.log.last_index <= last + 1, "a comparison writes nothing to the log; a new leader adds one entry"
 
 
@@ -103,8 +105,8 @@ def test_a_leader_whose_digest_fails_backs_off(make):
     group = make(2, interval=1)
     leader, began = group.leader(), []
     leader.replica.verifier._digester.start = lambda: began.append(group.scheduler.now)
-    group.until(lambda: len(began) == 2, 2 * REST_FAILED_S, step=1.0)
-    assert began[1] - began[0] == pytest.approx(REST_FAILED_S, abs=1)
+    group.until(lambda: len(began) == 2, 2 * INTERVAL_AFTER_FAILURE_S, step=1.0)
+    assert began[1] - began[0] == pytest.approx(INTERVAL_AFTER_FAILURE_S, abs=1)
 
 
 @pytest.mark.parametrize("nodes", [2, 3])
@@ -124,7 +126,7 @@ def test_without_a_majority_nothing_is_overwritten_until_an_operator_chooses(mak
 def test_a_voter_that_comes_back_decides(make):
     group = make()
     victim, absent = group.leader(), group.followers()[0]
-    group.end(absent)
+    group.shut_down(absent)
     group.corrupt(victim)
     compare(group)
     assert (len(conflicts(group)), repairs(group)) == (2, {})
@@ -137,13 +139,13 @@ def test_a_voter_that_comes_back_decides(make):
 def behind_the_log(make):
     group = make(snapshot_entries=10, retain_bytes=0, segment_bytes=8192)
     absent = group.followers()[0]
-    group.end(absent)
+    group.shut_down(absent)
     return group, absent
 
 
 def test_a_copy_of_a_diverged_leader_does_not_outvote_the_last_good_replica(make):
     group, absent = behind_the_log(make)
-    good = next(one for one in group.followers() if one.up)
+    good = next(follower for follower in group.followers() if follower.up)
     group.corrupt(group.leader())
     group.write(250)
     absent.start()
@@ -171,7 +173,7 @@ def test_a_copy_counts_once_it_was_confirmed(make):
 
 def test_a_leader_under_repair_sends_no_snapshots(make):
     group, absent = behind_the_log(make)
-    leader, good = group.leader(), next(one for one in group.followers() if one.up)
+    leader, good = group.leader(), next(follower for follower in group.followers() if follower.up)
     group.corrupt(leader)
     group.write(250)
     good.snapshot_s = lambda: 2.0
@@ -195,15 +197,17 @@ def test_members_of_an_older_release_are_sent_nothing(make):
 
 
 def run(seed, profile, nodes=3, *, diverges=True):
-    weather = PROFILES[profile]
-    return judged(lambda: DivergingWorld(seed, weather, nodes, diverges=diverges), 0, pinned(weather.chunk_bytes))
+    chosen = PROFILES[profile]
+    return run_checked(
+        lambda: DivergenceSimulation(seed, chosen, nodes, diverges=diverges), 0, pinned(chosen.chunk_bytes)
+    )
 
 
 @pytest.mark.parametrize("profile", ["partitions", "unruly", "crashes", "snapshots", "transfers", "storm"])
 def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile):
     results = [run(seed, profile, nodes) for seed, nodes in ((1, 3), (2, 5))]
-    assert [one.violation for one in results] == ["", ""]
-    assert sum(one.guards["state_repairs_completed"] for one in results)
+    assert [result.violation for result in results] == ["", ""]
+    assert sum(result.guards["state_repairs_completed"] for result in results)
 
 
 @pytest.mark.parametrize("profile", ["snapshots", "waiting"])

@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import simulate
-from raftkv.access.rights import Rights
+from chaos.sim.simulation import simulate
+from raftkv.access.permissions import Rights
 from raftkv.documents.indexes import Index
 from raftkv.machine.users import Users
-from raftkv.store.dump import _Loader
+from raftkv.store.dump import _FrameLoader
 
 
 def indexes_only_new_documents(note, index, key, box):
@@ -30,7 +30,7 @@ def loads_keys_without_indexing(load_keys, loader, body):
 
 
 def ignores_the_revision(apply, users, context, words):
-    return apply(users, context, [b"%d" % users.roster.revision, *words[1:]])
+    return apply(users, context, [b"%d" % users.table.revision, *words[1:]])
 
 
 def forgets_users_in_snapshots(restore, users, _packed, keyspace):
@@ -42,8 +42,8 @@ def allows_everything(*_):
 
 
 BUGS = (
-    ("documents", Index, "note", indexes_only_new_documents, "document not found"),
-    ("documents", _Loader, "_keys", loads_keys_without_indexing, "document not found"),
+    ("documents", Index, "update_key", indexes_only_new_documents, "document not found"),
+    ("documents", _FrameLoader, "_keys", loads_keys_without_indexing, "document not found"),
     ("users", Users, "apply", ignores_the_revision, "lost ACL change"),
     ("users", Users, "restore", forgets_users_in_snapshots, "lost ACL change"),
     ("users", Rights, "refusal", allows_everything, "wrong rights"),

@@ -6,46 +6,46 @@ from itertools import count
 
 import pytest
 
-from chaos.sim.eventual import EventualWorld, Node
-from raftkv.eventual import feed, retention
-from raftkv.eventual.contents import Content
-from raftkv.eventual.exchange import APPLIED_A_STEP
+from chaos.sim.variants.eventual import EventualSimulation, Node
+from raftkv.eventual import backlog, retention
+from raftkv.eventual.contents import CrdtValue
+from raftkv.eventual.disk_format import replay
 from raftkv.eventual.messages import decode_message
-from raftkv.eventual.retention import EXPIRED_A_STEP
-from raftkv.eventual.saved import replay
+from raftkv.eventual.replication import APPLY_BUDGET
+from raftkv.eventual.retention import EXPIRED_PER_STEP
 from raftkv.eventual.shards import shard_of
 
 SIZE = 200
 ADD = {
-    "set": lambda one: ("SADD", "k", one),
-    "hash": lambda one: ("HINCRBY", "k", one, 1),
-    "zset": lambda one: ("ZADD", "k", one, one),
-    "list": lambda one: ("RPUSH", "k", one),
+    "set": lambda item: ("SADD", "k", item),
+    "hash": lambda item: ("HINCRBY", "k", item, 1),
+    "zset": lambda item: ("ZADD", "k", item, item),
+    "list": lambda item: ("RPUSH", "k", item),
 }
 REMOVE = {"set": ("SREM", "k"), "hash": ("HDEL", "k"), "zset": ("ZREM", "k"), "list": ("LREM", "k", 0)}
 
 
 def behind(kind, seed=1, **options):
     """Return two members that have just reconnected. n2 has the first 20 elements of a value and needs a full sync."""
-    world = EventualWorld(seed, nodes=2, drain_threshold=3, chunk_cells=10, **options)
-    for one in range(SIZE):
-        if one == 20:
+    world = EventualSimulation(seed, nodes=2, drain_threshold=3, chunk_cells=10, **options)
+    for number in range(SIZE):
+        if number == 20:
             world.settle(0.1)
             world.sever("n1", "n2")
-        world.members["n1"].run(*ADD[kind](one))
+        world.members["n1"].run(*ADD[kind](number))
     world.heal("n1", "n2")
     return world
 
 
 def elements(node, key=b"k"):
     (_, value), _ = node.content().get(key, ((None, []), None))
-    return sorted(int(one[0] if isinstance(one, tuple) else one) for one in value)
+    return sorted(int(item[0] if isinstance(item, tuple) else item) for item in value)
 
 
 @pytest.mark.parametrize("kind", ADD)
 def test_each_step_is_bounded_and_the_value_appears_at_once(kind, monkeypatch):
-    world, puts, put, sizes = behind(kind), [], Content.put, set()
-    monkeypatch.setattr(Content, "put", lambda *arguments: puts.append(put(*arguments)))
+    world, puts, put, sizes = behind(kind), [], CrdtValue.put, set()
+    monkeypatch.setattr(CrdtValue, "put", lambda *arguments: puts.append(put(*arguments)))
     for _ in range(100):
         puts.clear()
         world.step()
@@ -118,20 +118,20 @@ def test_a_sync_finishes_although_each_step_has_more_writes_than_a_chunk_has_cel
 
 
 def test_a_sync_finishes_although_it_outlasts_the_backlog(monkeypatch):
-    world = EventualWorld(1, nodes=2, drain_threshold=3)
+    world = EventualSimulation(1, nodes=2, drain_threshold=3)
     world.sever("n1", "n2")
     sender = world.members["n1"]
-    for one in range(40):
-        sender.run("SET", one, 0)
+    for number in range(40):
+        sender.run("SET", number, 0)
     world.heal("n1", "n2")
     step_until(world, world.members["n2"].content)
     skipped = sender.exchange.counters.skipped
-    monkeypatch.setattr(feed, "KEPT_BYTES", 100 * feed.TOLD_BYTES)
+    monkeypatch.setattr(backlog, "KEPT_BYTES", 100 * backlog.OPERATION_OVERHEAD_BYTES)
     for turn in range(100):
-        for one in range(10):
-            sender.run("SET", (10 * turn + one) % 40, turn)
+        for number in range(10):
+            sender.run("SET", (10 * turn + number) % 40, turn)
         world.step()
-    assert not sender.exchange.peers["n2"].whole
+    assert not sender.exchange.peers["n2"].full_sync
     assert sender.exchange.counters.skipped == skipped
 
 
@@ -149,15 +149,15 @@ def test_a_long_merge_does_not_make_the_sender_start_another_sync():
 
 
 def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapshots():
-    world = EventualWorld(1, drain_threshold=3, chunk_cells=2)
+    world = EventualSimulation(1, drain_threshold=3, chunk_cells=2)
     for other in ("n1", "n2"):
         world.sever(other, "n3")
-    for one in range(SIZE):
-        world.members["n1"].run("SADD", "k", one)
+    for number in range(SIZE):
+        world.members["n1"].run("SADD", "k", number)
     step_until(world, lambda: len(elements(world.members["n2"])) == SIZE)
     receiver = world.members["n3"]
     world.heal("n1", "n3")
-    step_until(world, lambda: any(len(one) > SIZE // 3 for one in receiver.store.staged.values()))
+    step_until(world, lambda: any(len(item) > SIZE // 3 for item in receiver.store.staged.values()))
     world.heal("n2", "n3")
     step_until(world, lambda: len(elements(receiver)) == SIZE)
     assert receiver.store.staged
@@ -168,7 +168,7 @@ def test_a_transfer_that_became_unnecessary_is_dropped_and_does_not_block_snapsh
 
 
 def test_queued_full_sync_includes_the_writes_that_were_skipped_for_it():
-    world = EventualWorld(1, drain_threshold=3, chunk_cells=1, check_s=1000)
+    world = EventualSimulation(1, drain_threshold=3, chunk_cells=1, check_s=1000)
     first, _, third = world.members.values()
     for a, b in list(world.links):
         world.sever(a, b)
@@ -177,38 +177,38 @@ def test_queued_full_sync_includes_the_writes_that_were_skipped_for_it():
     if shard_of(early) < begin <= shard_of(late):
         early, late = late, early
     first.run("SADD", early, *range(2 * SIZE))
-    for one in range(5):
-        first.run("SADD", late, one)
-        third.run("SADD", late, 5 + one)
+    for number in range(5):
+        first.run("SADD", late, number)
+        third.run("SADD", late, 5 + number)
     world.heal("n1", "n2")
     world.heal("n1", "n3")
     peer = first.exchange.peers["n2"]
-    step_until(world, lambda: peer.doubts)
-    step_until(world, lambda: not peer.doubts)
+    step_until(world, lambda: peer.held_back)
+    step_until(world, lambda: not peer.held_back)
     world.heal("n2", "n3")
     world.settle(8)
-    assert [elements(one, late) for one in world.members.values()] == [list(range(10))] * 3
+    assert [elements(member, late) for member in world.members.values()] == [list(range(10))] * 3
 
 
 def test_received_operations_do_not_enlarge_a_step_of_expiry():
-    world = EventualWorld(1, nodes=2)
+    world = EventualSimulation(1, nodes=2)
     node, other = world.members.values()
-    for one in range(3 * EXPIRED_A_STEP):
-        node.run("SET", one, "v", "PX", 1000)
+    for number in range(3 * EXPIRED_PER_STEP):
+        node.run("SET", number, "v", "PX", 1000)
     world.settle(0.1)
     world.wall.ms += 2000
     node.exchange.peers["n2"].clock_ms = world.wall.ms
-    assert node.exchange.forget(world.now)
-    for one in range(50):
-        other.run("SET", f"other{one}", "v")
+    assert node.exchange.collect_garbage(world.now)
+    for number in range(50):
+        other.run("SET", f"other{number}", "v")
     other.exchange.step(world.now)
     for _, data in world.links["n2", "n1"]:
         node.exchange.receive("n2", data, world.now)
     assert node.run("GET", "other49") == b"v"
     node.run("SET", "local", "v")
-    head = node.exchange.feed.head
-    node.exchange.forget(world.now)
-    assert node.exchange.feed.head - head == EXPIRED_A_STEP + 3
+    head = node.exchange.backlog.head
+    node.exchange.collect_garbage(world.now)
+    assert node.exchange.backlog.head - head == EXPIRED_PER_STEP + 3
 
 
 def test_a_transfer_continues_after_the_link_refused_a_chunk(monkeypatch):
@@ -219,9 +219,9 @@ def test_a_transfer_continues_after_the_link_refused_a_chunk(monkeypatch):
 
 
 def test_replication_keeps_up_when_every_member_writes_more_than_the_budget_of_a_step():
-    world = EventualWorld(1, nodes=2)
+    world = EventualSimulation(1, nodes=2)
     world.settle(0.1)
-    batch = 2 * APPLIED_A_STEP
+    batch = 2 * APPLY_BUDGET
     for _ in range(10):
         for name, member in world.members.items():
             for _ in range(batch):
@@ -231,14 +231,16 @@ def test_replication_keeps_up_when_every_member_writes_more_than_the_budget_of_a
 
 
 def test_expiry_keeps_up_when_every_member_writes_between_two_steps(monkeypatch):
-    monkeypatch.setattr(retention, "EXPIRED_A_STEP", 5)
-    world, batch = EventualWorld(1), 20
+    monkeypatch.setattr(retention, "EXPIRED_PER_STEP", 5)
+    world, batch = EventualSimulation(1), 20
     world.settle(0.1)
     for member in world.members.values():  # one step per iteration, as on a node whose clients never pause
-        monkeypatch.setattr(member.exchange, "forget", lambda now, step=member.exchange.forget: step(now) and False)
+        monkeypatch.setattr(
+            member.exchange, "collect_garbage", lambda now, step=member.exchange.collect_garbage: step(now) and False
+        )
     for turn in range(40):
         for name, member in world.members.items():
-            for one in range(batch):
-                member.run("SET", f"{name}:{turn}:{one}", "v", "PX", 10)
+            for number in range(batch):
+                member.run("SET", f"{name}:{turn}:{number}", "v", "PX", 10)
         world.step()
     assert world.members["n1"].run("DBSIZE") <= 8 * 3 * batch

@@ -6,17 +6,17 @@ from random import Random
 
 import pytest
 
-from chaos.sim.eventual import DATABASE, EventualWorld
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation
 from raftkv.config import Settings
-from raftkv.config.declared import POLICIES
+from raftkv.config.schema import POLICIES
 from raftkv.errors import OutOfMemoryError
-from raftkv.eventual.exchange import APPLIED_A_STEP
+from raftkv.eventual.replication import APPLY_BUDGET
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.eventual.eviction import KEYS_PER_STEP, SYNC_S, TAKEOVER_S, Evictor
-from raftkv.server.memory import Budget
+from raftkv.server.memory import MemoryBudget
 from tests.simulation.eventual_single_writer import drain
-from tests.unit.test_memory import Node, commands
+from tests.unit.server.test_memory import Node, commands
 
 LIMIT = 2 << 20
 VALUE = b"v" * 4000
@@ -26,7 +26,7 @@ class Caches:
     """Simulated members with evictors, which are called at the same points as in the service."""
 
     def __init__(self, policy="allkeys-lru", nodes=3, **limits):
-        self.world = EventualWorld(1, nodes, **limits)
+        self.world = EventualSimulation(1, nodes, **limits)
         self.settings = Settings(maxmemory=str(LIMIT), maxmemory_policy=policy)
         self.budgets, self.evictors, self.machines, self.peak = {}, {}, {}, 0
         for name in self.world.names:
@@ -34,7 +34,7 @@ class Caches:
 
     def attach(self, name, machine=None):
         member, machine = self.world.members[name], machine or StateMachine()
-        budget = Budget(self.settings, machine, lambda: member.store.views, 1 << 30, Random(name))
+        budget = MemoryBudget(self.settings, machine, lambda: member.store.views, 1 << 30, Random(name))
         budget.eventual_evicts = True
         evictor = Evictor(name, budget, member.runner, member.exchange, lambda: self.world.now, lambda: True)
         self.budgets[name], self.evictors[name], self.machines[name] = budget, evictor, machine
@@ -64,23 +64,23 @@ class Caches:
         self.wait(1)
         # Which keys a sample holds depends on the hash seed, and with them how long the members need to catch up.
         until = self.world.now + SYNC_S + TAKEOVER_S * len(self.budgets)
-        while self.world.now < until and any(one.eventual_excess for one in self.budgets.values()):
+        while self.world.now < until and any(budget.eventual_excess for budget in self.budgets.values()):
             self.wait(0.1)
         drain(self.world)
-        first, *others = (one.content() for one in self.world.members.values())
-        assert all(one == first for one in others)
-        assert not any(one.exchange.counters.repaired for one in self.world.members.values())
+        first, *others = (member.content() for member in self.world.members.values())
+        assert all(other == first for other in others)
+        assert not any(member.exchange.counters.repaired for member in self.world.members.values())
         return set(first)
 
     def assert_full(self, limit=LIMIT):
-        assert all(0.9 * limit < one.used <= limit for one in self.budgets.values())
+        assert all(0.9 * limit < budget.used <= limit for budget in self.budgets.values())
 
     @property
     def evicted(self):
-        return sum(one.memory.evicted_keys for one in self.machines.values())
+        return sum(machine.memory.evicted_keys for machine in self.machines.values())
 
 
-@pytest.mark.parametrize("policy", [one for one in POLICIES if one != "noeviction"])
+@pytest.mark.parametrize("policy", [policy for policy in POLICIES if policy != "noeviction"])
 def test_three_writers_stay_at_the_limit(policy):
     caches = Caches(policy)
     caches.write("n1", "lasting", 20)
@@ -102,7 +102,7 @@ def test_a_lowered_limit_is_reached_once_and_not_three_times(first_evicts):
     caches.converge()
     caches.budgets["n1"].eventual_evicts = first_evicts
     for budget in caches.budgets.values():
-        budget.heed(LIMIT // 2)
+        budget.set_peer_limit(LIMIT // 2)
     caches.wait(3)
     caches.assert_full(LIMIT // 2)
 
@@ -113,22 +113,22 @@ def test_members_that_waited_for_each_other_do_not_all_evict_at_once():
     caches.converge()
     for name, budget in caches.budgets.items():
         caches.write(name, name, 1)
-        budget.heed(3 * LIMIT // 4)
+        budget.set_peer_limit(3 * LIMIT // 4)
         caches.evictors[name].step()
     caches.world.now += 3 * TAKEOVER_S
     for name, member in caches.world.members.items():
         caches.evictors[name].step()
         for peer in member.exchange.peers.values():
-            peer.passed = member.exchange.feed.head
+            peer.passed = member.exchange.backlog.head
         caches.evictors[name].step()
-    assert [name for name, one in caches.machines.items() if one.memory.evicted_keys] == ["n1"]
+    assert [name for name, machine in caches.machines.items() if machine.memory.evicted_keys] == ["n1"]
 
 
 def test_remote_writes_applied_in_later_steps_are_not_counted_as_local():
     caches = Caches(nodes=2)
     caches.write("n1", "key", 520)
     caches.converge()
-    caches.world.members["n1"].transaction([("SET", n, "v", "EX", 1000) for n in range(3 * APPLIED_A_STEP)])
+    caches.world.members["n1"].transaction([("SET", n, "v", "EX", 1000) for n in range(3 * APPLY_BUDGET)])
     caches.evictors["n1"].after_commands()
     for _ in range(50):  # as in the service, where received records schedule request processing
         caches.world.step(0.02)
@@ -158,10 +158,10 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
     assert evicted
     assert not evicted & keys
     assert caches.peak <= LIMIT + caches.budgets["n1"].slack
-    assert all(0.75 * LIMIT < one.used <= LIMIT for one in caches.budgets.values())
+    assert all(0.75 * LIMIT < budget.used <= LIMIT for budget in caches.budgets.values())
 
 
-@pytest.mark.parametrize("policy", [one for one in POLICIES if one.startswith("volatile")])
+@pytest.mark.parametrize("policy", [policy for policy in POLICIES if policy.startswith("volatile")])
 @pytest.mark.parametrize("options", [(), ("EX", 1000)], ids=["lasting", "expiring"])
 def test_expired_keys_that_are_kept_for_an_absent_member_are_evicted(policy, options):
     caches = Caches(policy, nodes=2, grace_s=0.2)
@@ -217,7 +217,7 @@ def test_a_pipeline_of_amplifying_commands_evicts_between_them():
     caches = Caches(nodes=2)
     caches.evictors["n1"].before_commands()
     replies = caches.world.members["n1"].transaction([("SETRANGE", n, 200_000, "x") for n in range(40)])
-    assert not any(isinstance(one, OutOfMemoryError) for one in replies)
+    assert not any(isinstance(reply, OutOfMemoryError) for reply in replies)
     assert caches.world.members["n1"].store.views[DATABASE].size < 14
     caches.evictors["n1"].after_commands()
     assert caches.converge()
@@ -238,7 +238,7 @@ def test_both_kinds_of_database_share_the_limit(policy, orders, share, cache_fir
 
     def order(turn):
         lines = [[b"SET", b"%d:%d" % (turn, n), VALUE] for n in range(10 * (10 * turn < orders))]
-        assert not any(isinstance(one, OutOfMemoryError) for one in leader.lead(commands("PING", *lines))[0])
+        assert not any(isinstance(item, OutOfMemoryError) for item in leader.lead(commands("PING", *lines))[0])
 
     for write in (cache, order) if cache_first else (order, cache):
         for turn in range(70):

@@ -7,16 +7,16 @@ from random import Random
 import pytest
 
 import raftkv.eventual.store
-from chaos.sim.eventual import DATABASE, EventualWorld, Node, command
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Node, command
 from raftkv.errors import InternalError, InvariantError, UnknownOutcomeError
 from raftkv.eventual import contents, rows, states
 from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
+from raftkv.eventual.disk_format import dump, load, replay
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.saved import dump, load, replay
 from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
-from raftkv.eventual.view import View
+from raftkv.eventual.view import EventualDatabase
 from raftkv.store.zset import ZSet
 
 
@@ -34,7 +34,7 @@ def reports(monkeypatch):
             raise error
         found.append(key)
 
-    monkeypatch.setattr("chaos.sim.eventual.Store", lambda replica, wall_ms: Store(replica, wall_ms, report))
+    monkeypatch.setattr("chaos.sim.variants.eventual.Store", lambda replica, wall_ms: Store(replica, wall_ms, report))
     return found
 
 
@@ -54,7 +54,7 @@ def inject(monkeypatch, owner, name, fails, *, after=False):
 
 def poison(monkeypatch):
     """Inject a known class of bug: a value that cannot be read once it is merged with an increment."""
-    inject(monkeypatch, contents, "shown", lambda cell, _: cell.sums and b"poison" in cell.writes.values())
+    inject(monkeypatch, contents, "visible_value", lambda cell, _: cell.sums and b"poison" in cell.writes.values())
 
 
 def replayed(member):
@@ -74,7 +74,7 @@ def assert_healthy(world):
 
 def poisoned_world(monkeypatch, seed=1):
     poison(monkeypatch)
-    world = EventualWorld(seed)
+    world = EventualSimulation(seed)
     world.members["n1"].run("SET", "{k}other", "kept")
     world.members["n1"].run("SET", "k", "poison")
     world.members["n2"].run("INCRBY", "k", 5)
@@ -84,8 +84,8 @@ def poisoned_world(monkeypatch, seed=1):
 
 # ------------------------------------------------------------------ commands
 def test_a_command_that_fails_before_any_change_was_not_executed(monkeypatch, reports):
-    world = EventualWorld(1)
-    inject(monkeypatch, View, "typed", lambda _, key, _kind: key == b"k")
+    world = EventualSimulation(1)
+    inject(monkeypatch, EventualDatabase, "typed", lambda _, key, _kind: key == b"k")
     assert isinstance(world.members["n1"].run("SADD", "k", "x"), InternalError)
     assert reports == [None]
     assert world.members["n1"].entries == []
@@ -99,7 +99,7 @@ def test_a_command_that_fails_before_any_change_was_not_executed(monkeypatch, re
     ],
 )
 def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, reports, words):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     node = world.members["n1"]
     node.run("ZADD", "z", 1, "a")
     inject(monkeypatch, ZSet, "add", lambda _, member, _score: member == b"bad")
@@ -113,17 +113,17 @@ def test_changes_of_a_failed_command_are_logged_and_replicated(monkeypatch, repo
 
 
 def test_a_container_that_a_command_left_inconsistent_is_rebuilt(monkeypatch, reports):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     node = world.members["n1"]
     node.run("ZADD", "z", 1, "a")
 
     def half_added(self, member, score):
-        self._note(member, None)
+        self._record_touch(member, None)
         self._scores[member] = score  # and not in the index by score
         raise InjectedError
 
     with monkeypatch.context() as patch:
-        patch.setattr(contents.Scores, "add", half_added)
+        patch.setattr(contents.CrdtSortedSet, "add", half_added)
         node.run("ZADD", "z", 2, "b")
     world.settle(0.2)
     assert_healthy(world)
@@ -131,7 +131,7 @@ def test_a_container_that_a_command_left_inconsistent_is_rebuilt(monkeypatch, re
 
 
 def test_a_change_that_cannot_be_logged_is_discarded_and_a_peer_restores_the_key(monkeypatch, reports):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     node = world.members["n1"]
     node.run("HSET", "h", "f", "old")
     with monkeypatch.context() as patch:
@@ -154,7 +154,7 @@ def test_unmergeable_key_is_reported_and_other_keys_keep_working(monkeypatch, re
         for words in (("GET", "k"), ("SET", "k", 1), ("EVAL", "return redis.call('INCR', 'k')", 0)):
             assert "internal error" in str(member.run(*words))
         assert member.run("MGET", "{k}other", "{k}later") == [b"kept", b"too"]
-        assert [one.key for one in member.store.conflicts.of(DATABASE) if one.reason == "internal error"] == [b"k"]
+        assert [item.key for item in member.store.conflicts.find(DATABASE) if item.reason == "internal error"] == [b"k"]
         with pytest.raises(InvariantError, match="quarantined"):
             b"".join(dump(member.store))
 
@@ -172,7 +172,7 @@ def test_deleting_the_key_on_one_node_ends_the_quarantine_everywhere(monkeypatch
 
 
 def test_a_delete_spares_the_increments_that_it_did_not_see(monkeypatch, reports):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     world.members["n2"].run("INCRBY", "k", 5)
     with monkeypatch.context() as patch:
         inject(patch, Entry, "apply", lambda _, _operation, home: home.clock is world.members["n1"].store.clock)
@@ -197,7 +197,7 @@ def test_a_node_starts_with_a_failing_replay_and_a_fixed_build_has_every_write(m
 
 
 def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     world.members["n1"].run("MSET", "k", "poison", "{k}other", "kept")
     world.members["n2"].run("INCR", "k")
     world.settle(0.2)
@@ -209,25 +209,25 @@ def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports)
 
 
 def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):
-    world = EventualWorld(1, nodes=2, drain_threshold=1)
-    one, two = world.members.values()
-    one.run("SET", "k", "old")
+    world = EventualSimulation(1, nodes=2, drain_threshold=1)
+    member, two = world.members.values()
+    member.run("SET", "k", "old")
     world.settle(0.2)
     world.sever("n1", "n2")
     for key in ("k", "{k}a", "elsewhere"):
-        one.run("SET", key, "new")
+        member.run("SET", key, "new")
     with monkeypatch.context() as patch:
         inject(patch, states, "row_of", lambda _number, view, key, _mark: key == b"k")
-        assert states.rows_of(one.store, shard_of(b"k")) is None
-        assert None in one.digests()
+        assert states.rows_of(member.store, shard_of(b"k")) is None
+        assert None in member.digests()
     written_ms = world.wall.ms
     world.settle(0.2)
-    one.run("SET", "{k}b", "new")
+    member.run("SET", "{k}b", "new")
     world.settle(2)
     assert two.run("MGET", "k", "{k}a", "{k}b", "elsewhere") == [b"old", None, None, b"new"]
-    assert not two.exchange.has_heard("n1", written_ms)
-    assert not one.exchange.holding(one.exchange.feed.head)
-    one.run("DEL", "k")
+    assert not two.exchange.is_caught_up_with("n1", written_ms)
+    assert not member.exchange.count_acknowledged(member.exchange.backlog.head)
+    member.run("DEL", "k")
     world.settle(1)
     assert_healthy(world)
     assert two.run("MGET", "k", "{k}a", "{k}b") == [None, b"new", b"new"]
@@ -235,27 +235,27 @@ def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, 
 
 # ------------------------------------------------------------------ anywhere
 SITES = (
-    (contents, "shown"),
-    (contents.Content, "put"),
+    (contents, "visible_value"),
+    (contents.CrdtValue, "put"),
     (Cell, "apply"),
     (Cell, "merge"),
-    (Entry, "tidy"),
+    (Entry, "prune"),
     (rows, "_entry_row"),
     (Entry, "forget_sum"),
-    (View, "put"),
-    (View, "set"),
-    (View, "touch"),
+    (EventualDatabase, "put"),
+    (EventualDatabase, "set"),
+    (EventualDatabase, "touch"),
     (Capture, "commit"),
     (ZSet, "add"),
-    (contents.Elements, "append"),
-    (contents.Hash, "update"),
+    (contents.CrdtList, "append"),
+    (contents.CrdtHash, "update"),
 )
 
 
 @pytest.mark.parametrize("seeds", [range(14), pytest.param(range(14, 1500), marks=pytest.mark.soak)], ids=str)
 def test_exceptions_anywhere_leave_nodes_that_agree_with_their_logs_and_each_other(monkeypatch, reports, seeds):
     for seed in seeds:
-        world = EventualWorld(seed, drain_threshold=(3, 10_000)[seed % 2], drain_delay_s=0.01)
+        world = EventualSimulation(seed, drain_threshold=(3, 10_000)[seed % 2], drain_delay_s=0.01)
         random = Random(seed)
         with monkeypatch.context() as patch:
             for site in random.sample(SITES, 4):

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.eventual import DATABASE, EventualWorld
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation
 from raftkv.commands.registry import all_commands
 from raftkv.eventual.capture import Capture
-from raftkv.eventual.contents import Elements
+from raftkv.eventual.contents import CrdtList
+from raftkv.eventual.disk_format import dump
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.operations import FOREVER, WHOLE_KEY, Life
-from raftkv.eventual.retention import EXPIRED_A_STEP
-from raftkv.eventual.runner import ABSENT, ELSEWHERE
-from raftkv.eventual.saved import dump
+from raftkv.eventual.operations import FOREVER, WHOLE_KEY, TtlChange
+from raftkv.eventual.retention import EXPIRED_PER_STEP
+from raftkv.eventual.runner import CROSS_DATABASE, UNSUPPORTED_GROUPS
 from raftkv.server.eventual.fence import WriteFence
 from tests.simulation.eventual_model import check_against_model
 from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
@@ -36,23 +36,25 @@ def test_several_writers_follow_the_documented_rules(seeds):
 def test_the_single_writer_sends_every_supported_write():
     sent = {words[0] for group in COMMANDS.values() for words in group}
     supported = {
-        one.full_name
-        for one in all_commands()
-        if one.scope == "data"
-        and one.write
-        and one.blocking is None
-        and one.group not in {*ABSENT, "scripting", "eventual"}
+        command.full_name
+        for command in all_commands()
+        if command.scope == "data"
+        and command.write
+        and command.blocking is None
+        and command.group not in {*UNSUPPORTED_GROUPS, "scripting", "eventual"}
     }
-    assert supported - sent == ELSEWHERE | {"RESTORE", "RAFT.AS"}  # a script calls one; the other wraps scripts
+    assert supported - sent == CROSS_DATABASE | {"RESTORE", "RAFT.AS"}  # a script calls one; the other wraps scripts
 
 
 def test_the_single_writer_sends_every_supported_read():
     sent = {words[0] for group in COMMANDS.values() for words in group}
-    sent |= {one.split()[0] for one in ";".join(READS.values()).split(";")}
+    sent |= {part.split()[0] for part in ";".join(READS.values()).split(";")}
     supported = {
-        one.full_name
-        for one in all_commands()
-        if one.scope == "data" and not one.write and one.group not in {*ABSENT, "scripting", "eventual"}
+        command.full_name
+        for command in all_commands()
+        if command.scope == "data"
+        and not command.write
+        and command.group not in {*UNSUPPORTED_GROUPS, "scripting", "eventual"}
     }
     # A script calls DUMP. The others depend on the node: its memory, its order of keys, expired keys it has not removed.
     assert supported - sent == {"DUMP", "DBSIZE", "MEMORY", "OBJECT", "RANDOMKEY", "SCAN", "PFSELFTEST"}
@@ -60,26 +62,26 @@ def test_the_single_writer_sends_every_supported_read():
 
 # ------------------------------------------------------------------ the oracles find injected bugs
 def lrem_forgets_earlier_pushes(monkeypatch):
-    delete_at = Elements.delete_at
+    delete_at = CrdtList.delete_at
 
     def forgetful(self, offsets):
         delete_at(self, offsets)
         for place in self.places:
             self.touched.pop(place, None)
 
-    monkeypatch.setattr(Elements, "delete_at", forgetful)
+    monkeypatch.setattr(CrdtList, "delete_at", forgetful)
 
 
 def a_ttl_goes_with_an_overwritten_element(monkeypatch):
-    life = Capture._life
+    life = Capture._ttl_change
 
     def anchored(self, operation):
         found = life(self, operation)
-        if found is not None and WHOLE_KEY in found.over:
-            found.over = self._anchors(operation)
+        if found is not None and WHOLE_KEY in found.anchors:
+            found.anchors = self._anchors(operation)
         return found
 
-    monkeypatch.setattr(Capture, "_life", anchored)
+    monkeypatch.setattr(Capture, "_ttl_change", anchored)
 
 
 def a_cut_counter_takes_no_ttl(monkeypatch):
@@ -95,14 +97,14 @@ def a_new_container_inherits_a_concurrent_ttl(monkeypatch):
 
 
 def an_edit_drops_the_ttl(monkeypatch):
-    life = Capture._life
+    life = Capture._ttl_change
 
     def dropped(self, operation):
         if self.content is not None and self.content.touched and self.entry.deadlines:
-            return Life(list(self.entry.deadlines))
+            return TtlChange(list(self.entry.deadlines))
         return life(self, operation)
 
-    monkeypatch.setattr(Capture, "_life", dropped)
+    monkeypatch.setattr(Capture, "_ttl_change", dropped)
 
 
 def the_fence_is_lifted_by_time(monkeypatch):
@@ -135,7 +137,7 @@ def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):
 # ------------------------------------------------------------------ known cases
 def concurrently(before, here, there, form=2):
     """Replicate ``before`` to all nodes, run ``here`` on n1 concurrently with ``there`` on n3, and converge."""
-    world = EventualWorld(1, form=form)
+    world = EventualSimulation(1, form=form)
     for name, commands in (("n2", before), ("n1", here), ("n3", there)):
         for words in commands.split(";"):
             world.members[name].run(*words.split())
@@ -145,17 +147,17 @@ def concurrently(before, here, there, form=2):
 
 
 def ttls(world):
-    return {one.run("TTL", "k") for one in world.members.values()}
+    return {member.run("TTL", "k") for member in world.members.values()}
 
 
 @FORMATS
 def test_push_and_remove_in_one_transaction(form):
-    world = EventualWorld(1, form=form)
+    world = EventualSimulation(1, form=form)
     world.members["n1"].run("RPUSH", "k", "done", "first", "done")
     world.members["n1"].transaction([("RPUSH", "k", "second"), ("LREM", "k", 0, "done")])
     world.settle(0.1)
     world.crash("n1", lost=(0,))
-    assert [one.run("LRANGE", "k", 0, -1) for one in world.members.values()] == [[b"first", b"second"]] * 3
+    assert [member.run("LRANGE", "k", 0, -1) for member in world.members.values()] == [[b"first", b"second"]] * 3
 
 
 @pytest.mark.parametrize(
@@ -182,7 +184,7 @@ def test_the_ttl_after_concurrent_writes(before, here, there, ttl):
 @FORMATS
 @pytest.mark.parametrize("add", ["INCR k", "HINCRBY k f 1", "ZINCRBY k 1 m"])
 def test_expire_works_after_a_delete_concurrent_with_an_increment(add, form):
-    world = EventualWorld(1, form=form)
+    world = EventualSimulation(1, form=form)
     world.members["n2"].run(*add.split())
     world.settle(0.1)
     world.members["n1"].run("DEL", "k")
@@ -203,32 +205,32 @@ def test_the_ttl_of_a_removed_key_is_collected(here, there):
     world.settle(2)
     for member in world.members.values():
         assert not any(member.store.views[DATABASE].entries)
-        assert not member.store.graves
+        assert not member.store.tombstones
 
 
 def test_the_persist_sentinel_is_usable_as_a_deadline():
     world = concurrently(f"SET k v PXAT {FOREVER}", "PING", "PING")
-    assert {one.run("PEXPIRETIME", "k") for one in world.members.values()} == {FOREVER + 1}
+    assert {member.run("PEXPIRETIME", "k") for member in world.members.values()} == {FOREVER + 1}
 
 
 def test_keys_that_expire_together_are_removed_in_steps():
-    world = EventualWorld(1, nodes=1)
+    world = EventualSimulation(1, nodes=1)
     node = world.members["n1"]
-    node.transaction([("SET", number, "v", "PX", 10) for number in range(EXPIRED_A_STEP + 5)])
+    node.transaction([("SET", number, "v", "PX", 10) for number in range(EXPIRED_PER_STEP + 5)])
     world.wall.ms += 20
-    assert node.exchange.forget(world.now)
+    assert node.exchange.collect_garbage(world.now)
     assert node.store.views[DATABASE].size == 5
-    assert not node.exchange.forget(world.now)
+    assert not node.exchange.collect_garbage(world.now)
     assert node.store.views[DATABASE].size == 0
 
 
 def test_expiry_keeps_up_with_more_writes_than_a_step_removes():
-    world = EventualWorld(1, nodes=1)
-    node, batch = world.members["n1"], 3 * EXPIRED_A_STEP
+    world = EventualSimulation(1, nodes=1)
+    node, batch = world.members["n1"], 3 * EXPIRED_PER_STEP
     for turn in range(6):
         node.transaction([("SET", f"{turn}:{number}", "v", "PX", 10) for number in range(batch)])
         world.wall.ms += 20
-        node.exchange.forget(world.now)
+        node.exchange.collect_garbage(world.now)
         assert node.store.views[DATABASE].size < batch, "the backlog grows"
 
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.eventual import DATABASE, EventualWorld
+from chaos.sim.variants.eventual import DATABASE, EventualSimulation
 
 BUDGET = 20_000
 
 
 def without_n3(*before, **limits):
     """Return a cluster in which n3 ran ``before`` and was then partitioned."""
-    world = EventualWorld(1, grace_s=0.5, retained_bytes=BUDGET, **limits)
+    world = EventualSimulation(1, grace_s=0.5, retained_bytes=BUDGET, **limits)
     for words in before:
         world.members["n3"].run(*words.split())
     world.settle(0.3)
@@ -39,7 +39,7 @@ def stage(world):
 
 
 def everywhere(world, *words):
-    first, *others = [one.run(*words) for one in world.members.values()]
+    first, *others = [member.run(*words) for member in world.members.values()]
     assert others == [first, first]
     return first
 
@@ -80,13 +80,13 @@ def test_a_member_is_abandoned_only_near_maxmemory_and_all_converge():
     world.members["n3"].run("INCR", "new")
     churn(world, 30)
     assert (stage(world), len(node.store.pinned)) == ("excused", 50)
-    node.exchange.retention.room = 0
+    node.exchange.retention.free_bytes = 0
     for _ in range(20):
         world.step(0.05)
     assert (stage(world), len(node.store.pinned)) == ("abandoned", 0)
     world.settle(5)
     assert everywhere(world, "MGET", keys[0], keys[1], "new") == [None, None, b"1"]
-    assert not any(one.exchange.counters.repaired for one in world.members.values())
+    assert not any(member.exchange.counters.repaired for member in world.members.values())
 
 
 def test_metadata_is_bounded_while_a_member_is_reached_only_through_another():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.sim.eventual import EventualWorld
+from chaos.sim.variants.eventual import EventualSimulation
 
 SURPRISES = [
     ("ZADD k 1 m", "ZADD k GT 9 m", "ZADD k GT 5 m", "ZMSCORE k m", [5.0]),
@@ -33,7 +33,7 @@ SURPRISES = [
 
 @pytest.mark.parametrize(("before", "here", "there", "read", "merged"), SURPRISES)
 def test_a_surprising_merge(before, here, there, read, merged):
-    world = EventualWorld(1)
+    world = EventualSimulation(1)
     for name, commands in (("n2", before), ("n1", here), ("n3", there)):
         for words in commands.split(";"):
             world.members[name].run(*words.split())

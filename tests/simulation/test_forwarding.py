@@ -8,13 +8,13 @@ from unittest import mock
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import simulate
+from chaos.sim.simulation import simulate
 from raftkv.errors import UnknownOutcomeError
-from raftkv.machine.origins import Origins, Skipped
+from raftkv.machine.origins import ForwardingSessions, Skipped
 from raftkv.server.writes.forward_session import ForwardSession
 
 SHORT = replace(PROFILES["forwarding"], storm_s=4.0, calm_s=0.5)
-_admit = Origins.admit
+_admit = ForwardingSessions.admit
 
 
 def admits_duplicates(self, origin, sequence, previous):
@@ -28,7 +28,7 @@ def gives_up(self, _peer):
 
 
 BUGS = {
-    "no deduplication": (Origins, "admit", admits_duplicates, {"reply", "applied twice", "stale read"}),
+    "no deduplication": (ForwardingSessions, "admit", admits_duplicates, {"reply", "applied twice", "stale read"}),
     "a new leader overtakes its session": (ForwardSession, "has_unapplied", False, {"reply", "order"}),
     "no resend": (ForwardSession, "link_broke", gives_up, {"failover noticed"}),
 }

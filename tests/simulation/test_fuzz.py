@@ -17,13 +17,13 @@ from chaos.fuzz import calls, fixtures, lua, search, syntax
 from chaos.fuzz.cases import select, size_of
 from chaos.fuzz.modes import MIXED, Case
 from chaos.fuzz.shrink import shrink
-from chaos.sim.eventual import EventualWorld
+from chaos.sim.variants.eventual import EventualSimulation
 from raftkv.commands.registry import TABLE, Command, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.eventual.store import Store
-from raftkv.store import rdb
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.rdb import writer
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "412f4ba"
@@ -46,7 +46,7 @@ def release(tmp_path_factory):
         pytest.skip(f"this checkout has no commit {LAST_RELEASE}")
     tree = tmp_path_factory.mktemp("release")
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(tree, [one for one in files if one.name.startswith("raftkv")], filter="data")
+        files.extractall(tree, [file for file in files if file.name.startswith("raftkv")], filter="data")
     return tree
 
 
@@ -80,7 +80,7 @@ def succeeds_sometimes(command, run):
 
 def test_every_data_command_succeeds_sometimes():
     """A command that fails here needs values for its placeholders in chaos/fuzz/arguments.py."""
-    context, eventual = Context(Keyspace()), EventualWorld(1).members["n1"]
+    context, eventual = Context(Keyspace()), EventualSimulation(1).members["n1"]
 
     def run(argv):
         try:
@@ -95,13 +95,13 @@ def test_every_data_command_succeeds_sometimes():
                 run(argv)
         if not succeeds_sometimes(command, (lambda argv: eventual.run(*argv)) if command.group == "eventual" else run):
             never.add(command.full_name)
-    containers = {one.full_name for one in calls.data_commands() if one.subcommands}
+    containers = {command.full_name for command in calls.data_commands() if command.subcommands}
     assert never - containers == {"SCRIPT KILL", "FUNCTION KILL"}  # no script is ever running
 
 
 def test_every_data_command_is_drawn():
-    drawn = {one.full_name for seed in range(20) for one in calls.Generator(Random(seed)).commands(20_000)}
-    assert drawn == {one.full_name for one in calls.data_commands()}
+    drawn = {command.full_name for seed in range(20) for command in calls.Generator(Random(seed)).commands(20_000)}
+    assert drawn == {command.full_name for command in calls.data_commands()}
     assert {"SET", "OBJECT ENCODING", "JSON.INDEX ADD", "RAFT.AS"} <= drawn
 
 
@@ -208,8 +208,8 @@ def test_a_snapshot_that_loses_a_field_is_found(monkeypatch):
 
 
 def test_an_rdb_file_that_loses_an_element_is_found(monkeypatch):
-    code, parts = rdb._FORMS["list"]
-    monkeypatch.setitem(rdb._FORMS, "list", (code, lambda value: parts(list(value)[:3])))
+    code, parts = writer._FORMS["list"]
+    monkeypatch.setitem(writer._FORMS, "list", (code, lambda value: parts(list(value)[:3])))
     assert first_failure("single")[1].kind == "RDB round trip differs"
 
 

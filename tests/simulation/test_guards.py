@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim.guards import GUARDS, switched_off
-from chaos.sim.world import simulate
+from chaos.sim.faults.guards import GUARDS, switched_off
+from chaos.sim.simulation import simulate
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "architecture" / "consensus.md"
 
@@ -56,7 +56,7 @@ SLOW = (
 )
 
 
-def show(case: Case) -> None:
+def assert_violation_found(case: Case) -> None:
     for seed in case.seeds:
         with switched_off([case.guard]):
             result = simulate(seed, case.profile, case.nodes)
@@ -68,13 +68,13 @@ def show(case: Case) -> None:
 
 @pytest.mark.parametrize("case", QUICK, ids=lambda case: case.guard)
 def test_disabling_a_guard_causes_a_violation(case):
-    show(case)
+    assert_violation_found(case)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("case", SLOW, ids=lambda case: case.guard)
 def test_disabling_a_guard_causes_a_violation_in_rarer_schedules(case):
-    show(case)
+    assert_violation_found(case)
 
 
 def scripts() -> dict[str, str]:

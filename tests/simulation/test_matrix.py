@@ -14,11 +14,11 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos.matrix import report
-from chaos.matrix.cells import Cell, LostError, cells, play, rehearse
+from chaos.matrix.cells import Cell, DataLossError, cells, find_failpoints, run_cell
 from chaos.matrix.faults import COLUMNS, FAULTS
-from chaos.matrix.plants import OF_NO_USE_ALONE, PLANTS, left_out, planted
+from chaos.matrix.injected_bugs import INJECTED_BUGS, REDUNDANT_SYNCS, injected, skipped_sync
 from chaos.matrix.scenarios import SCENARIOS
-from chaos.matrix.sites import BELOW, METHODS, Site, reached, sites
+from chaos.matrix.sites import FILES_IMPLEMENTATIONS, METHODS, Site, reached, sites
 from persistence.errors import PersistenceError
 from raftkv.cli.app import app
 from raftkv.errors import RaftKVError
@@ -40,9 +40,9 @@ def test_every_failpoint_survives_every_kind_of_fault(name):
     matrix = sample(name)
     print(f"\n{name}: {report.summary(matrix)}")
     assert not matrix.lost, "\n".join(report.losses(matrix.lost))
-    hit = {cell.point.name for cell in matrix.played}
-    assert hit == {point.name for point in rehearse(name, SCENARIOS[name])}
-    assert {cell.fault.column for cell in matrix.played} == set(COLUMNS)
+    hit = {cell.point.name for cell in matrix.results}
+    assert hit == {point.name for point in find_failpoints(name, SCENARIOS[name])}
+    assert {cell.fault.column for cell in matrix.results} == set(COLUMNS)
 
 
 @pytest.mark.soak
@@ -55,10 +55,10 @@ def test_every_file_operation_survives_every_fault(name):
 
 # ------------------------------------------------------------------ nothing is left out
 def test_every_file_operation_in_the_source_is_reached_by_a_scenario():
-    places = {point.site for name in SCENARIOS for point in rehearse(name, SCENARIOS[name])}
+    call_sites = {point.site for name in SCENARIOS for point in find_failpoints(name, SCENARIOS[name])}
     found = sites()
     assert len(found) > 50
-    missed = [str(one) for one in found if not reached(one, places)]
+    missed = [str(site) for site in found if not reached(site, call_sites)]
     assert not missed, f"no scenario of chaos/matrix reaches: {', '.join(missed)}"
 
 
@@ -82,7 +82,7 @@ def test_the_list_of_methods_matches_the_files_interface():
     text = (ROOT / "persistence" / "files.py").read_text("utf-8")
     for method in METHODS:
         assert f"def {method}(self" in text
-    assert all((ROOT / name).exists() for name in BELOW)
+    assert all((ROOT / name).exists() for name in FILES_IMPLEMENTATIONS)
 
 
 # ------------------------------------------------------------------ it can fail
@@ -90,22 +90,22 @@ def first_lost(name: str, bug: Callable[[], AbstractContextManager[None]], *, fu
     """Return the first cell that loses data with the bug, or the error if even the fault-free run fails."""
     try:
         with bug():
-            points = rehearse(name, SCENARIOS[name])
-    except (LostError, PersistenceError, RaftKVError) as error:
+            points = find_failpoints(name, SCENARIOS[name])
+    except (DataLossError, PersistenceError, RaftKVError) as error:
         return f"without a fault: {error}"
     for cell in cells(name, points, FAULTS, full=full):
         with bug():
-            if play(cell, SCENARIOS[name], full=full).outcome == "LOST":
+            if run_cell(cell, SCENARIOS[name], full=full).outcome == "LOST":
                 return cell
     return None
 
 
-@pytest.mark.parametrize("name", PLANTS)
+@pytest.mark.parametrize("name", INJECTED_BUGS)
 def test_an_injected_bug_is_detected(name):
-    plant = PLANTS[name]
-    found = first_lost(plant.scenario, lambda: planted(plant), full=False)
-    print(f"\n{plant.mistake}: {found}" + f": {found.reason}" * isinstance(found, Cell))
-    assert found, f"no cell of {plant.scenario} is lost, though {plant.mistake}"
+    plant = INJECTED_BUGS[name]
+    found = first_lost(plant.scenario, lambda: injected(plant), full=False)
+    print(f"\n{plant.description}: {found}" + f": {found.reason}" * isinstance(found, Cell))
+    assert found, f"no cell of {plant.scenario} is lost, though {plant.description}"
 
 
 def syncs() -> dict[str, str]:
@@ -113,20 +113,20 @@ def syncs() -> dict[str, str]:
     return {
         point.name: name
         for name in reversed(QUICK)
-        for point in rehearse(name, SCENARIOS[name])
-        if point.call.operation in ("sync", "syncdir") and point.name not in OF_NO_USE_ALONE
+        for point in find_failpoints(name, SCENARIOS[name])
+        if point.call.operation in ("sync", "syncdir") and point.name not in REDUNDANT_SYNCS
     }
 
 
 def test_no_sync_can_be_left_out():
     for sync, name in syncs().items():
-        without = partial(left_out, sync)
+        without = partial(skipped_sync, sync)
         found = first_lost(name, without, full=False) or first_lost(name, without, full=True)
         assert found, f"no cell of {name} is lost without {sync}"
 
 
 def test_every_redundant_sync_names_a_real_failpoint():
-    assert set(OF_NO_USE_ALONE) <= {point.name for name in QUICK for point in rehearse(name, SCENARIOS[name])}
+    assert set(REDUNDANT_SYNCS) <= {point.name for name in QUICK for point in find_failpoints(name, SCENARIOS[name])}
 
 
 def test_data_loss_is_reported_with_an_exit_code_and_a_command_to_reproduce_it():
@@ -134,7 +134,7 @@ def test_data_loss_is_reported_with_an_exit_code_and_a_command_to_reproduce_it()
     assert whole.exit_code == 0, whole.output
     assert "| open directory: mkdir n1 | ok |" in whole.output
     assert " 0 lost" in whole.output
-    with planted(PLANTS["identity-in-place"]):
+    with injected(INJECTED_BUGS["identity-in-place"]):
         lost = CliRunner().invoke(app, ["matrix", "--scenario", "directory"])
     assert lost.exit_code == 1
     assert "(open directory: write identity), killed, seed 0: " in lost.output
@@ -144,8 +144,8 @@ def test_data_loss_is_reported_with_an_exit_code_and_a_command_to_reproduce_it()
 
 
 def test_results_are_the_same_across_processes():
-    words = [sys.executable, "-m", "chaos.matrix", "--scenario", "move", "--jobs", "2"]
-    run = subprocess.run(words, capture_output=True, text=True, check=True)
+    command = [sys.executable, "-m", "chaos.matrix", "--scenario", "move", "--jobs", "2"]
+    run = subprocess.run(command, capture_output=True, text=True, check=True)
     assert run.stdout.strip() == f"{report.table(sample('move'))}\n\n{report.summary(sample('move'))}"
 
 

@@ -9,15 +9,15 @@ from dataclasses import replace
 
 import pytest
 
-from chaos.sim.memory import POLICIES
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import simulate
+from chaos.sim.simulation import simulate
+from chaos.sim.workloads.memory import POLICIES
 from raftkv.machine import forced_eviction
 from raftkv.machine.expiry import Expiry
 from raftkv.machine.growth import GrowthLimit
-from raftkv.machine.memory import Memory
+from raftkv.machine.memory import MemoryState
 from raftkv.machine.runner import Runner
-from raftkv.server.memory.budget import Budget
+from raftkv.server.memory.budget import MemoryBudget
 
 SHORT = replace(PROFILES["memory"], storm_s=2.0, calm_s=0.5)
 
@@ -60,11 +60,11 @@ def writes_anyway(run_any, runner, context, argv):
 
 
 BUGS = (
-    ("noeviction", Budget, "_renew_ceiling", lambda *_: [], "above maxmemory"),
+    ("noeviction", MemoryBudget, "_renew_ceiling", lambda *_: [], "above maxmemory"),
     ("allkeys-lru", GrowthLimit, "admit", nothing, "above maxmemory"),
-    ("noeviction", Memory, "restore", forgets_growth, "memory state"),
+    ("noeviction", MemoryState, "restore", forgets_growth, "memory state"),
     ("allkeys-lru", forced_eviction, "_by_slot", by_local_use, "memory state"),
-    ("volatile-lru", Memory, "_evict_forced", any_key, "wrong victim"),
+    ("volatile-lru", MemoryState, "_evict_forced", any_key, "wrong victim"),
     ("noeviction", Runner, "_run_any", writes_anyway, "refused write"),
     ("allkeys-lru", Expiry, "after", removes_none, "expiry behind"),
 )

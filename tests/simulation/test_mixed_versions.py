@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import simulate
+from chaos.sim.simulation import simulate
 from raftkv.server.writes import ClusterVersion, cluster_version
 
 SHORT = replace(PROFILES["upgrades"], storm_s=6.0, calm_s=0.5, clients=1)

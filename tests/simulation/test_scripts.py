@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim.guards import GUARDS
+from chaos.sim.faults.guards import GUARDS
 from chaos.sim.script import Block, difference, main, parse, played, prepared
-from chaos.sim.stage import Actor, Stage
-from chaos.sim.verbs import VERBS, Arguments, Script, ScriptError
+from chaos.sim.scripted.cluster import ScriptedCluster, ScriptedMember
+from chaos.sim.scripted.verbs import VERBS, Arguments, Script, ScriptError
 
 SCRIPTS = sorted((Path(__file__).parent / "scripts").glob("*.txt"))
 OFF = ".off.txt"
@@ -58,14 +58,16 @@ def test_a_violation_needs_a_guard_that_is_off(path: Path):
     assert violated == (path.name.endswith(OFF) and path.name not in NO_VIOLATION)
 
 
-@pytest.mark.parametrize("path", [one for one in SCRIPTS if one.name.endswith(OFF)], ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "path", [script for script in SCRIPTS if script.name.endswith(OFF)], ids=lambda path: path.name
+)
 def test_the_same_schedule_has_a_different_outcome_without_the_guard(path: Path):
     """Both scripts run the same commands until their output differs."""
     guarded = blocks_of(path.with_name(path.name.replace(OFF, ".txt")))
     without = [block for block in blocks_of(path) if not block.commands[0].startswith("off ")]
-    for one, other in zip(guarded, without, strict=False):
-        assert one.commands == other.commands
-        if one.outcome != other.outcome:
+    for block, other in zip(guarded, without, strict=False):
+        assert block.commands == other.commands
+        if block.outcome != other.outcome:
             return
     pytest.fail("the outcome is the same with the guard and without")
 
@@ -102,12 +104,12 @@ def test_elect_gives_up_on_a_crashed_candidate(monkeypatch):
     """A crashed node's clock stands still, so the script's timeout would never expire."""
     with ExitStack() as stack:
         script = prepared(stack)
-        script.stage = Stage(3, label="down")
+        script.stage = ScriptedCluster(3, label="down")
         candidate = script.stage.members["n1"]
         candidate.clock.after(0.01, partial(candidate.crash, power=False))
         elapse, steps = Script.elapse, iter(range(1000))
 
-        def counted(self: Script, members: list[Actor], seconds: float) -> None:
+        def counted(self: Script, members: list[ScriptedMember], seconds: float) -> None:
             next(steps)  # raises StopIteration instead of looping forever
             elapse(self, members, seconds)
 

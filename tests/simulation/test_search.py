@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.sim.plan import Choice, Plan, parse_faults, parse_seeds, ranges_text
-from chaos.sim.search import run
+from chaos.sim.explore.plan import Plan, PlanSet, parse_faults, parse_seeds, ranges_text
+from chaos.sim.explore.search import run
 from raftkv.cli.main import main
 from raftkv.errors import ConfigError
 
@@ -189,8 +189,8 @@ def test_the_command_of_a_plan_names_everything_that_differs():
 
 
 def test_a_plan_set_has_every_seed_of_every_profile():
-    choice = Choice(parse_seeds("3..5"), ("storm", "calm"), 5, clients=2)
+    choice = PlanSet(parse_seeds("3..5"), ("storm", "calm"), 5, clients=2)
     assert [plan.seed for plan in choice.plans("calm")] == [3, 4, 5]
     assert {(plan.profile, plan.nodes, plan.clients) for plan in choice.plans("calm")} == {("calm", 5, 2)}
     with pytest.raises(ConfigError):
-        Choice(range(1), ("storm",), 7)
+        PlanSet(range(1), ("storm",), 7)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chaos.sim.plan import Plan
-from chaos.sim.search import run
-from chaos.sim.shrink import Shrinker, size
-from chaos.sim.world import Result
+from chaos.sim.explore.plan import Plan
+from chaos.sim.explore.search import run
+from chaos.sim.explore.shrink import Shrinker, size
+from chaos.sim.simulation import Result
 
 KIND = "lost write"
 
@@ -22,11 +22,11 @@ class Fake:
 
     def __call__(self, plan: Plan) -> Result:
         self.runs += 1
-        weather = plan.weather()
+        profile = plan.effective_profile()
         happens = [
-            n for n in range(1, self.count + 1) if (plan.faults is None or n in plan.faults) and n <= weather.storm_s
+            n for n in range(1, self.count + 1) if (plan.faults is None or n in plan.faults) and n <= profile.storm_s
         ]
-        fails = self.needed <= set(happens) and weather.clients >= self.clients and plan.nodes >= self.nodes
+        fails = self.needed <= set(happens) and profile.clients >= self.clients and plan.nodes >= self.nodes
         # Too few nodes cause a different violation, which the shrinker must not accept.
         violation = f"{KIND}: x" if fails else "halt: y" if plan.nodes < self.nodes else ""
         return Result(
@@ -45,9 +45,9 @@ def test_exactly_the_faults_that_are_needed_are_left(data):
     shrinker = Shrinker(plan, world(plan), 10_000, world)
     shrinker.shrink()
     assert shrinker.plan.faults == needed
-    assert shrinker.plan.weather().clients == clients
+    assert shrinker.plan.effective_profile().clients == clients
     assert shrinker.plan.nodes == nodes
-    assert shrinker.plan.weather().storm_s <= max(needed, default=0) + 0.5
+    assert shrinker.plan.effective_profile().storm_s <= max(needed, default=0) + 0.5
     assert shrinker.result.kind == KIND
     assert world(shrinker.plan) == shrinker.result
 

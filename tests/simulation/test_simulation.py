@@ -12,13 +12,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from chaos.sim import world
-from chaos.sim.checks import Violation
-from chaos.sim.clients import Client
-from chaos.sim.plan import NODES, Plan
+from chaos.sim import simulation
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.explore.plan import NODES, Plan
+from chaos.sim.explore.search import run, runner
 from chaos.sim.profiles import PROFILES
-from chaos.sim.search import run, runner
-from chaos.sim.world import Result, World, simulate
+from chaos.sim.simulation import Result, Simulation, simulate
+from chaos.sim.workloads.clients import Client
 from raftkv.consensus.replica import Replica
 
 SEEDS = range(1, 6)
@@ -35,13 +35,13 @@ def check(plan: Plan, result: Result) -> Result:
     return result
 
 
-def judge(seed: int, name: str, nodes: int) -> Result:
+def run_full(seed: int, name: str, nodes: int) -> Result:
     """Run and check a plan at its full length."""
     plan = Plan(seed, name, nodes)
     return check(plan, run(plan))
 
 
-def judge_shorter(seed: int, name: str, nodes: int) -> Result:
+def run_short(seed: int, name: str, nodes: int) -> Result:
     profile = PROFILES[name]
     plan = Plan(seed, name, nodes, clients=min(CLIENTS_MAX, profile.clients), storm_s=min(STORM_S, profile.storm_s))
     return check(plan, run(plan))
@@ -49,23 +49,23 @@ def judge_shorter(seed: int, name: str, nodes: int) -> Result:
 
 @pytest.mark.parametrize("name", PROFILES)
 def test_three_nodes_violate_no_invariant(name):
-    results = [judge_shorter(seed, name, 3) for seed in SEEDS]
-    assert sum(one.acknowledged for one in results) > 100
-    assert sum(one.reads for one in results) > 50
+    results = [run_short(seed, name, 3) for seed in SEEDS]
+    assert sum(result.acknowledged for result in results) > 100
+    assert sum(result.reads for result in results) > 50
     if PROFILES[name].faults:
-        assert sum(one.faults.total() for one in results) >= len(results)
+        assert sum(result.faults.total() for result in results) >= len(results)
 
 
 @pytest.mark.parametrize("name", PROFILES)
 def test_five_nodes_violate_no_invariant(name):
     for seed in FIVE_NODE_SEEDS:
-        judge_shorter(seed, name, 5)
+        run_short(seed, name, 5)
 
 
 def test_profiles_exercise_their_target_scenarios():
-    assert sum(judge(seed, "snapshots", 3).installed for seed in (1, 2)) > 0
-    assert judge(1, "transfers", 3).elections > 3
-    assert sum(judge(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4)) > 0
+    assert sum(run_full(seed, "snapshots", 3).installed for seed in (1, 2)) > 0
+    assert run_full(1, "transfers", 3).elections > 3
+    assert sum(run_full(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4)) > 0
 
 
 def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
@@ -76,23 +76,23 @@ def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
             core.journal.view_first = core.log.first_index
             core.log.request_sync()
 
-    monkeypatch.setattr(Replica, "cut_log", cut_to_what_is_applied)
+    monkeypatch.setattr(Replica, "compact_log", cut_to_what_is_applied)
     assert any(simulate(seed, "compactions", 3).violation for seed in range(1, 21))
 
 
 def test_a_proposal_that_never_gets_a_reply_is_detected(monkeypatch):
     monkeypatch.setattr(Replica, "_fail", lambda _self, _proposal, _cause: None)
     found = [simulate(seed, "partitions", 3).violation for seed in range(1, 6)]
-    assert any("no answer" in one for one in found), found
+    assert any("no answer" in item for item in found), found
 
 
 def test_paused_time_does_not_count_against_the_reply_deadline():
     later = []
-    world = SimpleNamespace(scheduler=SimpleNamespace(after=lambda *what: later.append(what)))
+    world = SimpleNamespace(scheduler=SimpleNamespace(after_step=lambda *what: later.append(what)))
     client = SimpleNamespace(world=world, name="c0")
-    client._must_be_answered = ask = partial(Client._must_be_answered, client)
-    operation = SimpleNamespace(attempt=2, done=False, words=[b"INCR", b"counter"])
-    member = SimpleNamespace(id="n1", up=True, incarnation=3, stood_s=1.5)
+    client._check_deadline = ask = partial(Client._check_deadline, client)
+    operation = SimpleNamespace(attempt=2, done=False, argv=[b"INCR", b"counter"])
+    member = SimpleNamespace(id="n1", up=True, incarnation=3, paused_s=1.5)
     ask(operation, (2, 3), member, 1.0)
     assert later == [(0.5, ask, operation, (2, 3), member, 1.5)]
     with pytest.raises(Violation, match="no answer"):
@@ -106,7 +106,7 @@ def test_paused_time_does_not_count_against_the_reply_deadline():
 
 def test_entries_larger_than_a_slice_are_found_in_conflict(monkeypatch):
     """Simulated entries are small, so a log that gives the engine one entry at a time models large ones."""
-    monkeypatch.setattr(world, "LOG_SLICES", (0,))
+    monkeypatch.setattr(simulation, "LOG_SLICES", (0,))
     for seed in range(1, 5):
         plan = Plan(seed, "decay", 3, storm_s=5.0)
         check(plan, run(plan))
@@ -114,7 +114,7 @@ def test_entries_larger_than_a_slice_are_found_in_conflict(monkeypatch):
 
 def test_the_same_seed_gives_the_same_trace_in_any_process():
     here = simulate(7, "storm", 3).trace_hash
-    code = "from chaos.sim.world import simulate; print(simulate(7, 'storm', 3).trace_hash)"
+    code = "from chaos.sim.simulation import simulate; print(simulate(7, 'storm', 3).trace_hash)"
     root = Path(__file__).resolve().parents[2]
     for hash_seed in ("0", "1", "random"):
         environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
@@ -129,7 +129,7 @@ def test_a_run_leaves_nothing_behind():
     """A search makes thousands of runs in one process."""
     simulate(1, "rejoin")
     simulate(2, "rejoin")
-    assert not [one for one in gc.get_objects() if isinstance(one, World)]
+    assert not [simulation for simulation in gc.get_objects() if isinstance(simulation, Simulation)]
 
 
 @pytest.mark.soak

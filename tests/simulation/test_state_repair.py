@@ -7,9 +7,9 @@ import itertools
 import pytest
 
 from chaos.disk import Killed, PowerCut
-from persistence.snapshot_file import NAME, order
+from persistence.snapshot_file import NAME, index_and_term
 from persistence.snapshots import REPLACED_MAX
-from tests.simulation.repair_group import cluster
+from tests.simulation.repair_cluster import cluster
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def spoil(group, member):
 
 
 def start(member, *sources, index=0):
-    member.call(member.replica.state_repair.start, [one.id for one in sources], index, "test")
+    member.call(member.replica.state_repair.start, [source.id for source in sources], index, "test")
     assert member.replica.state_repair.active
     assert member.replica.core.apply_paused == "test"
 
@@ -122,13 +122,13 @@ def test_the_next_source_is_tried(group, trouble):
         snapshot(group, first)
         first.replica.core.apply_paused, first.replica.core.state_invalid = "in doubt", True
     elif trouble == "down":
-        group.end(first)
+        group.shut_down(first)
     elif trouble == "unreadable content":
         first.machine.dump = lambda: iter([b"\0\0\0\1\xc1"])
     start(member, first, second)
     if trouble == "killed while sending":
         group.until(lambda: member.replica.snapshots.receiver.is_receiving, step=0.0001)
-        group.end(first)
+        group.shut_down(first)
     group.until(used.__len__)
     first.replica.core.apply_paused, first.replica.core.state_invalid = "", False
     group.check()
@@ -162,7 +162,7 @@ def test_a_replica_behind_the_leaders_log_catches_up_and_is_repaired():
     with cluster(snapshot_entries=10, retain_bytes=0, segment_bytes=8192) as group:
         group.write(3)
         member, source = group.followers()
-        group.end(member)
+        group.shut_down(member)
         group.write(250)
         assert group.leader().log.first_index > member.log.last_index
         member.start()
@@ -187,7 +187,7 @@ def test_only_the_newest_replaced_snapshots_are_kept(group):
         start(member, source)
         finish(group, member)
     kept = snapshots_in(member, "data/snapshots/replaced")
-    assert (len(kept), max(kept, key=order)) == (REPLACED_MAX, before[0])
+    assert (len(kept), max(kept, key=index_and_term)) == (REPLACED_MAX, before[0])
 
 
 @pytest.mark.parametrize("fault", [Killed, PowerCut])
@@ -205,7 +205,7 @@ def test_a_crash_at_any_file_operation_loses_nothing(fault, writes):
             disk_id, last = member.disk_id, member.log.last_index
             member.disk.arm(step, fault)
             start(member, source)
-            group.until(lambda one=member: not one.up or not one.replica.state_repair.active)
+            group.until(lambda item=member: not item.up or not item.replica.state_repair.active)
             if member.up:
                 break
             member.start()

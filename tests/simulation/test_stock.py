@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from chaos.sim.plan import STOCK, Plan
-from chaos.sim.search import run
+from chaos.sim.explore.plan import STOCK, Plan
+from chaos.sim.explore.search import run
 
 SAFETY = {"state machine safety", "two leaders", "lost write", "applied twice", "applied twice or lost", "digest"}
 
@@ -44,7 +44,7 @@ def test_without_faults_it_works():
 def test_a_plan_gives_the_same_run_in_any_process():
     plan = Plan(5, "snapshots", engine=STOCK)
     here = run(plan).trace_hash
-    code = f"from chaos.sim.search import run; from chaos.sim.plan import Plan; print(run({plan!r}).trace_hash)"
+    code = f"from chaos.sim.explore.search import run; from chaos.sim.explore.plan import Plan; print(run({plan!r}).trace_hash)"
     root = Path(__file__).resolve().parents[2]
     for hash_seed in ("0", "1"):
         environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}

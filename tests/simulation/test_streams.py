@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from chaos.sim.checks import Violation
-from chaos.sim.clients import resp
-from chaos.sim.expiring import Asking
+from chaos.sim.checkers.invariants import Violation
 from chaos.sim.profiles import PROFILES
-from chaos.sim.world import World, judged
+from chaos.sim.simulation import Simulation, run_checked
+from chaos.sim.workloads.clients import resp
+from chaos.sim.workloads.expiry import SequentialClient
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.store.stream import id_of
@@ -35,10 +35,10 @@ class Seen:
         self.given: set[bytes] = set()
 
 
-class Streamer(Asking):
+class Streamer(SequentialClient):
     """Adds, reads and claims stream entries on random nodes."""
 
-    def __init__(self, world: World, name: str, seen: Seen) -> None:
+    def __init__(self, world: Simulation, name: str, seen: Seen) -> None:
         super().__init__(world, name)
         self.seen = seen
 
@@ -73,7 +73,7 @@ class Streamer(Asking):
                 self.seen.given.add(entry_id)
 
 
-class Streams(World):
+class Streams(Simulation):
     def __init__(self, seed: int, profile: str) -> None:
         super().__init__(seed, replace(PROFILES[profile], **SHORT), 3)
         self.seen = Seen()
@@ -86,7 +86,7 @@ worlds: list[Streams] = []
 
 @pytest.mark.parametrize("profile", ["expiry", "snapshots"])
 def test_ids_increase_and_entries_are_delivered_once(profile: str) -> None:
-    result = judged(partial(Streams, 1, profile), 0)
+    result = run_checked(partial(Streams, 1, profile), 0)
     assert not result.violation
     seen = worlds.pop().seen
     assert min(len(seen.added), len(seen.given)) > 20

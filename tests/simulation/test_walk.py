@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.script import played
-from chaos.sim.walk import walk
+from chaos.sim.scripted.walk import walk
 
 STEPS = 1200
 
@@ -47,6 +47,6 @@ def test_many_schedules_violate_no_invariant():
 )
 def test_a_failing_walk_replays_as_a_script(guard, disks):
     walks = (walk(seed, STEPS, guard, disks=disks) for seed in range(120 if disks else 40))
-    found = next((one for one in walks if one.violations), None)
+    found = next((walk for walk in walks if walk.violations), None)
     assert found is not None
     assert found.violations[0] in played(explain(found.commands))

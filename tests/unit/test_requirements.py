@@ -18,13 +18,13 @@ FRAMEWORKS = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("req
 C_SOURCES = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("raftkv/fast/*.c"))
 
 
-def asked_for() -> list[Requirement]:
+def declared_requirements() -> list[Requirement]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     extras = project["project"]["optional-dependencies"].values()
     texts = [
         *project["build-system"]["requires"],
         *project["project"]["dependencies"],
-        *(one for extra in extras for one in extra),
+        *(item for extra in extras for item in extra),
     ]
     return [Requirement(text) for text in texts]
 
@@ -37,9 +37,9 @@ def lines(file: str) -> list[str]:
 
 @pytest.mark.parametrize("file", FILES)
 def test_every_requirement_has_a_version_that_fits(file: str) -> None:
-    versions = {canonicalize_name(one.name): one.specifier for one in map(Requirement, lines(file))}
+    versions = {canonicalize_name(item.name): item.specifier for item in map(Requirement, lines(file))}
     unfit = []
-    for wanted in asked_for():
+    for wanted in declared_requirements():
         [pin] = versions.get(canonicalize_name(wanted.name), [None])
         if pin is None or pin.operator != "==" or not wanted.specifier.contains(pin.version):
             unfit.append(f"{wanted} ({pin})")
@@ -50,10 +50,10 @@ def test_every_requirement_has_a_version_that_fits(file: str) -> None:
 
 def test_the_lowest_versions_are_those_that_pyproject_allows() -> None:
     """`make lock UPGRADE=` keeps any pin that still fits, even after its lower bound was reduced."""
-    pins = {canonicalize_name(one.name): next(iter(one.specifier)) for one in map(Requirement, lines(FILES[1]))}
+    pins = {canonicalize_name(item.name): next(iter(item.specifier)) for item in map(Requirement, lines(FILES[1]))}
     higher = [
         str(wanted)
-        for wanted in asked_for()
+        for wanted in declared_requirements()
         for bound in wanted.specifier
         if bound.operator == ">=" and Version(bound.version) != Version(pins[canonicalize_name(wanted.name)].version)
     ]

@@ -8,7 +8,7 @@ from raftkv.client.commands.hashes import HashCommands
 from raftkv.client.commands.hyperloglogs import HyperLogLogCommands
 from raftkv.client.commands.keys import KeyCommands
 from raftkv.client.commands.lists import ListCommands
-from raftkv.client.commands.redis_py import accept
+from raftkv.client.commands.redis_py import accept_redis_py_calls
 from raftkv.client.commands.server import ServerCommands
 from raftkv.client.commands.sets import SetCommands
 from raftkv.client.commands.streams import StreamCommands
@@ -37,7 +37,7 @@ class Commands(
     """All command methods combined."""
 
 
-accept(Commands)
+accept_redis_py_calls(Commands)
 
 
 __all__ = ["Caller", "Commands", "T"]

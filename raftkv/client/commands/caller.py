@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar
 
-from raftkv.client.words import Shape, Word
+from raftkv.client.conversion import Shape, Word
 
 T = TypeVar("T", bytes, str)
 """The type of returned strings: ``bytes``, or ``str`` with ``decode_responses``."""

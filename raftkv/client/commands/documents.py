@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """JSON document commands: redis-py's ``json()`` interface, and the simpler methods of DiskDB and Volt."""
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from operator import itemgetter
 from typing import Any, Self
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import Word, decoded, done, report
+from raftkv.client.conversion import Word, decoded, is_ok, report
 from raftkv.errors import CommandError
 
 
@@ -19,7 +19,7 @@ def _is_legacy(path: str) -> bool:
 
 
 def _with_text_names(value: Any) -> Any:
-    return {decoded(name): one for name, one in value.items()}
+    return {decoded(name): item for name, item in value.items()}
 
 
 class Json:
@@ -45,7 +45,7 @@ class Json:
 
     def _value(self, reply: Any) -> Any:
         if isinstance(reply, list):
-            return [self._value(one) for one in reply]
+            return [self._value(item) for item in reply]
         return self._decoder.decode(decoded(reply)) if isinstance(reply, bytes | str) else reply
 
     def pipeline(self, transaction: bool = True) -> JsonPipeline:
@@ -63,7 +63,7 @@ class Json:
     def mset(self, triplets: Iterable[tuple[Word, str, Any]]) -> Any:
         """Set each (key, path, value) atomically."""
         words = [word for name, path, obj in triplets for word in (name, str(path), self._text(obj))]
-        return self._call("MSET", *words, shape=done)
+        return self._call("MSET", *words, shape=is_ok)
 
     def merge(self, name: Word, path: str, obj: Any, decode_keys: bool = False) -> Any:
         """Merge a dict into an object; None removes a member."""
@@ -184,7 +184,7 @@ class Json:
         """Return the documents that match ``query``, or their values at ``path``, as a dict sorted by key."""
         words = [*option("LIMIT", limit), *option("AFTER", after), *option("RETURN", path)]
         return self._call(
-            "FIND", collection, query, *words, shape=lambda rows: {key: self._value(one) for key, one in rows}
+            "FIND", collection, query, *words, shape=lambda rows: {key: self._value(item) for key, item in rows}
         )
 
     def count(self, collection: Word, query: str) -> Any:
@@ -221,7 +221,7 @@ class DocumentCommands(HasJson, Caller[T]):
 
     def json_set(self, key: Word, path: str, value: Any) -> bool:
         """Set a whole document (at ``$``) or a value inside one. Return whether the path could be set."""
-        return self._call("JSON.SET", key, path, self.json()._text(value), shape=done)
+        return self._call("JSON.SET", key, path, self.json()._text(value), shape=is_ok)
 
     def json_get(self, key: Word, path: str = "$") -> Any:
         """Return the value at ``path``: None if nothing matches, and a list if several values match."""

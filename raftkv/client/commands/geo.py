@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Geospatial commands. Locations are stored in sorted sets."""
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import Word, number, places
+from raftkv.client.conversion import Word, coordinates, number
 
 
 class GeoCommands(Caller[T]):
@@ -20,7 +20,7 @@ class GeoCommands(Caller[T]):
 
     def geopos(self, key: Word, *members: Word) -> list[tuple[float, float] | None]:
         """Return the longitude and latitude of each member."""
-        return self._call("GEOPOS", key, *members, shape=places)
+        return self._call("GEOPOS", key, *members, shape=coordinates)
 
     def geodist(self, key: Word, one: Word, other: Word, unit: str | None = None) -> float | None:
         """Return the distance between two members, in metres or in ``unit``."""

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Hash commands."""
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, cast
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.words import Word, Words, cursor_of_fields, done, each, of_items, pairs
+from raftkv.client.conversion import Word, Words, cursor_of_fields, flatten, flatten_items, is_ok, pairs
 from raftkv.errors import CommandError
 
 
@@ -20,11 +20,11 @@ class HashCommands(Caller[T]):
         mapping: Mapping[Any, Word] | None = None,
     ) -> int:  # fmt: skip
         """Set fields and return how many are new: ``hset(key, {field: value})`` or ``hset(key, field, value)``."""
-        return self._call("HSET", key, *_fields(items, value), *of_items(mapping or {}))
+        return self._call("HSET", key, *_fields(items, value), *flatten_items(mapping or {}))
 
     def hmset(self, key: Word, items: Mapping[Any, Word]) -> bool:
         """Set several fields."""
-        return self._call("HMSET", key, *of_items(items), shape=done)
+        return self._call("HMSET", key, *flatten_items(items), shape=is_ok)
 
     def hsetnx(self, key: Word, field: Word, value: Word) -> bool:
         """Set a field only if it does not exist, and return whether it was set."""
@@ -36,7 +36,7 @@ class HashCommands(Caller[T]):
 
     def hmget(self, key: Word, *fields: Words) -> list[T | None]:
         """Return the values of several fields, in order."""
-        return self._call("HMGET", key, *each(fields))
+        return self._call("HMGET", key, *flatten(fields))
 
     def hgetall(self, key: Word) -> dict[T, T]:
         """Return all fields and their values."""
@@ -98,8 +98,8 @@ def _fields(items: Mapping[Any, Word] | Words | None, value: Word | None) -> lis
     if value is not None:
         return [cast("Word", items), value]  # an invalid type is rejected when the command is encoded
     if items is None or isinstance(items, Mapping):
-        return of_items(items or {})
+        return flatten_items(items or {})
     if isinstance(items, list | tuple):  # alternating fields and values, as in redis-py
-        return each(items)
+        return flatten(items)
     msg = f"the field {items!r} has no value"
     raise CommandError(msg)

@@ -1,11 +1,11 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """HyperLogLog commands, for approximate distinct counts."""
 
 from __future__ import annotations
 
 from raftkv.client.commands.caller import Caller, T
-from raftkv.client.words import Word, done
+from raftkv.client.conversion import Word, is_ok
 
 
 class HyperLogLogCommands(Caller[T]):
@@ -21,4 +21,4 @@ class HyperLogLogCommands(Caller[T]):
 
     def pfmerge(self, destination: Word, *keys: Word) -> bool:
         """Merge the HyperLogLogs at ``keys`` into ``destination``."""
-        return self._call("PFMERGE", destination, *keys, shape=done)
+        return self._call("PFMERGE", destination, *keys, shape=is_ok)

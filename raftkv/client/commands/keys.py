@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Generic key commands: existence, expiry and renaming."""
 
 from __future__ import annotations
@@ -7,18 +7,18 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import (
-    Moment,
-    Span,
+from raftkv.client.conversion import (
+    Duration,
+    Timestamp,
     Word,
     Words,
     at_millisecond,
     at_second,
     cursor,
-    done,
-    each,
+    flatten,
     in_millis,
     in_seconds,
+    is_ok,
     text,
 )
 
@@ -32,7 +32,7 @@ class KeyCommands(Caller[T]):
 
     def mdel(self, *keys: Words) -> int:
         """Delete keys, given singly or in lists, and return how many existed."""
-        return self._call("MDEL", *each(keys))
+        return self._call("MDEL", *flatten(keys))
 
     def unlink(self, *keys: Word) -> int:
         """Delete keys, like :meth:`delete`."""
@@ -66,7 +66,7 @@ class KeyCommands(Caller[T]):
 
     def rename(self, key: Word, new: Word) -> bool:
         """Rename ``key``, overwriting any existing key named ``new``."""
-        return self._call("RENAME", key, new, shape=done)
+        return self._call("RENAME", key, new, shape=is_ok)
 
     def renamenx(self, key: Word, new: Word) -> bool:
         """Rename ``key`` only if ``new`` does not exist, and return whether it was renamed."""
@@ -81,25 +81,25 @@ class KeyCommands(Caller[T]):
         return self._call("MOVE", key, db, shape=bool)
 
     def expire(
-        self, key: Word, seconds: Span, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
+        self, key: Word, seconds: Duration, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
     ) -> bool:
         """Set a key's TTL in seconds. Return False if the key is missing or a condition fails."""
         return self._call("EXPIRE", key, in_seconds(seconds), *flags(nx=nx, xx=xx, gt=gt, lt=lt), shape=bool)
 
     def pexpire(
-        self, key: Word, milliseconds: Span, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
+        self, key: Word, milliseconds: Duration, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
     ) -> bool:
         """Like :meth:`expire`, in milliseconds."""
         return self._call("PEXPIRE", key, in_millis(milliseconds), *flags(nx=nx, xx=xx, gt=gt, lt=lt), shape=bool)
 
     def expireat(
-        self, key: Word, unix_s: Moment, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
+        self, key: Word, unix_s: Timestamp, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
     ) -> bool:
         """Set a key's expiry time, in seconds since the epoch."""
         return self._call("EXPIREAT", key, at_second(unix_s), *flags(nx=nx, xx=xx, gt=gt, lt=lt), shape=bool)
 
     def pexpireat(
-        self, key: Word, unix_ms: Moment, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
+        self, key: Word, unix_ms: Timestamp, nx: bool = False, xx: bool = False, gt: bool = False, lt: bool = False
     ) -> bool:
         """Like :meth:`expireat`, in milliseconds."""
         return self._call("PEXPIREAT", key, at_millisecond(unix_ms), *flags(nx=nx, xx=xx, gt=gt, lt=lt), shape=bool)
@@ -130,7 +130,7 @@ class KeyCommands(Caller[T]):
     ) -> Any:  # fmt: skip
         """Return the sorted elements, or their ``get`` lookups. With ``store``, store them and return their number."""
         words = [
-            *option("BY", by), *option("LIMIT", start, num), *(word for one in each((get or (),)) for word in ("GET", one)),
+            *option("BY", by), *option("LIMIT", start, num), *(word for item in flatten((get or (),)) for word in ("GET", item)),
             *flags(desc=desc, alpha=alpha),
         ]  # fmt: skip
         if store is None:

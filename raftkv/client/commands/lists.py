@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """List commands."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Literal, overload
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.words import Word, done, pair
+from raftkv.client.conversion import Word, is_ok, pair
 
 End = Literal["LEFT", "RIGHT"]
 
@@ -73,11 +73,11 @@ class ListCommands(Caller[T]):
 
     def lset(self, key: Word, index: int, value: Word) -> bool:
         """Replace the element at ``index``."""
-        return self._call("LSET", key, index, value, shape=done)
+        return self._call("LSET", key, index, value, shape=is_ok)
 
     def ltrim(self, key: Word, start: int, stop: int) -> bool:
         """Trim the list to the elements from ``start`` to ``stop``, inclusive."""
-        return self._call("LTRIM", key, start, stop, shape=done)
+        return self._call("LTRIM", key, start, stop, shape=is_ok)
 
     def lrem(self, key: Word, count: int, value: Word) -> int:
         """Remove ``count`` occurrences from the head (negative: from the tail; 0: all). Return how many were

@@ -2,7 +2,7 @@
 
 A method is first called with its own signature. Only if the arguments fail to bind is the call retried in redis-py's
 form, with renamed arguments (:data:`RENAMED`) or through a method of :class:`RedisPySignatures`.
-``tests/unit/test_redis_py_calls.py`` compares the results with redis-py itself.
+``tests/unit/client/test_redis_py_calls.py`` compares the results with redis-py itself.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftkv.client.commands.caller import Caller, flags, option
 from raftkv.client.commands.zranges import sources
-from raftkv.client.words import Word, Words, done, number, pair, pairs, popped_scores
+from raftkv.client.conversion import Word, Words, is_ok, number, pair, pairs, popped_scores
 
 _BY_RENAMES: Final = {
     "name=key place1=one place2=other": "geodist",
@@ -48,14 +48,14 @@ _BY_RENAMES: Final = {
     "num=count": "slowlog_get",
 }
 RENAMED: Final = {
-    method: dict(one.split("=") for one in renames.split())
+    method: dict(part.split("=") for part in renames.split())
     for renames, methods in _BY_RENAMES.items()
     for method in methods.split()
 }
 """For each method, a mapping from redis-py's argument names to this client's."""
 
 
-class Forms(Caller[Any]):
+class RedisPySignatures(Caller[Any]):
     """Methods with redis-py's signatures. See redis-py for their documentation."""
 
     def set(
@@ -167,10 +167,10 @@ class Forms(Caller[Any]):
         return client.zscan(name, cursor, match=match, count=count)
 
     def flushdb(self, asynchronous: bool = False) -> Any:
-        return self._call("FLUSHDB", *(["ASYNC"] if asynchronous else []), shape=done)
+        return self._call("FLUSHDB", *(["ASYNC"] if asynchronous else []), shape=is_ok)
 
     def flushall(self, asynchronous: bool = False) -> Any:
-        return self._call("FLUSHALL", *(["ASYNC"] if asynchronous else []), shape=done)
+        return self._call("FLUSHALL", *(["ASYNC"] if asynchronous else []), shape=is_ok)
 
     def info(self, section: str) -> Any:
         client: Any = self
@@ -183,20 +183,20 @@ class Forms(Caller[Any]):
 
 def _renamed(method: Callable[..., Any], names: Mapping[str, str]) -> Callable[..., Any]:
     code = method.__code__
-    places = code.co_varnames[1 : code.co_argcount]
+    positional = code.co_varnames[1 : code.co_argcount]
     takes_any = bool(code.co_flags & CO_VARARGS)
 
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         given = {names.get(name, name): value for name, value in kwargs.items()}
         if takes_any and "keys" in given:  # a keyword argument in redis-py, but *args here
             last = given.pop("keys")
-            args = (*args, *(given.pop(place) for place in places[len(args) :] if place in given), last)
+            args = (*args, *(given.pop(parameter) for parameter in positional[len(args) :] if parameter in given), last)
         return method(self, *args, **given)
 
     return call
 
 
-def _either(ours: Callable[..., Any], theirs: Callable[..., Any], depth: int = 1) -> Callable[..., Any]:
+def _with_fallback(ours: Callable[..., Any], fallback: Callable[..., Any], depth: int = 1) -> Callable[..., Any]:
     """Return a method that calls ``ours``, and falls back to ``fallback`` if the arguments fail to bind.
 
     ``depth`` is the number of stack frames down to the call in which ``fallback`` binds the arguments.
@@ -211,7 +211,7 @@ def _either(ours: Callable[..., Any], theirs: Callable[..., Any], depth: int = 1
                 raise
             refused = error
         try:
-            return theirs(self, *args, **kwargs)
+            return fallback(self, *args, **kwargs)
         except TypeError as error:
             raise (refused if _fails_to_bind(error, depth) else error) from None
 
@@ -226,11 +226,11 @@ def _fails_to_bind(error: TypeError, depth: int) -> bool:
     return depth >= 0
 
 
-def accept(commands: type[Any]) -> None:
+def accept_redis_py_calls(commands: type[Any]) -> None:
     """Wrap the methods of ``commands`` so that they also accept redis-py's signatures."""
     for name, names in RENAMED.items():
         method = getattr(commands, name)
-        setattr(commands, name, _either(method, _renamed(method, names), depth=2))
-    for name, theirs in vars(Forms).items():
+        setattr(commands, name, _with_fallback(method, _renamed(method, names), depth=2))
+    for name, fallback in vars(RedisPySignatures).items():
         if not name.startswith("_"):
-            setattr(commands, name, _either(getattr(commands, name), theirs))
+            setattr(commands, name, _with_fallback(getattr(commands, name), fallback))

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Server and cluster commands. Commands that report on a single node are sent to the leader."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.words import Word, done, info, report
+from raftkv.client.conversion import Word, info, is_ok, report
 
 
 class ServerCommands(Caller[T]):
@@ -15,7 +15,7 @@ class ServerCommands(Caller[T]):
 
     def ping(self) -> bool:
         """Return True if a node replies."""
-        return self._call("PING", shape=done)
+        return self._call("PING", shape=is_ok)
 
     def echo(self, message: Word) -> T:
         """Return ``message``, echoed by the server."""
@@ -35,15 +35,15 @@ class ServerCommands(Caller[T]):
 
     def flushdb(self) -> bool:
         """Delete all keys of the selected database."""
-        return self._call("FLUSHDB", shape=done)
+        return self._call("FLUSHDB", shape=is_ok)
 
     def flushall(self) -> bool:
         """Delete all keys of all databases."""
-        return self._call("FLUSHALL", shape=done)
+        return self._call("FLUSHALL", shape=is_ok)
 
     def swapdb(self, first: int, second: int) -> bool:
         """Swap two databases."""
-        return self._call("SWAPDB", first, second, shape=done)
+        return self._call("SWAPDB", first, second, shape=is_ok)
 
     def info(self, *sections: str) -> dict[str, str]:
         """Return the fields of the given INFO sections, as strings."""
@@ -71,19 +71,19 @@ class ServerCommands(Caller[T]):
         With ``learner``, it stays a learner until :meth:`promote_member`. With ``replaces``, it replaces that member.
         """
         words = [*(["LEARNER"] if learner else []), *option("REPLACES", replaces)]
-        return self._call("RAFT.ADD", node, address, *words, shape=done)
+        return self._call("RAFT.ADD", node, address, *words, shape=is_ok)
 
     def remove_member(self, node: str) -> bool:
         """Remove a member permanently (RAFT.REMOVE)."""
-        return self._call("RAFT.REMOVE", node, shape=done)
+        return self._call("RAFT.REMOVE", node, shape=is_ok)
 
     def promote_member(self, node: str) -> bool:
         """Promote a caught-up learner to voter (RAFT.PROMOTE)."""
-        return self._call("RAFT.PROMOTE", node, shape=done)
+        return self._call("RAFT.PROMOTE", node, shape=is_ok)
 
     def transfer_leadership(self, node: str | None = None) -> bool:
         """Transfer leadership to another member (RAFT.TRANSFER)."""
-        return self._call("RAFT.TRANSFER", *([node] if node is not None else []), shape=done)
+        return self._call("RAFT.TRANSFER", *([node] if node is not None else []), shape=is_ok)
 
     def snapshot(self) -> int:
         """Make the node write a snapshot, and return the last log index it covers (RAFT.SNAPSHOT)."""
@@ -95,7 +95,7 @@ class ServerCommands(Caller[T]):
 
     def config_set(self, name: str, value: Word) -> bool:
         """Change a setting of the node."""
-        return self._call("CONFIG", "SET", name, value, shape=done)
+        return self._call("CONFIG", "SET", name, value, shape=is_ok)
 
     def slowlog_get(self, count: int | None = None) -> list[Any]:
         """Return the most recent slow log entries."""

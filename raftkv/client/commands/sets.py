@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Set commands."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any, overload
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.words import Word, Words, bools, counted, cursor, each, members
+from raftkv.client.conversion import Word, Words, bools, cursor, flatten, members, with_count
 
 
 class SetCommands(Caller[T]):
@@ -27,7 +27,7 @@ class SetCommands(Caller[T]):
 
     def smismember(self, key: Word, *values: Words) -> list[bool]:
         """Return, for each value, whether it is a member."""
-        return self._call("SMISMEMBER", key, *each(values), shape=bools)
+        return self._call("SMISMEMBER", key, *flatten(values), shape=bools)
 
     def smembers(self, key: Word) -> set[T]:
         """Return all members."""
@@ -67,31 +67,31 @@ class SetCommands(Caller[T]):
 
     def sinter(self, *keys: Words) -> set[T]:
         """Return the intersection of the sets."""
-        return self._call("SINTER", *each(keys), shape=members)
+        return self._call("SINTER", *flatten(keys), shape=members)
 
     def sunion(self, *keys: Words) -> set[T]:
         """Return the union of the sets."""
-        return self._call("SUNION", *each(keys), shape=members)
+        return self._call("SUNION", *flatten(keys), shape=members)
 
     def sdiff(self, *keys: Words) -> set[T]:
         """Return the members of the first set that are in none of the other sets."""
-        return self._call("SDIFF", *each(keys), shape=members)
+        return self._call("SDIFF", *flatten(keys), shape=members)
 
     def sinterstore(self, destination: Word, *keys: Words) -> int:
         """Store the result of :meth:`sinter`, and return its size."""
-        return self._call("SINTERSTORE", destination, *each(keys))
+        return self._call("SINTERSTORE", destination, *flatten(keys))
 
     def sunionstore(self, destination: Word, *keys: Words) -> int:
         """Store the result of :meth:`sunion`, and return its size."""
-        return self._call("SUNIONSTORE", destination, *each(keys))
+        return self._call("SUNIONSTORE", destination, *flatten(keys))
 
     def sdiffstore(self, destination: Word, *keys: Words) -> int:
         """Store the result of :meth:`sdiff`, and return its size."""
-        return self._call("SDIFFSTORE", destination, *each(keys))
+        return self._call("SDIFFSTORE", destination, *flatten(keys))
 
     def sintercard(self, *keys: Words, limit: int | None = None) -> int:
         """Return the size of the intersection, counting no further than ``limit``."""
-        return self._call("SINTERCARD", *counted(keys), *option("LIMIT", limit))
+        return self._call("SINTERCARD", *with_count(keys), *option("LIMIT", limit))
 
     def sscan(
         self, key: Word, cursor_: int = 0, *, match: Word | None = None, count: int | None = None

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client_streams.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client_streams.py pins each method to what it declares.
 # ruff: noqa: A002 -- redis-py's names for arguments
 """Stream and consumer group commands, with redis-py's argument names and order."""
 
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import Word, done, of_items
+from raftkv.client.conversion import Word, flatten_items, is_ok
 
 
 class StreamCommands(Caller[T]):
@@ -21,7 +21,7 @@ class StreamCommands(Caller[T]):
     ) -> T | None:  # fmt: skip
         """Append an entry and trim like :meth:`xtrim`. Return its id, or None if ``nomkstream`` prevented the add."""
         trimming = _trimming(maxlen, minid, limit, approximate=approximate)
-        return self._call("XADD", name, *flags(nomkstream=nomkstream), *trimming, id, *of_items(fields))
+        return self._call("XADD", name, *flags(nomkstream=nomkstream), *trimming, id, *flatten_items(fields))
 
     def xlen(self, name: Word) -> int:
         """Return the number of entries."""
@@ -64,7 +64,7 @@ class StreamCommands(Caller[T]):
     ) -> bool:
         """Create a consumer group that receives the entries after ``id``."""
         options = [*flags(mkstream=mkstream), *option("ENTRIESREAD", entries_read)]
-        return self._call("XGROUP", "CREATE", name, groupname, id, *options, shape=done)
+        return self._call("XGROUP", "CREATE", name, groupname, id, *options, shape=is_ok)
 
     def xgroup_destroy(self, name: Word, groupname: Word) -> bool:
         """Delete a consumer group, and return whether it existed."""

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """String and counter commands."""
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import (
-    Moment,
-    Span,
+from raftkv.client.conversion import (
+    Duration,
+    Timestamp,
     Word,
     Words,
     at_millisecond,
     at_second,
-    done,
-    each,
+    flatten,
+    flatten_items,
     in_millis,
     in_seconds,
-    of_items,
+    is_ok,
 )
 
 
@@ -31,20 +31,20 @@ class StringCommands(Caller[T]):
         return self._call("GET", key)
 
     def set(
-        self, key: Word, value: Word, ex: Span | None = None, px: Span | None = None, nx: bool = False, xx: bool = False,
-        keepttl: bool = False, *, exat: Moment | None = None, pxat: Moment | None = None,
+        self, key: Word, value: Word, ex: Duration | None = None, px: Duration | None = None, nx: bool = False, xx: bool = False,
+        keepttl: bool = False, *, exat: Timestamp | None = None, pxat: Timestamp | None = None,
     ) -> bool:  # fmt: skip
         """Set ``key`` to ``value``, with an optional expiry. Return False if ``nx`` or ``xx`` prevented the write."""
         expiry = _expiry(ex, px, exat, pxat)
-        return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), shape=done)
+        return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), shape=is_ok)
 
     def put(self, key: Word, value: Word) -> bool:
         """Set ``key`` to ``value``."""
-        return self._call("SET", key, value, shape=done)
+        return self._call("SET", key, value, shape=is_ok)
 
     def set_and_get(
-        self, key: Word, value: Word, *, ex: Span | None = None, px: Span | None = None, nx: bool = False,
-        xx: bool = False, keepttl: bool = False, exat: Moment | None = None, pxat: Moment | None = None,
+        self, key: Word, value: Word, *, ex: Duration | None = None, px: Duration | None = None, nx: bool = False,
+        xx: bool = False, keepttl: bool = False, exat: Timestamp | None = None, pxat: Timestamp | None = None,
     ) -> T | None:  # fmt: skip
         """Like :meth:`set`, but return the old value (SET ... GET)."""
         expiry = _expiry(ex, px, exat, pxat)
@@ -54,13 +54,13 @@ class StringCommands(Caller[T]):
         """Set ``key`` only if it does not exist, and return whether it was set."""
         return self._call("SETNX", key, value, shape=bool)
 
-    def setex(self, key: Word, seconds: Span, value: Word) -> bool:
+    def setex(self, key: Word, seconds: Duration, value: Word) -> bool:
         """Set ``key`` to ``value`` with a TTL in seconds."""
-        return self._call("SETEX", key, in_seconds(seconds), value, shape=done)
+        return self._call("SETEX", key, in_seconds(seconds), value, shape=is_ok)
 
-    def psetex(self, key: Word, milliseconds: Span, value: Word) -> bool:
+    def psetex(self, key: Word, milliseconds: Duration, value: Word) -> bool:
         """Set ``key`` to ``value`` with a TTL in milliseconds."""
-        return self._call("PSETEX", key, in_millis(milliseconds), value, shape=done)
+        return self._call("PSETEX", key, in_millis(milliseconds), value, shape=is_ok)
 
     def getset(self, key: Word, value: Word) -> T | None:
         """Set ``key`` to ``value``, and return the old value."""
@@ -71,8 +71,8 @@ class StringCommands(Caller[T]):
         return self._call("GETDEL", key)
 
     def getex(
-        self, key: Word, ex: Span | None = None, px: Span | None = None, exat: Moment | None = None,
-        pxat: Moment | None = None, persist: bool = False,
+        self, key: Word, ex: Duration | None = None, px: Duration | None = None, exat: Timestamp | None = None,
+        pxat: Timestamp | None = None, persist: bool = False,
     ) -> T | None:  # fmt: skip
         """Return the value of ``key``, and set its expiry or, with ``persist``, remove it."""
         expiry = _expiry(ex, px, exat, pxat)
@@ -80,15 +80,15 @@ class StringCommands(Caller[T]):
 
     def mget(self, *keys: Words) -> list[T | None]:
         """Return the values of ``keys``, in order."""
-        return self._call("MGET", *each(keys))
+        return self._call("MGET", *flatten(keys))
 
     def mset(self, items: Mapping[Any, Word]) -> bool:
         """Set several keys atomically."""
-        return self._call("MSET", *of_items(items), shape=done)
+        return self._call("MSET", *flatten_items(items), shape=is_ok)
 
     def msetnx(self, items: Mapping[Any, Word]) -> bool:
         """Set several keys atomically, but only if none of them exists."""
-        return self._call("MSETNX", *of_items(items), shape=bool)
+        return self._call("MSETNX", *flatten_items(items), shape=bool)
 
     def append(self, key: Word, value: Word) -> int:
         """Append to a string, and return its new length."""
@@ -139,7 +139,7 @@ class StringCommands(Caller[T]):
         return self._call("LCS", first, second, "LEN")
 
 
-def _expiry(ex: Span | None, px: Span | None, exat: Moment | None, pxat: Moment | None) -> list[Word]:
+def _expiry(ex: Duration | None, px: Duration | None, exat: Timestamp | None, pxat: Timestamp | None) -> list[Word]:
     return [
         *option("EX", None if ex is None else in_seconds(ex)),
         *option("PX", None if px is None else in_millis(px)),

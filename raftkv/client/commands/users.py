@@ -1,11 +1,11 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_users.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/server/test_users.py pins each method to what it declares.
 """ACL user commands. A change raises PartialError if it took effect but some member has not confirmed it."""
 
 from __future__ import annotations
 
 from raftkv.client.commands.caller import Caller, T
-from raftkv.client.words import Word, done
+from raftkv.client.conversion import Word, is_ok
 
 
 class UserCommands(Caller[T]):
@@ -13,7 +13,7 @@ class UserCommands(Caller[T]):
 
     def set_user(self, name: Word, *rules: Word) -> bool:
         """Create or modify a user with ACL SETUSER rules: ``set_user("ada", "on", ">password", "role:readonly")``."""
-        return self._call("ACL", "SETUSER", name, *rules, shape=done)
+        return self._call("ACL", "SETUSER", name, *rules, shape=is_ok)
 
     def acl_deluser(self, *names: Word) -> int:
         """Delete users, and return how many existed."""

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Sorted set commands for range queries and for combining sets."""
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, overload
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import Word, Words, counted, each, pairs
+from raftkv.client.conversion import Word, Words, flatten, pairs, with_count
 
 Aggregate = Literal["SUM", "MIN", "MAX"]
 
@@ -172,7 +172,7 @@ class SortedSetRangeCommands(Caller[T]):
 
     def zintercard(self, *keys: Words, limit: int | None = None) -> int:
         """Return the size of the intersection, counting no further than ``limit``."""
-        return self._call("ZINTERCARD", *counted(keys), *option("LIMIT", limit))
+        return self._call("ZINTERCARD", *with_count(keys), *option("LIMIT", limit))
 
 
 def sources(
@@ -181,6 +181,6 @@ def sources(
     """Build the numkeys, key, WEIGHTS and AGGREGATE arguments. ``keys`` may be one mapping from key to weight."""
     if len(keys) == 1 and isinstance(keys[0], Mapping):
         weights = list(keys[0].values())
-    names = each(keys)
+    names = flatten(keys)
     given: list[Word] = ["WEIGHTS", *weights] if weights else []
     return [len(names), *names, *given, *option("AGGREGATE", aggregate)]

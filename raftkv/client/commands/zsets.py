@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
 """Sorted set commands for updates and single-member queries. Range queries are in :mod:`zranges`."""
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.words import Word, Words, cursor_of_scores, each, number, pairs, popped_scores
+from raftkv.client.conversion import Word, Words, cursor_of_scores, flatten, number, pairs, popped_scores
 
 
 class SortedSetCommands(Caller[T]):
@@ -47,7 +47,7 @@ class SortedSetCommands(Caller[T]):
 
     def zmscore(self, key: Word, *members: Words) -> list[float | None]:
         """Return the scores of several members, in order."""
-        return self._call("ZMSCORE", key, *each(members))
+        return self._call("ZMSCORE", key, *flatten(members))
 
     def zrank(self, key: Word, member: Word) -> int | None:
         """Return a member's rank, where 0 is the lowest score."""

@@ -25,17 +25,28 @@ from lupa.lua51 import LuaError, LuaRuntime
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK as DONE
 from raftkv.protocol.replies import Reply
-from raftkv.scripting.program import Call, Declaration, Log, May, Program
-from raftkv.scripting.v3.source import BYTECODE, NAMELESS, counted, without_tail_calls
-from raftkv.scripting.v3.values import ENDED, ERROR, LONG_BYTES, OK, ROW, error_text, failure, into, out_of, whole
+from raftkv.scripting.program import AclCheck, Call, Declaration, Log, Program
+from raftkv.scripting.v3.source import BYTECODE, UNNAMED_CONCAT_ERROR, meter_concatenation, without_tail_calls
+from raftkv.scripting.v3.values import (
+    ENDED,
+    ERROR,
+    LONG_BYTES,
+    OK,
+    ROW,
+    error_reply,
+    error_text,
+    from_lua,
+    to_integer,
+    to_lua,
+)
 
-WORDS_MAX: Final = 200
+STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
 COMPILED_MAX: Final = 1000
 """The number of compiled functions that a state caches. The cache is cleared when it is full."""
-TIDY_RUNS: Final = 64
+GC_CHECK_RUNS: Final = 64
 """The number of runs between two checks for garbage in the shared state."""
-_PARTS: Final = ("strings", "json", "binary", "redis")
+_FILES: Final = ("strings", "json", "binary", "redis")
 
 
 class Limits(NamedTuple):
@@ -53,24 +64,24 @@ _REASONS: Final = {
     b"steps": f"the script was stopped after {LIMITS.steps} steps; what it wrote before stays",
     b"memory": f"the script was stopped at {LIMITS.own_kib // 1024} MiB of memory; what it wrote before stays",
 }
-_BEGIN_AGAIN: Final = (ENDED, b"again")
-_DONE: Final = (b"OK", OK)
-_DONE_AT_THE_END: Final = (OK, b"OK")
-_OWN: Final = frozenset({b"\0known", b"\0resp", b"\0log"})
+_RESTART: Final = (ENDED, b"again")
+_OK_VALUE: Final = (b"OK", OK)
+_OK_RESULT: Final = (OK, b"OK")
+_PSEUDO_COMMANDS: Final = frozenset({b"\0known", b"\0resp", b"\0log"})
 """Pseudo-commands that implement functions of the ``redis`` table."""
 
 
 @cache
-def _text(name: str) -> bytes:
+def _source(name: str) -> bytes:
     return Path(__file__).with_name("lua").joinpath(f"{name}.lua").read_bytes()
 
 
-def _hidden(_value: object, _name: object, _setting: object = None) -> str:
+def _no_attributes(_value: object, _name: object, _setting: object = None) -> str:
     raise AttributeError
 
 
 def _patched(code: bytes) -> bytes:
-    return without_tail_calls(code) if code.startswith(BYTECODE) else counted(code, always=True)
+    return without_tail_calls(code) if code.startswith(BYTECODE) else meter_concatenation(code, always=True)
 
 
 def _sha1(text: bytes) -> bytes:
@@ -80,43 +91,43 @@ def _sha1(text: bytes) -> bytes:
 class _State:
     """A Lua state with the script library."""
 
-    def __init__(self, call: Callable[..., Any], take: Callable[..., None], *, alone: bool) -> None:
+    def __init__(self, call: Callable[..., Any], take: Callable[..., None], *, private: bool) -> None:
         self.lua = LuaRuntime(
             encoding=None,
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
-            attribute_filter=_hidden,
+            attribute_filter=_no_attributes,
         )
         self.disarm = self.lua.eval(b"debug.sethook")
         """Removes the step hook. A run leaves the hook installed, and it would stop the next Lua code that runs."""
-        core = self.lua.execute(_text("core"), call, take, _patched, _sha1, *LIMITS, alone, name=b"=prelude")
-        for part in _PARTS:
-            self.lua.execute(_text(part), core, name=b"=prelude")
+        core = self.lua.execute(_source("core"), call, take, _patched, _sha1, *LIMITS, private, name=b"=prelude")
+        for part in _FILES:
+            self.lua.execute(_source(part), core, name=b"=prelude")
         self.compile = core[b"compile"]
         self.run, self.run_long = core[b"run"], core[b"run_long"]
         self.call, self.call_long = core[b"call"], core[b"run_function"]
-        self.examine, self.tidy = core[b"examine"], core[b"tidy"]
+        self.examine, self.collect_garbage = core[b"examine"], core[b"tidy"]
         core[b"settle"]()
         self.compiled: dict[bytes, Any] = {}
 
-    def made(self, program: Program, code: bytes) -> Any:
+    def compile_code(self, program: Program, code: bytes) -> Any:
         """Compile ``code`` to a Lua function. Raise CommandError if it does not compile."""
         try:
-            made = self.compile(code, b"@user_script" if program.function is None else b"@user_function")
+            chunk = self.compile(code, b"@user_script" if program.function is None else b"@user_function")
         except MemoryError:
             raise
         except LuaError:
             raise CommandError("the script is too large for this cluster version") from None
-        if isinstance(made, tuple):
-            raise CommandError(made[1].decode("utf-8", "surrogateescape"))
-        return made
+        if isinstance(chunk, tuple):
+            raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
+        return chunk
 
     def function(self, program: Program) -> Any:
         """Return the compiled program, from the cache if possible."""
         found = self.compiled.get(program.code)
         if found is None:
-            found = self.made(program, counted(program.code))
+            found = self.compile_code(program, meter_concatenation(program.code))
             if len(self.compiled) >= COMPILED_MAX:
                 self.compiled.clear()
             self.compiled[program.code] = found
@@ -126,70 +137,74 @@ class _State:
 class Engine:
     """The script interpreter of cluster versions 2 and 3. Each state machine has its own instance."""
 
-    def __init__(self, call: Call, may: May, log: Log) -> None:
+    def __init__(self, call: Call, acl_check: AclCheck, log: Log) -> None:
         self._call = call
-        self._may = may
+        self._acl_check = acl_check
         self._log = log
         self._shared: _State | None = None
         self._runs = 0
-        self._answered: list[Reply] = []
+        self._recorded: list[Reply] = []
         """The replies of this run's commands, kept in case the script is restarted."""
-        self._again: deque[Reply] = deque()
+        self._replay: deque[Reply] = deque()
         """The recorded replies that a restarted script has yet to receive."""
-        self._again_silently = False
-        self._taken: list[Any] = []
+        self._suppress_log = False
+        self._buffered: list[Any] = []
         """The first part of a long result, which Lua sent in advance."""
         self._resp = 2
         self._fault: BaseException | None = None
 
     # ------------------------------------------------------------ called by Lua
-    def _host_call(self, *words: Any) -> Any:
+    def _host_call(self, *args: Any) -> Any:
         """Run a command for a script. No exception may escape, since the script could then access the Python object."""
         try:
-            for word in words:
+            for word in args:
                 if type(word) is not bytes:
-                    words = _as_text(words)
+                    args = _command_args(args)
                     break
-            if self._again or not words or words[0] in _OWN:
-                return self._unusual(words)
-            reply = self._call(list(words))
-            self._answered.append(reply)
+            if self._replay or not args or args[0] in _PSEUDO_COMMANDS:
+                return self._slow_call(args)
+            reply = self._call(list(args))
+            self._recorded.append(reply)
             kind = type(reply)
             if kind is int or (kind is bytes and len(reply) < LONG_BYTES):
                 return reply
-            return _DONE if reply is DONE else into(reply, self._resp, self._table)
+            return _OK_VALUE if reply is DONE else to_lua(reply, self._resp, self._table)
         except CommandError as error:
-            self._answered.append(error)
+            self._recorded.append(error)
             return error_text(error), ERROR
         except BaseException as error:  # noqa: BLE001 -- re-raised after Lua returns
             self._fault = error
             return b"failed", ENDED
 
-    def _unusual(self, words: Sequence[bytes]) -> Any:
-        if not words:
+    def _slow_call(self, args: Sequence[bytes]) -> Any:
+        if not args:
             return b"ERR Please specify at least one argument for this redis lib call", ERROR
-        if words[0] not in _OWN:
-            return into(self._again.popleft(), self._resp, self._table)
+        if args[0] not in _PSEUDO_COMMANDS:
+            return to_lua(self._replay.popleft(), self._resp, self._table)
         try:
-            return self._own(words)
-        except (ValueError, IndexError, OverflowError):  # a script can pass these names to redis.call, with any arguments
+            return self._pseudo_command(args)
+        except (
+            ValueError,
+            IndexError,
+            OverflowError,
+        ):  # a script can pass these names to redis.call, with any arguments
             return b"ERR Unknown Redis command called from script", ERROR
 
-    def _own(self, words: Sequence[bytes]) -> Any:
-        if words[0] == b"\0known":
-            allowed = self._may(list(words[1:]))
+    def _pseudo_command(self, args: Sequence[bytes]) -> Any:
+        if args[0] == b"\0known":
+            allowed = self._acl_check(list(args[1:]))
             return False if allowed is None else None if allowed else 1  # unknown command, allowed, denied
-        if words[0] == b"\0resp":
-            self._resp = int(words[1])
-        elif not (self._again or self._again_silently):
-            self._log(int(float(words[1])), words[2])
+        if args[0] == b"\0resp":
+            self._resp = int(args[1])
+        elif not (self._replay or self._suppress_log):
+            self._log(int(float(args[1])), args[2])
         return 1
 
     def _table(self, content: Any) -> Any:
         return self._state().lua.table_from(content)
 
-    def _take(self, *values: Any) -> None:
-        self._taken += values
+    def _buffer(self, *values: Any) -> None:
+        self._buffered += values
 
     # ------------------------------------------------------------ runs
     def check(self, program: Program) -> None:
@@ -200,48 +215,48 @@ class Engine:
         """Load a library and return the name, flags and description of each function. Raise CommandError if loading
         fails.
         """
-        self._answered = []
+        self._recorded = []
         row = self._finish(program, None, 0, self._enter(self._state(), program, None, 0))
         if isinstance(row, CommandError):
             raise row
         return [(name, flags.split(), text) for name, flags, text in zip(row[::3], row[1::3], row[2::3], strict=True)]
 
-    def run(self, program: Program, words: list[bytes], count: int) -> Reply:
+    def run(self, program: Program, args: list[bytes], count: int) -> Reply:
         """Run a script and return its reply, or the error that it raised. The first ``count`` arguments are keys.
 
         Raise CommandError if the script does not compile.
         """
         self._runs += 1
-        if self._runs % TIDY_RUNS == 0:
-            self._state().tidy()
-        self._answered = []
-        result = self._enter(self._shared or self._state(), program, words, count)
+        if self._runs % GC_CHECK_RUNS == 0:
+            self._state().collect_garbage()
+        self._recorded = []
+        result = self._enter(self._shared or self._state(), program, args, count)
         if type(result) is int or type(result) is bytes:
             return result
-        return DONE if result == _DONE_AT_THE_END else self._finish(program, words, count, result)
+        return DONE if result == _OK_RESULT else self._finish(program, args, count, result)
 
     def _state(self) -> _State:
         if self._shared is None:
-            self._shared = _State(self._host_call, self._take, alone=False)
+            self._shared = _State(self._host_call, self._buffer, private=False)
         return self._shared
 
-    def _enter(self, state: _State, program: Program, words: list[bytes] | None, count: int) -> Any:
+    def _enter(self, state: _State, program: Program, args: list[bytes] | None, count: int) -> Any:
         """Call into Lua and return the raw result. If ``args`` is None, only list the functions of the library."""
-        made = state.compiled.get(program.code) or state.function(program)
+        chunk = state.compiled.get(program.code) or state.function(program)
         self._resp = 2
         try:
-            if program.function is None and words is not None and len(words) <= WORDS_MAX:
-                return state.run(made, count, *words)
-            if words is None:
-                return state.examine(made)
-            if len(words) > WORDS_MAX:
-                tables = state.lua.table_from(words[:count]), state.lua.table_from(words[count:])
+            if program.function is None and args is not None and len(args) <= STACK_ARGS_MAX:
+                return state.run(chunk, count, *args)
+            if args is None:
+                return state.examine(chunk)
+            if len(args) > STACK_ARGS_MAX:
+                tables = state.lua.table_from(args[:count]), state.lua.table_from(args[count:])
                 if program.function is None:
-                    return state.run_long(made, *tables)
-                return state.call_long(made, program.function, *tables)
-            return state.call(made, program.function, count, *words)
+                    return state.run_long(chunk, *tables)
+                return state.call_long(chunk, program.function, *tables)
+            return state.call(chunk, program.function, count, *args)
         except LuaError as error:
-            self._taken.clear()
+            self._buffered.clear()
             return ERROR, b"ERR " + str(error).encode("utf-8", "surrogateescape"), None, None
         finally:
             state.disarm()
@@ -249,54 +264,56 @@ class Engine:
                 fault, self._fault = self._fault, None
                 raise fault
 
-    def _repeat(self, state: _State, program: Program, words: list[bytes] | None, count: int) -> Any:
+    def _restart(self, state: _State, program: Program, args: list[bytes] | None, count: int) -> Any:
         """Restart the script in ``state``, replaying the recorded replies of its commands."""
-        self._taken.clear()
-        self._again = deque(self._answered)
+        self._buffered.clear()
+        self._replay = deque(self._recorded)
         shared, self._shared = self._shared, state
         try:
-            return self._enter(state, program, words, count)
+            return self._enter(state, program, args, count)
         finally:
             self._shared = shared
-            self._again.clear()
+            self._replay.clear()
 
-    def _named(self, program: Program, words: list[bytes] | None, count: int, result: Any) -> Any:
+    def _rerun_with_native_concat(self, program: Program, args: list[bytes] | None, count: int, result: Any) -> Any:
         """Rerun a script with Lua's native ``..``, whose error message names the variable that was not a string."""
         state = self._state()
         known = state.compiled[program.code]
-        state.compiled[program.code] = state.made(program, program.code)
-        self._again_silently = True
+        state.compiled[program.code] = state.compile_code(program, program.code)
+        self._suppress_log = True
         try:
-            named = self._repeat(state, program, words, count)
+            named = self._restart(state, program, args, count)
         finally:
             state.compiled[program.code] = known
-            self._again_silently = False
+            self._suppress_log = False
         return named if type(named) is tuple and named[0] == ERROR else result
 
-    def _finish(self, program: Program, words: list[bytes] | None, count: int, result: Any) -> Reply:
-        if result == _BEGIN_AGAIN:
-            if self._state().tidy(0) > LIMITS.shared_kib // 2:
+    def _finish(self, program: Program, args: list[bytes] | None, count: int, result: Any) -> Reply:
+        if result == _RESTART:
+            if self._state().collect_garbage(0) > LIMITS.shared_kib // 2:
                 self._shared = None  # the compiled functions alone use too much memory
-            result = self._repeat(_State(self._host_call, self._take, alone=True), program, words, count)
-        elif type(result) is tuple and result[0] == ERROR and NAMELESS in result[1]:
-            result = self._named(program, words, count, result)
+            result = self._restart(_State(self._host_call, self._buffer, private=True), program, args, count)
+        elif type(result) is tuple and result[0] == ERROR and UNNAMED_CONCAT_ERROR in result[1]:
+            result = self._rerun_with_native_concat(program, args, count, result)
         if type(result) is not tuple:
-            return result if result is None or type(result) is bytes else whole(result)
+            return result if result is None or type(result) is bytes else to_integer(result)
         kind, text, *more = result
-        place = more if words is not None and more and more[0] is not None else None
+        position = more if args is not None and more and more[0] is not None else None
         if kind == OK:
             return text.decode("utf-8", "surrogateescape")
         if kind == ROW:
-            taken, self._taken = self._taken, []
-            return out_of(iter([*taken, *result[1:]]))
+            buffered, self._buffered = self._buffered, []
+            return from_lua(iter([*buffered, *result[1:]]))
         if kind == ENDED:
             return CommandError(f"{_REASONS[text]} script: {program.digest.decode()}")
-        return failure(text if place is None else b"%b script: %b, on @%b:%d." % (text, program.digest, *place))
+        return error_reply(
+            text if position is None else b"%b script: %b, on @%b:%d." % (text, program.digest, *position)
+        )
 
 
-def _as_text(words: tuple[Any, ...]) -> tuple[bytes, ...]:
+def _command_args(args: tuple[Any, ...]) -> tuple[bytes, ...]:
     """Convert arguments to bytes, formatting numbers as Redis does. Raise CommandError for other types."""
-    return tuple([word if type(word) is bytes else _number(word) for word in words])
+    return tuple([word if type(word) is bytes else _number(word) for word in args])
 
 
 def _number(word: Any) -> bytes:

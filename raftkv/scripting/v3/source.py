@@ -20,29 +20,29 @@ _TOKENS: Final = re.compile(
     rb"|\.?\d(?:[eE][+-]|[\w.])*|\.\.\.|(?P<join>\.\.)|\b(?P<again>for|while|repeat|function)\b|\w+",
     re.DOTALL,
 )
-ONCE_MAX: Final = 8
+UNMETERED_CONCATS_MAX: Final = 8
 """The number of unmetered concatenations allowed in a script without loops or functions. Each at most doubles
 a string.
 """
 BYTECODE: Final = b"\x1b"
 
 
-NAMELESS: Final = b" attempt to concatenate a "
+UNNAMED_CONCAT_ERROR: Final = b" attempt to concatenate a "
 """Part of the error message of the metered operator, which, unlike the native operator, cannot name the variable."""
 
 
-def counted(code: bytes, *, always: bool = False) -> bytes:
+def meter_concatenation(code: bytes, *, always: bool = False) -> bytes:
     """Return the source code with ``..`` replaced by the metered operator, unless the script is trivially bounded."""
     if b".." not in code:
         return code
     joins: list[int] = []
-    again = always
+    repeats = always
     for token in _TOKENS.finditer(code):
         if token.lastgroup == "join":
             joins.append(token.start())
         elif token.lastgroup == "again":
-            again = True
-    if not again and len(joins) <= ONCE_MAX:
+            repeats = True
+    if not repeats and len(joins) <= UNMETERED_CONCATS_MAX:
         return code
     parts: list[bytes] = []
     done = 0
@@ -66,42 +66,42 @@ def without_tail_calls(code: bytes) -> bytes:
     """Return the bytecode with tail calls replaced by plain calls. Raise ValueError for an unknown bytecode format."""
     if not code.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {code[: len(_HEADER)].hex()}, {_HEADER.hex()} is known")
-    made = bytearray(code)
-    _function(made, len(_HEADER))
-    return bytes(made)
+    patched = bytearray(code)
+    _patch_function(patched, len(_HEADER))
+    return bytes(patched)
 
 
-def _string(code: bytearray, at: int) -> int:
+def _skip_string(code: bytearray, at: int) -> int:
     (size,) = struct.unpack_from("<Q", code, at)
     return at + 8 + int(size)
 
 
-def _count(code: bytearray, at: int) -> tuple[int, int]:
+def _read_count(code: bytearray, at: int) -> tuple[int, int]:
     (count,) = struct.unpack_from("<i", code, at)
     return int(count), at + 4
 
 
-def _function(code: bytearray, at: int) -> int:
+def _patch_function(code: bytearray, at: int) -> int:
     """Patch the function prototype at offset ``at`` and return the offset after it."""
-    at = _string(code, at) + 12  # skip the line range and the parameter counts
-    count, at = _count(code, at)
-    for place in range(at, at + 4 * count, 4):
-        if code[place] & _OPCODE == _TAILCALL:
-            code[place] = code[place] & ~_OPCODE | _CALL
+    at = _skip_string(code, at) + 12  # skip the line range and the parameter counts
+    count, at = _read_count(code, at)
+    for offset in range(at, at + 4 * count, 4):
+        if code[offset] & _OPCODE == _TAILCALL:
+            code[offset] = code[offset] & ~_OPCODE | _CALL
     at += 4 * count
-    count, at = _count(code, at)
+    count, at = _read_count(code, at)
     for _ in range(count):
         kind = code[at]
-        at = _string(code, at + 1) if kind == 4 else at + 1 + _SIZES[kind]
-    count, at = _count(code, at)
+        at = _skip_string(code, at + 1) if kind == 4 else at + 1 + _SIZES[kind]
+    count, at = _read_count(code, at)
     for _ in range(count):
-        at = _function(code, at)
-    count, at = _count(code, at)
+        at = _patch_function(code, at)
+    count, at = _read_count(code, at)
     at += 4 * count
-    count, at = _count(code, at)
+    count, at = _read_count(code, at)
     for _ in range(count):
-        at = _string(code, at) + 8
-    count, at = _count(code, at)
+        at = _skip_string(code, at) + 8
+    count, at = _read_count(code, at)
     for _ in range(count):
-        at = _string(code, at)
+        at = _skip_string(code, at)
     return at

@@ -25,7 +25,7 @@ Table = Callable[[Any], Any]
 """Converts a list or a dict to a Lua table."""
 
 
-def into(reply: Reply, resp: int, table: Table) -> Any:
+def to_lua(reply: Reply, resp: int, table: Table) -> Any:
     """Convert ``reply`` to the result of ``redis.call``, for a script that uses RESP version ``resp``."""
     kind = type(reply)
     if kind is bytes:
@@ -41,7 +41,7 @@ def into(reply: Reply, resp: int, table: Table) -> Any:
     if kind is list and len(reply) <= ROW_MAX and set(map(type, reply)) <= _SIMPLE:
         return (0, ROW, *reply)
     if kind is ByProtocol:
-        return into(reply.resp2 if resp == 2 else reply.resp3, resp, table)
+        return to_lua(reply.resp2 if resp == 2 else reply.resp3, resp, table)
     return _nested(reply, resp, table), MARKED
 
 
@@ -76,7 +76,7 @@ def _nested(reply: Reply, resp: int, table: Table) -> Any:
         pairs = {_nested(key, resp, table): _nested(value, resp, table) for key, value in reply.items()}
         return table({b"map": table(pairs)})
     if isinstance(reply, SetReply) and resp == 3:
-        return table({b"set": table({_nested(one, resp, table): True for one in reply})})
+        return table({b"set": table({_nested(item, resp, table): True for item in reply})})
     if isinstance(reply, Pairs) and resp == 2:
         return _row(list(chain.from_iterable(reply)), resp, table)
     return _row(reply, resp, table)
@@ -85,7 +85,7 @@ def _nested(reply: Reply, resp: int, table: Table) -> Any:
 def _row(items: Any, resp: int, table: Table) -> Any:
     if set(map(type, items)) <= _SIMPLE:
         return table(items)
-    return table([_nested(one, resp, table) for one in items])
+    return table([_nested(item, resp, table) for item in items])
 
 
 # ------------------------------------------------------------------ out of Lua
@@ -93,27 +93,27 @@ _ARRAY, _STATUS, _FAILURE, _DOUBLE, _MAP, _SET, _BOOLEAN, _BIG, _VERBATIM = rang
 _INT64: Final = 1 << 63
 
 
-def whole(value: float) -> int:
+def to_integer(value: float) -> int:
     """Convert a Lua number to an integer reply, as Redis does."""
     if -_INT64 <= value < _INT64:
         return int(value)
     return -_INT64
 
 
-def out_of(row: Iterator[Any]) -> Reply:
+def from_lua(row: Iterator[Any]) -> Reply:
     """Decode the next reply from a sequence of values in which tables are flattened."""
     value = next(row)
     if value is not True:
         if value is False or value is None:
             return None
-        return value if isinstance(value, bytes) else whole(value)
+        return value if isinstance(value, bytes) else to_integer(value)
     kind, count = next(row), next(row)
     if kind == _ARRAY:
-        return [out_of(row) for _ in range(count)]
+        return [from_lua(row) for _ in range(count)]
     if kind == _MAP:
-        return {_key(out_of(row)): out_of(row) for _ in range(count)}
+        return {_key(from_lua(row)): from_lua(row) for _ in range(count)}
     if kind == _SET:
-        return SetReply(out_of(row) for _ in range(count))
+        return SetReply(from_lua(row) for _ in range(count))
     if kind == _BOOLEAN:
         return bool(count & 1) if count & 2 else 1
     if kind == _VERBATIM:
@@ -125,7 +125,7 @@ def out_of(row: Iterator[Any]) -> Reply:
     if kind == _STATUS:
         return text.decode("utf-8", "surrogateescape")
     if kind == _FAILURE:
-        return failure(text)
+        return error_reply(text)
     return _double(text) if kind == _DOUBLE else BigNumber(text)
 
 
@@ -140,7 +140,7 @@ def _key(reply: Reply) -> Reply:
     return reply if isinstance(reply, bytes | int | float | str) else str(reply).encode()
 
 
-def failure(text: bytes) -> CommandError:
+def error_reply(text: bytes) -> CommandError:
     """Parse a script's error line into a CommandError. The first word is the error code."""
     code, _, message = text.decode("utf-8", "surrogateescape").partition(" ")
     return CommandError(message, code=code)

@@ -1,17 +1,17 @@
 """Enforces the cluster's ACL users (:mod:`raftkv.access`) on this node's connections, and writes the audit log."""
 
-from raftkv.server.access.beginning import Beginning, begin
+from raftkv.server.access.access_control import AccessControl, session_signature
+from raftkv.server.access.acl_replicator import AclReplicator, Edit
+from raftkv.server.access.bootstrap import BootstrapUsers, load_bootstrap_users
 from raftkv.server.access.files import read_acl_file, write_acl_file
-from raftkv.server.access.guard import Guard, signature
-from raftkv.server.access.registrar import Edit, Registrar
 
 __all__ = [
-    "Beginning",
+    "AccessControl",
+    "AclReplicator",
+    "BootstrapUsers",
     "Edit",
-    "Guard",
-    "Registrar",
-    "begin",
+    "load_bootstrap_users",
     "read_acl_file",
-    "signature",
+    "session_signature",
     "write_acl_file",
 ]

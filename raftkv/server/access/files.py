@@ -15,35 +15,35 @@ from xxhash import xxh3_64_digest
 
 from persistence.directory import write_file
 from persistence.files import OsFiles
-from raftkv.access.rules import line_of, users_in
+from raftkv.access.rules import format_user, parse_acl_file
 from raftkv.access.users import User
 from raftkv.errors import CommandError, InvariantError
-from raftkv.machine.users import Roster, pack, unpack
-from raftkv.saved_text import Utf8Stream
+from raftkv.machine.users import UserTable, pack, unpack
+from raftkv.util.text_encoding import Utf8Stream
 
-COPY: Final = "users"
+USER_CACHE_FILE: Final = "users"
 """The name of the user cache file in the data directory."""
 VERSION: Final = 1
-_HEAD: Final = b"RAFTUSR%d" % VERSION
-_SUM_BYTES: Final = 8
+_HEADER: Final = b"RAFTUSR%d" % VERSION
+_CHECKSUM_BYTES: Final = 8
 
 
-def write_copy(file: Path, roster: Roster) -> None:
+def write_user_cache(file: Path, roster: UserTable) -> None:
     """Write the user cache. Raises OSError."""
     packed = pack(roster)
-    write_file(str(file.parent), file.name, _HEAD + xxh3_64_digest(packed) + packed, OsFiles())
+    write_file(str(file.parent), file.name, _HEADER + xxh3_64_digest(packed) + packed, OsFiles())
 
 
-def read_copy(file: Path) -> Roster:
+def read_user_cache(file: Path) -> UserTable:
     """Read the user cache, which is empty if the file is missing. Raises OSError, or InvariantError if it is
     corrupt.
     """
     try:
         data = file.read_bytes()
     except FileNotFoundError:
-        return Roster()
-    packed = data[len(_HEAD) + _SUM_BYTES :]
-    if not data.startswith(_HEAD + xxh3_64_digest(packed)):
+        return UserTable()
+    packed = data[len(_HEADER) + _CHECKSUM_BYTES :]
+    if not data.startswith(_HEADER + xxh3_64_digest(packed)):
         raise InvariantError(f"{file} is damaged, or not of version {VERSION}")
     return unpack(packed)
 
@@ -55,12 +55,12 @@ def read_acl_file(file: Path, known: Mapping[str, User]) -> dict[str, User]:
         text = stream.feed(file.read_bytes()) + stream.feed(b"")
     except (OSError, ValueError) as error:
         raise CommandError(f"aclfile {file} cannot be read: {getattr(error, 'strerror', error)}") from None
-    return users_in(text, str(file), known, secrets.token_bytes)
+    return parse_acl_file(text, str(file), known, secrets.token_bytes)
 
 
 def write_acl_file(file: Path, users: Mapping[str, User]) -> None:
     """Write an ACL file that only its owner can read. Raises CommandError."""
-    text = b"".join(line_of(name, users[name]) + b"\n" for name in sorted(users))
+    text = b"".join(format_user(name, users[name]) + b"\n" for name in sorted(users))
     try:
         write_file(str(file.parent), file.name, text, OsFiles())
     except OSError as error:

@@ -15,43 +15,45 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftkv.access.passwords import COST, is_slow, matching
+from raftkv.access.passwords import COST, is_slow, matching_hashes
 
-KNOWN_MAX: Final = 16_384
+CACHE_ENTRIES_MAX: Final = 16_384
 _DECOY: Final = b"scrypt:%d:%b:" % (COST, b"0" * 32)
 """A hash that matches nothing, so that an unknown user name takes as long to reject as a wrong password."""
 
 
-class Verifier:
+class PasswordVerifier:
     """Checks passwords against stored hashes, and caches successful checks."""
 
     def __init__(self) -> None:
         self._key = secrets.token_bytes(32)
-        self._known: dict[bytes, bytes] = {}
+        self._cache: dict[bytes, bytes] = {}
         """Maps a stored hash to a fast keyed hash of its verified password."""
-        self._places = WeakValueDictionary[str, asyncio.Lock]()
+        self._host_locks = WeakValueDictionary[str, asyncio.Lock]()
         self._thread = ThreadPoolExecutor(1, "passwords")
 
-    def recognises(self, password: bytes, kept: Sequence[bytes]) -> bool:
+    def matches_fast(self, password: bytes, stored: Sequence[bytes]) -> bool:
         """Return whether the password matches a fast hash or a cached slow one. Definitive only after
         :meth:`verify_slow`.
         """
-        mark = self._mark(password)
-        if any(hmac.compare_digest(self._known.get(one, b""), mark) for one in kept):
+        mark = self._fast_hash(password)
+        if any(hmac.compare_digest(self._cache.get(item, b""), mark) for item in stored):
             return True
-        return bool(matching(password, (one for one in kept if not is_slow(one))))
+        return bool(matching_hashes(password, (item for item in stored if not is_slow(item))))
 
-    async def study(self, password: bytes, kept: Sequence[bytes], host: str) -> None:
+    async def verify_slow(self, password: bytes, stored: Sequence[bytes], host: str) -> None:
         """Check the password against the slow hashes on the worker thread, and cache any match."""
-        place = self._places.setdefault(host, asyncio.Lock())
-        async with place:
-            if self.recognises(password, kept):  # a pool opens many connections at once; an earlier one may have cached it
+        lock = self._host_locks.setdefault(host, asyncio.Lock())
+        async with lock:
+            if self.matches_fast(
+                password, stored
+            ):  # a pool opens many connections at once; an earlier one may have cached it
                 return
-            slow = [one for one in kept if is_slow(one)] or [_DECOY]
-            for one in await asyncio.get_running_loop().run_in_executor(self._thread, matching, password, slow):
-                if len(self._known) >= KNOWN_MAX:
-                    del self._known[next(iter(self._known))]
-                self._known[one] = self._mark(password)
+            slow = [item for item in stored if is_slow(item)] or [_DECOY]
+            for item in await asyncio.get_running_loop().run_in_executor(self._thread, matching_hashes, password, slow):
+                if len(self._cache) >= CACHE_ENTRIES_MAX:
+                    del self._cache[next(iter(self._cache))]
+                self._cache[item] = self._fast_hash(password)
 
-    def _mark(self, password: bytes) -> bytes:
+    def _fast_hash(self, password: bytes) -> bytes:
         return hmac.digest(self._key, password, "sha256")

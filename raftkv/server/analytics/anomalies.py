@@ -17,10 +17,10 @@ import msgspec
 from raftkv.server.analytics.estimates import Estimate, unseen
 from raftkv.server.analytics.windows import WINDOW_S, Window, Windows
 
-RECENT: Final = 7
+RECENT_WINDOWS: Final = 7
 """The number of windows checked: one minute, plus the open window."""
-FIRST_JUDGED: Final = 3
-LEARNING_S: Final = FIRST_JUDGED * WINDOW_S
+WARMUP_WINDOWS: Final = 3
+LEARNING_S: Final = WARMUP_WINDOWS * WINDOW_S
 FACTOR: Final = 3
 DEVIATIONS_MIN: Final = 5
 USES_MIN: Final = 100
@@ -47,31 +47,33 @@ def anomalies(windows: Windows, database: int, now: float) -> list[Anomaly]:
     """Return the anomalies of a database, most significant first, with at most one per kind and key."""
     row = list(windows.all)
     found: list[Anomaly] = []
-    for at in range(max(FIRST_JUDGED, len(row) - RECENT), len(row)):
+    for at in range(max(WARMUP_WINDOWS, len(row) - RECENT_WINDOWS), len(row)):
         window, earlier = row[at], row[: at - 1]
-        weight = max(one.weight for one in earlier)
+        weight = max(window.weight for window in earlier)
         for kind, key, seen, usual in _rises(window, earlier, database):
             if deviations := _excess(seen, window.weight, usual, weight):
                 found.append(Anomaly(kind, key, now - window.began, seen, usual, deviations))
         seen = window.databases.get(database, _NONE).uses
-        usual = min(one.databases.get(database, _NONE).uses for one in earlier)
+        usual = min(window.databases.get(database, _NONE).uses for window in earlier)
         if window is not windows.open and (deviations := _excess(usual, weight, seen, window.weight)):
             found.append(Anomaly("traffic-drop", None, now - window.began, seen, usual, deviations))
-    clearest: dict[tuple[str, bytes | None], Anomaly] = {}
-    for one in sorted(found, key=lambda one: -one.deviations):
-        clearest.setdefault((one.kind, one.key), one)
-    return list(clearest.values())[:ANOMALIES_MAX]
+    strongest: dict[tuple[str, bytes | None], Anomaly] = {}
+    for anomaly in sorted(found, key=lambda anomaly: -anomaly.deviations):
+        strongest.setdefault((anomaly.kind, anomaly.key), anomaly)
+    return list(strongest.values())[:ANOMALIES_MAX]
 
 
 def _rises(window: Window, earlier: Sequence[Window], database: int) -> Iterator[tuple[str, bytes | None, int, int]]:
     """Yield the candidates for a spike: kind, key, count, and the highest earlier count."""
-    total, totals = window.databases.get(database, _NONE), [one.databases.get(database, _NONE) for one in earlier]
-    yield "read-spike", None, total.reads, max(one.reads for one in totals)
-    yield "write-spike", None, total.writes, max(one.writes for one in totals)
-    for place, count in window.keys.items():
-        if place[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight:  # a lower count cannot be significant
-            usual = max(one.keys.get(place, _NONE).uses or one.forgotten.get(database, 0) for one in earlier)
-            yield "key-burst", place[1], count.uses, usual
+    total, totals = window.databases.get(database, _NONE), [window.databases.get(database, _NONE) for window in earlier]
+    yield "read-spike", None, total.reads, max(estimate.reads for estimate in totals)
+    yield "write-spike", None, total.writes, max(estimate.writes for estimate in totals)
+    for db_key, count in window.keys.items():
+        if (
+            db_key[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight
+        ):  # a lower count cannot be significant
+            usual = max(window.keys.get(db_key, _NONE).uses or window.forgotten.get(database, 0) for window in earlier)
+            yield "key-burst", db_key[1], count.uses, usual
 
 
 def _excess(high: int, high_weight: int, low: int, low_weight: int) -> float:

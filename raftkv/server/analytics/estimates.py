@@ -26,7 +26,7 @@ class Estimate(msgspec.Struct, array_like=True, gc=False):
     missed: int = 0
     """An upper bound on further accesses that were discarded or fell between samples."""
 
-    def note(self, weight: int, write: bool) -> None:
+    def add_sample(self, weight: int, write: bool) -> None:
         """Add one sample."""
         self.uses += weight
         self.samples += 1

@@ -10,14 +10,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv.server.analytics.estimates import Estimate, unseen
-from raftkv.server.analytics.windows import Place
+from raftkv.server.analytics.windows import DbKey
 
 HISTORIES_MAX: Final = 8192
 """The maximum number of tracked keys. Beyond it, the least recently seen key is evicted."""
 TTL_S_MIN: Final = 60
-READ_PAUSES: Final = 10
+READ_INTERVALS: Final = 10
 """The TTL in mean intervals between reads. With this TTL a read-through cache hits 10 times out of 11."""
-WRITE_PAUSES: Final = 3
+WRITE_INTERVALS: Final = 3
 """The TTL in mean intervals between writes. 95% of random (Poisson) writes follow the previous one within it."""
 USES_MIN: Final = 3
 """The minimum number of accesses needed to estimate an interval."""
@@ -46,11 +46,11 @@ class Usage(msgspec.Struct, array_like=True):
     def of(cls, parts: Sequence[Usage]) -> Usage:
         """Combine the usage reported by several nodes."""
         count = Estimate()
-        for one in parts:
-            count.add(one.count)
+        for usage in parts:
+            count.add(usage.count)
         return cls(
-            count, all(one.complete for one in parts), max(one.first_s for one in parts),
-            min(one.read_s for one in parts), min(one.written_s for one in parts),
+            count, all(usage.complete for usage in parts), max(usage.first_s for usage in parts),
+            min(usage.read_s for usage in parts), min(usage.written_s for usage in parts),
         )  # fmt: skip
 
 
@@ -58,31 +58,31 @@ class Histories:
     """An LRU table of the per-key access histories on one node."""
 
     def __init__(self) -> None:
-        self._keys: OrderedDict[Place, _History] = OrderedDict()
+        self._keys: OrderedDict[DbKey, _History] = OrderedDict()
         self._complete = True
         self.weight = 1
         """The coarsest sampling rate so far: one command in this many."""
 
-    def note(self, place: Place, weight: int, write: bool, now: float) -> None:
+    def add_sample(self, db_key: DbKey, weight: int, write: bool, now: float) -> None:
         """Add one sample for a key."""
-        history = self._keys.get(place)
+        history = self._keys.get(db_key)
         if history is None:
-            history = self._keys[place] = _History(first=now, complete=self._complete)
+            history = self._keys[db_key] = _History(first=now, complete=self._complete)
             if len(self._keys) > HISTORIES_MAX:
                 self._keys.popitem(last=False)
                 self._complete = False
         else:
-            self._keys.move_to_end(place)
-        history.note(weight, write)
+            self._keys.move_to_end(db_key)
+        history.add_sample(weight, write)
         if write:
             history.written = now
         else:
             history.read = now
 
-    def usage(self, place: Place, now: float) -> Usage:
+    def usage(self, db_key: DbKey, now: float) -> Usage:
         """Return the usage of a key, which is empty if the key was never seen."""
         count = Estimate(missed=unseen(self.weight))
-        history = self._keys.get(place)
+        history = self._keys.get(db_key)
         if history is None:
             return Usage(count, self._complete)
         count.add(history)
@@ -100,14 +100,14 @@ class Suggestion(NamedTuple):
 def suggest_ttl(usage: Usage) -> Suggestion:
     """Suggest the shortest TTL with which the key almost always still exists at its next access."""
     count = usage.count
-    rhythms = [
+    candidates = [
         (pauses * usage.first_s / uses, f"{verb} every {usage.first_s / uses:.3g} s on average; {pauses} times that")
-        for verb, uses, pauses in (("read", count.reads, READ_PAUSES), ("written", count.writes, WRITE_PAUSES))
+        for verb, uses, pauses in (("read", count.reads, READ_INTERVALS), ("written", count.writes, WRITE_INTERVALS))
         if min(uses, count.samples) >= USES_MIN
     ]
-    if not rhythms:
+    if not candidates:
         return Suggestion(None, "none", f"not enough data: at least {USES_MIN} reads or {USES_MIN} writes are needed")
-    ttl_s, reason = max(rhythms)
+    ttl_s, reason = max(candidates)
     if ttl_s < TTL_S_MIN:
         ttl_s, reason = TTL_S_MIN, f"{reason}, but at least {TTL_S_MIN} s"
     confidence = next(

@@ -100,13 +100,13 @@ class Sampler:
             self.skip -= len(commands)
             return
         for at in self.picks(len(commands)):
-            self.look(database, commands[at])
+            self.record(database, commands[at])
 
-    def parsed(self, size_bytes: int) -> None:
+    def charge_parsing(self, size_bytes: int) -> None:
         """Charge credit for the bytes that had to be parsed to reach a sampled command."""
         self._credit -= size_bytes / PARSED_BYTES_PER_CREDIT
 
-    def look(self, database: int, argv: Argv) -> None:
+    def record(self, database: int, argv: Argv) -> None:
         """Count the keys of a sampled command."""
         self._credit -= 1
         try:
@@ -124,6 +124,6 @@ class Sampler:
             self._coarsen(weight)
             self._credit -= len(keys) - 1
         for key in keys:
-            place = database, short_name(key)
-            self.windows.open.note(place, weight, command.write)
-            self.histories.note(place, weight, command.write, self.now)
+            db_key = database, short_name(key)
+            self.windows.open.add_sample(db_key, weight, command.write)
+            self.histories.add_sample(db_key, weight, command.write, self.now)

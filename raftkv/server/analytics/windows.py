@@ -16,7 +16,7 @@ KEPT_MAX: Final = 256
 """The number of keys that a closed window keeps. The open window is bounded by the sampler's credit."""
 RANKED_MAX: Final = 1000
 
-Place: TypeAlias = tuple[int, bytes]
+DbKey: TypeAlias = tuple[int, bytes]
 """A database number and a key."""
 
 
@@ -41,8 +41,8 @@ class Ranking(msgspec.Struct, array_like=True):
                 sums[key].missed -= part.others
         for estimate in sums.values():
             estimate.missed += others
-        ranked = sorted(sums.items(), key=lambda one: (-one[1].uses, one[0]))
-        others = max((one.uses + one.missed for _, one in ranked[RANKED_MAX:]), default=others)
+        ranked = sorted(sums.items(), key=lambda item: (-item[1].uses, item[0]))
+        others = max((estimate.uses + estimate.missed for _, estimate in ranked[RANKED_MAX:]), default=others)
         return cls(dict(ranked[:RANKED_MAX]), others)
 
 
@@ -51,27 +51,27 @@ class Window:
 
     def __init__(self, began: float) -> None:
         self.began = began
-        self.keys: dict[Place, Estimate] = defaultdict(Estimate)
+        self.keys: dict[DbKey, Estimate] = defaultdict(Estimate)
         self.databases: dict[int, Estimate] = defaultdict(Estimate)
         self.forgotten: dict[int, int] = {}
         """The highest count among the discarded keys, per database."""
         self.weight = 1
         """The coarsest sampling rate in this window: one command in this many."""
 
-    def note(self, place: Place, weight: int, write: bool) -> None:
+    def add_sample(self, db_key: DbKey, weight: int, write: bool) -> None:
         """Add one sample for a key."""
-        self.keys[place].note(weight, write)
-        self.databases[place[0]].note(weight, write)
+        self.keys[db_key].add_sample(weight, write)
+        self.databases[db_key[0]].add_sample(weight, write)
 
     def close(self) -> None:
         """Discard all but the hottest keys."""
-        ranked = sorted(self.keys.items(), key=lambda one: -one[1].uses)
+        ranked = sorted(self.keys.items(), key=lambda item: -item[1].uses)
         self.keys = dict(ranked[:KEPT_MAX])
-        self.forgotten = {database: one.uses for (database, _), one in reversed(ranked[KEPT_MAX:])}
+        self.forgotten = {database: estimate.uses for (database, _), estimate in reversed(ranked[KEPT_MAX:])}
 
     def ranking(self, database: int) -> Ranking:
         """Return this window's keys for a database, unsorted."""
-        keys = {key: one for (number, key), one in self.keys.items() if number == database}
+        keys = {key: estimate for (number, key), estimate in self.keys.items() if number == database}
         return Ranking(keys, self.forgotten.get(database, 0))
 
 
@@ -92,9 +92,9 @@ class Windows:
     @property
     def weight(self) -> int:
         """The coarsest sampling rate in any window: one command in this many."""
-        return max(one.weight for one in self.all)
+        return max(window.weight for window in self.all)
 
     def ranking(self, database: int) -> Ranking:
         """Return the ranking of a database over all windows."""
         between_samples = Ranking(others=unseen(self.weight))
-        return Ranking.of([between_samples, *(one.ranking(database) for one in self.all)])
+        return Ranking.of([between_samples, *(window.ranking(database) for window in self.all)])

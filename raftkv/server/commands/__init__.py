@@ -19,7 +19,6 @@ from raftkv.server.commands import (
     diagnostics,
     eventual,
     faults,
-    feed,
     health,
     info,
     integrity,
@@ -29,12 +28,13 @@ from raftkv.server.commands import (
     persistence,
     pubsub,
     raft,
-    replicas,
+    redis_replicas,
     replication,
     sentinel,
     sessions,
     tracking,
     transactions,
+    watch,
 )
 
 __all__ = [
@@ -51,7 +51,6 @@ __all__ = [
     "diagnostics",
     "eventual",
     "faults",
-    "feed",
     "health",
     "info",
     "integrity",
@@ -61,10 +60,11 @@ __all__ = [
     "persistence",
     "pubsub",
     "raft",
-    "replicas",
+    "redis_replicas",
     "replication",
     "sentinel",
     "sessions",
     "tracking",
     "transactions",
+    "watch",
 ]

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import RaftKVError
-from raftkv.machine.quarantine import CLASSES, clearing
+from raftkv.machine.quarantine import CLASSES, clear_group
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import GroupTicket, completed
+from raftkv.server.client_state import PendingGroup, completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.commands.membership import require_leader
 from raftkv.server.context import ServerContext
@@ -51,9 +51,9 @@ async def raft_abort(context: ServerContext, argv: Argv) -> Reply:
 )
 def quarantine_list(context: ServerContext, _argv: Argv) -> Reply:
     return [
-        {b"command": one.name, b"refused_with": CLASSES[one.width].encode(), b"until_ms": one.until_ms}
-        for one in context.node.machine.quarantine.strikes.values()
-        if one.refuses
+        {b"command": strikes.name, b"refused_with": CLASSES[strikes.width].encode(), b"until_ms": strikes.until_ms}
+        for strikes in context.node.machine.quarantine.strikes.values()
+        if strikes.refuses
     ]
 
 
@@ -73,7 +73,7 @@ async def quarantine_clear(context: ServerContext, _argv: Argv) -> Reply:
         return 0  # members running an older release never abort anything, and would halt on this entry
 
     def start(done: Callable[[object, RaftKVError | None], None]) -> None:
-        node.forwarder.submit(GroupTicket(clearing(), [], 2, done))
+        node.forwarder.submit(PendingGroup(clear_group(), [], 2, done))
 
     return int(str(await completed(start)))
 

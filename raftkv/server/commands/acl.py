@@ -9,10 +9,10 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from raftkv.access.rights import rights_of
-from raftkv.access.rules import changed, flags_of, line_of, name_of, parts_of
+from raftkv.access.permissions import rights_of
+from raftkv.access.rules import apply_rules, format_user, parse_user_name, selector_fields, user_flags
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
-from raftkv.commands.args import parse_int, shown, syntax_error
+from raftkv.commands.args import parse_int, printable_arg, syntax_error
 from raftkv.commands.registry import TABLE, Argv, Command, all_commands, command, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
@@ -33,9 +33,9 @@ def acl_whoami(context: ServerContext, _argv: Argv) -> Reply:
 
 def _by_category() -> dict[str, list[Command]]:
     found: dict[str, list[Command]] = {}
-    for one in with_subcommands(all_commands()):
-        for category in one.categories():
-            found.setdefault(category, []).append(one)
+    for declared in with_subcommands(all_commands()):
+        for category in declared.categories():
+            found.setdefault(category, []).append(declared)
     return found
 
 
@@ -48,13 +48,13 @@ def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     asked = argv[2].decode("utf-8", "replace").lower()
     if asked not in found:
         raise CommandError(f"Unknown category '{argv[2].decode('utf-8', 'replace')[:128]}'")
-    return [one.wire_name.encode() for one in found[asked] if not is_container(one)]
+    return [command.wire_name.encode() for command in found[asked] if not is_container(command)]
 
 
 @command("ACL GENPASS", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[bits]",
          summary="Generate a random password of the given number of bits (default 256).")  # fmt: skip
 def acl_genpass(_context: ServerContext, argv: Argv) -> Reply:
-    _at_most_one(argv)
+    _check_max_one_argument(argv)
     bits = parse_int(argv[2]) if len(argv) > 2 else 256
     if not 0 < bits <= 4096:
         raise CommandError(
@@ -63,15 +63,17 @@ def acl_genpass(_context: ServerContext, argv: Argv) -> Reply:
     return secrets.token_hex(512)[: (bits + 3) // 4].encode()
 
 
-def _at_most_one(argv: Argv) -> None:
+def _check_max_one_argument(argv: Argv) -> None:
     if len(argv) > 3:
-        raise CommandError(f"unknown subcommand or wrong number of arguments for '{shown(argv[1])}'. Try ACL HELP.")
+        raise CommandError(
+            f"unknown subcommand or wrong number of arguments for '{printable_arg(argv[1])}'. Try ACL HELP."
+        )
 
 
 # ---------------------------------------------------------------- listing users
-def _all(context: ServerContext) -> dict[str, User]:
-    guard = context.node.guard
-    return {name: guard.shown(name) for name in sorted(guard.users)}
+def _effective_users(context: ServerContext) -> dict[str, User]:
+    guard = context.node.access
+    return {name: guard.effective_user(name) for name in sorted(guard.users)}
 
 
 def _name(word: bytes) -> str:
@@ -81,58 +83,60 @@ def _name(word: bytes) -> str:
 @command("ACL LIST", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
          summary="List the users as ACL rules. requirepass is not included.", complexity="O(N) with N the number of users")  # fmt: skip
 def acl_list(context: ServerContext, _argv: Argv) -> Reply:
-    return [line_of(name, user) for name, user in _all(context).items()]
+    return [format_user(name, user) for name, user in _effective_users(context).items()]
 
 
 @command("ACL USERS", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
          summary="List the user names.", complexity="O(N) with N the number of users")  # fmt: skip
 def acl_users(context: ServerContext, _argv: Argv) -> Reply:
-    return [name.encode() for name in _all(context)]
+    return [name.encode() for name in _effective_users(context)]
 
 
 @command("ACL GETUSER", arity=3, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="username",
          summary="Return a user's flags, password hashes and permissions.")  # fmt: skip
 def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
-    guard, name = context.node.guard, _name(argv[2])
+    guard, name = context.node.access, _name(argv[2])
     if name not in guard.users:
         return None
-    user = guard.shown(name)
-    first, *others = map(parts_of, user.selectors)
-    return {b"flags": SetReply(flags_of(user)), b"passwords": list(user.passwords), **first, b"selectors": others}
+    user = guard.effective_user(name)
+    first, *others = map(selector_fields, user.selectors)
+    return {b"flags": SetReply(user_flags(user)), b"passwords": list(user.passwords), **first, b"selectors": others}
 
 
 @command("ACL DRYRUN", arity=-4, flags=_ADMIN, group="server", since="7.0.0", scope="server",
          syntax="username command [arg [arg ...]]", summary="Check whether a user may run a command, without running it.")  # fmt: skip
 def acl_dryrun(context: ServerContext, argv: Argv) -> Reply:
-    user, words = context.node.guard.users.get(_name(argv[2])), argv[3:]
+    user, words = context.node.access.users.get(_name(argv[2])), argv[3:]
     if user is None:
-        raise CommandError(f"User '{shown(argv[2])}' not found")
+        raise CommandError(f"User '{printable_arg(argv[2])}' not found")
     if words[0].upper() not in TABLE:
-        raise CommandError(f"Command '{shown(words[0])}' not found")
+        raise CommandError(f"Command '{printable_arg(words[0])}' not found")
     found, rights = lookup(words), rights_of(user.selectors)
     refusal = None if rights is None else rights.refusal(found, words)
     if refusal is None:
         return OK
     verb = b"run" if refusal.reason == "command" else b"access"
-    return b"This user has no permissions to %b the '%b' %b" % (verb, refusal.what, refusal.reason.encode())
+    return b"This user has no permissions to %b the '%b' %b" % (verb, refusal.name, refusal.reason.encode())
 
 
 # ---------------------------------------------------------------- changes
 async def _change(context: ServerContext, edit: Edit) -> None:
     client = context.client
-    client.changes_users = True
+    client.acl_change_pending = True
     try:
-        await context.node.registrar.change(client, edit)
+        await context.node.acl_replicator.change(client, edit)
     finally:
-        client.changes_users = False
+        client.acl_change_pending = False
 
 
 @command("ACL SETUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
          syntax="username [rule [rule ...]]", summary="Create or modify a user on all nodes.")  # fmt: skip
 async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
-    name = name_of(argv[2])
+    name = parse_user_name(argv[2])
     new = DEFAULT if name == DEFAULT_NAME else User()
-    await _change(context, lambda users: {**users, name: changed(users.get(name, new), argv[3:], secrets.token_bytes)})
+    await _change(
+        context, lambda users: {**users, name: apply_rules(users.get(name, new), argv[3:], secrets.token_bytes)}
+    )
     return OK
 
 
@@ -175,7 +179,7 @@ async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
 @command("ACL SAVE", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
          summary="Write the users to this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
 async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
-    await context.node.registrar.writing(write_acl_file, _file(context), _all(context))
+    await context.node.acl_replicator.write_on_thread(write_acl_file, _file(context), _effective_users(context))
     return OK
 
 
@@ -183,18 +187,18 @@ async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
 @command("ACL LOG", arity=-2, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="[count | RESET]",
          summary="List this node's recent ACL denials, newest first.", complexity="O(N) with N the number of entries")  # fmt: skip
 def acl_log(context: ServerContext, argv: Argv) -> Reply:
-    _at_most_one(argv)
-    recent, now = context.node.guard.trail.recent, context.node.clock.monotonic()
+    _check_max_one_argument(argv)
+    recent, now = context.node.access.audit_log.recent, context.node.clock.monotonic()
     if argv[-1].upper() == b"RESET":
         recent.clear()
         return OK
     count = max(0, parse_int(argv[2])) if len(argv) > 2 else 10
     return [
         {
-            b"count": one.count, b"reason": one.reason.encode(), b"context": one.context.encode(), b"object": one.what,
-            b"username": one.user.encode(), b"age-seconds": round(now - one.last, 3), b"client-info": one.client.encode(),
+            b"count": entry.count, b"reason": entry.reason.encode(), b"context": entry.context.encode(), b"object": entry.what,
+            b"username": entry.user.encode(), b"age-seconds": round(now - entry.last, 3), b"client-info": entry.client.encode(),
         }
-        for one in list(reversed(recent.values()))[:count]
+        for entry in list(reversed(recent.values()))[:count]
     ]  # fmt: skip
 
 
@@ -206,10 +210,12 @@ async def audit(context: ServerContext, argv: Argv) -> Reply:
         raise syntax_error()
     count = parse_int(argv[2], "count must be 1 or more", low=1) if len(argv) > 2 else 100
     try:
-        found = await context.node.guard.trail.read("changes" if argv[1].upper() == b"CHANGES" else "refusals", count)
+        found = await context.node.access.audit_log.read(
+            "changes" if argv[1].upper() == b"CHANGES" else "refusals", count
+        )
     except OSError as error:
         raise CommandError(f"the audit log cannot be read: {error}") from None
-    return [flat_text(one) for one in found]
+    return [flat_text(item) for item in found]
 
 
 declare_help("ACL", "server", "6.0.0")

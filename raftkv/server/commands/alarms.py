@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.machine.alarms import KINDS, NODE_BYTES_MAX, clearing
+from raftkv.machine.alarms import KINDS, NODE_BYTES_MAX, clear_command
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 
@@ -17,7 +17,7 @@ _SINCE = "raftkv 0.1.0"
 
 def alarm_texts(node: Node) -> list[str]:
     """Return each active alarm known to this node, formatted as ``n2 NOSPACE: reason``."""
-    return [f"{one.node} {one.kind}: {one.reason}" for one in node.machine.alarms.standing]
+    return [f"{alarm.node} {alarm.kind}: {alarm.reason}" for alarm in node.machine.alarms.active]
 
 
 @command("RAFT.ALARM LIST", arity=2, flags="loading stale", group="raft", since=_SINCE, scope="server",
@@ -26,12 +26,12 @@ def alarm_texts(node: Node) -> list[str]:
 def alarm_list(context: ServerContext, _argv: Argv) -> Reply:
     return [
         {
-            b"node": one.node.encode(),
-            b"kind": one.kind.encode(),
-            b"reason": one.reason.encode(),
-            b"since_ms": one.since_ms,
+            b"node": alarm.node.encode(),
+            b"kind": alarm.kind.encode(),
+            b"reason": alarm.reason.encode(),
+            b"since_ms": alarm.since_ms,
         }
-        for one in context.node.machine.alarms.standing
+        for alarm in context.node.machine.alarms.active
     ]
 
 
@@ -45,7 +45,7 @@ async def alarm_clear(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError(f"a member's id has at most {NODE_BYTES_MAX} bytes")
 
     def start(done: Callable[[object, RaftKVError | None], None]) -> None:
-        context.node.order_alarm(clearing(node, kind.upper()), done)
+        context.node.propose_alarm(clear_command(node, kind.upper()), done)
 
     return int(str(await completed(start)))
 

@@ -9,7 +9,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.server.analytics import RANKED_MAX, Estimate, Question, Ranking, Report, Usage, suggest_ttl
+from raftkv.server.analytics import RANKED_MAX, AnalyticsQuery, Estimate, Ranking, Report, Usage, suggest_ttl
 from raftkv.server.context import ServerContext
 
 _FLAGS: Final = "readonly noscript stale no_multi"
@@ -18,13 +18,15 @@ _COMPLEXITY: Final = "O(N) with N the number of members"
 _HOTKEYS_DEFAULT: Final = 10
 
 
-async def _ask(context: ServerContext, question: Question) -> tuple[dict[str, Report], dict[bytes, Reply]]:
+async def _query_members(
+    context: ServerContext, question: AnalyticsQuery
+) -> tuple[dict[str, Report], dict[bytes, Reply]]:
     """Query all members. Return their reports, and the coverage fields that end every reply."""
-    answers = sorted((await context.node.survey.ask(question)).items())
+    answers = sorted((await context.node.survey.collect(question)).items())
     reports = {node: report for node, report in answers if report is not None}
     if not reports:
         raise CommandError("analytics are off on every node that replied: run CONFIG SET analytics yes on each node")
-    weight = max(one.weight for one in reports.values())
+    weight = max(report.weight for report in reports.values())
     return reports, {
         b"observed": b"every command" if weight == 1 else b"a sample, at times only 1 command in %d" % weight,
         b"nodes": [node.encode() for node in reports],
@@ -33,8 +35,8 @@ async def _ask(context: ServerContext, question: Question) -> tuple[dict[str, Re
 
 
 async def _usage(context: ServerContext, key: bytes) -> tuple[Usage, dict[bytes, Reply]]:
-    reports, coverage = await _ask(context, Question("usage", context.client.db, key))
-    return Usage.of([one.usage for one in reports.values() if one.usage is not None]), coverage
+    reports, coverage = await _query_members(context, AnalyticsQuery("usage", context.client.db, key))
+    return Usage.of([report.usage for report in reports.values() if report.usage is not None]), coverage
 
 
 def _counts(count: Estimate) -> dict[bytes, Reply]:
@@ -52,7 +54,7 @@ def _ago(seconds: float) -> int | None:
 
 
 def _window_s(reports: dict[str, Report]) -> int:
-    return round(max(one.window_s for one in reports.values()))
+    return round(max(report.window_s for report in reports.values()))
 
 
 @command("ANALYZE", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
@@ -86,9 +88,9 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     count = _HOTKEYS_DEFAULT
     if len(argv) == 2:
         count = parse_int(argv[1], f"the count must be an integer from 1 to {RANKED_MAX}", low=1, high=RANKED_MAX)
-    reports, coverage = await _ask(context, Question("ranking", context.client.db))
-    ranking = Ranking.of(one.ranking for one in reports.values() if one.ranking is not None)
-    keys = [{b"key": key, **_counts(one)} for key, one in list(ranking.keys.items())[:count]]
+    reports, coverage = await _query_members(context, AnalyticsQuery("ranking", context.client.db))
+    ranking = Ranking.of(report.ranking for report in reports.values() if report.ranking is not None)
+    keys = [{b"key": key, **_counts(estimate)} for key, estimate in list(ranking.keys.items())[:count]]
     return {b"keys": keys, b"window_s": _window_s(reports), **coverage}
 
 
@@ -96,20 +98,20 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
          summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
          complexity=_COMPLEXITY)  # fmt: skip
 async def anomalies(context: ServerContext, _argv: Argv) -> Reply:
-    reports, coverage = await _ask(context, Question("anomalies", context.client.db))
-    found = [(node, one) for node, report in reports.items() for one in report.anomalies or ()]
+    reports, coverage = await _query_members(context, AnalyticsQuery("anomalies", context.client.db))
+    found = [(node, anomaly) for node, report in reports.items() for anomaly in report.anomalies or ()]
     return {
         b"anomalies": [
             {
-                b"kind": one.kind.encode(),
-                b"key": one.key,
+                b"kind": anomaly.kind.encode(),
+                b"key": anomaly.key,
                 b"node": node.encode(),
-                b"s_ago": round(one.ago_s),
-                b"uses": one.seen,
-                b"usual": one.usual,
-                b"deviations": int(one.deviations),
+                b"s_ago": round(anomaly.ago_s),
+                b"uses": anomaly.seen,
+                b"usual": anomaly.usual,
+                b"deviations": int(anomaly.deviations),
             }
-            for node, one in sorted(found, key=lambda pair: -pair[1].deviations)
+            for node, anomaly in sorted(found, key=lambda pair: -pair[1].deviations)
         ],
         b"window_s": _window_s(reports),
         b"nodes_learning": [node.encode() for node, report in reports.items() if report.anomalies is None],

@@ -13,7 +13,7 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import OpenSnapshot
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.disk import PIECE_BYTES_MAX
@@ -38,7 +38,7 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
         raise CommandError("syntax error")
     node, stale = context.node, b"STALE" in options
     if not stale:
-        await _snapshot_of_now(node)
+        await _ensure_current_snapshot(node)
     found = await _open_snapshot(node, stale=stale)
     try:
         eventual, about = await _eventual_part(node) if b"EVENTUAL" in options else (None, {})
@@ -70,7 +70,7 @@ async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, R
     from raftkv.server.eventual import catch_up, write_snapshot
 
     store = node.eventual.store
-    missing = await catch_up(node.eventual.exchange, node.calls)
+    missing = await catch_up(node.eventual.replicator, node.calls)
     async with node.backups.writing:
         about: dict[bytes, Reply] = {
             b"eventual_databases": ",".join(map(str, sorted(store.views))).encode(),
@@ -95,7 +95,7 @@ async def _open_snapshot(node: Node, *, stale: bool) -> OpenSnapshot:
     return found
 
 
-async def _snapshot_of_now(node: Node) -> None:
+async def _ensure_current_snapshot(node: Node) -> None:
     """Ensure that a snapshot covers every write acknowledged so far, anywhere in the cluster."""
     await completed(node.replicator.read_barrier)
     wanted = node.replicator.status().applied_index
@@ -114,7 +114,7 @@ async def _snapshot_of_now(node: Node) -> None:
          summary="Read bytes of the snapshot. Returns fewer than length at the end, and at most the piece size that BEGIN returned.",
          complexity="O(N) with N the length")  # fmt: skip
 async def backup_read(context: ServerContext, argv: Argv) -> Reply:
-    number, offset, length = (parse_int(one, low=0) for one in argv[2:])
+    number, offset, length = (parse_int(item, low=0) for item in argv[2:])
     return await context.node.backups.read(number, offset, length)
 
 

@@ -14,7 +14,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import LINEARIZABLE, Client, completed, describe_client
+from raftkv.server.client_state import LINEARIZABLE, Client, completed, describe_client
 from raftkv.server.commands.common import declare_help, on_off, printable, text
 from raftkv.server.context import ServerContext
 
@@ -129,10 +129,10 @@ def client_list(context: ServerContext, argv: Argv) -> Reply:
     return text("".join(describe_client(client, now) + "\n" for client in chosen))
 
 
-Test: TypeAlias = Callable[[Client], bool]
+ClientFilter: TypeAlias = Callable[[Client], bool]
 
 
-def _kill_test(context: ServerContext, option: bytes, value: bytes) -> Test:
+def _kill_filter(context: ServerContext, option: bytes, value: bytes) -> ClientFilter:
     """Return a predicate for the connections that a CLIENT KILL filter (``option value``) selects."""
     if option == b"ID":
         wanted = parse_int(value, "client-id should be greater than 0", low=1)
@@ -146,7 +146,7 @@ def _kill_test(context: ServerContext, option: bytes, value: bytes) -> Test:
         return lambda _client: normal
     if option == b"USER":
         name = value.decode("utf-8", "surrogateescape")
-        if name not in context.node.guard.users:
+        if name not in context.node.access.users:
             raise CommandError(f"No such user '{value.decode('utf-8', 'replace')[:128]}'")
         return lambda client: client.user == name
     raise CommandError("syntax error")
@@ -171,16 +171,16 @@ def client_kill(context: ServerContext, argv: Argv) -> Reply:
         return OK
     if len(argv) % 2:
         raise CommandError("syntax error")
-    tests: list[Test] = []
+    filters: list[ClientFilter] = []
     skip_me = True
     for option, value in zip(argv[2::2], argv[3::2], strict=True):
         if option.upper() != b"SKIPME":
-            tests.append(_kill_test(context, option.upper(), value))
+            filters.append(_kill_filter(context, option.upper(), value))
         elif value.upper() in {b"YES", b"NO"}:
             skip_me = value.upper() == b"YES"
         else:
             raise CommandError("syntax error")
-    victims = [client for client in context.node.clients if all(meant(client) for meant in tests)]
+    victims = [client for client in context.node.clients if all(selects(client) for selects in filters)]
     if skip_me:
         victims = [client for client in victims if client is not context.client]
     for victim in victims:
@@ -198,7 +198,7 @@ def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Repl
     client = context.node.clients.get(parse_int(argv[2]))
     if client is None or not client.blocked:
         return 0
-    return completed(partial(context.node.waiters.unblock, client.id, error=how == b"ERROR"))
+    return completed(partial(context.node.blocked_clients.unblock, client.id, error=how == b"ERROR"))
 
 
 @command("CLIENT PAUSE", arity=-3, flags=_ADMIN, group="connection", since="3.0.0", scope="server",

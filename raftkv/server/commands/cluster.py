@@ -50,30 +50,30 @@ def _nodes_line(member: Member, context: ServerContext, term: int, master: str) 
         flags += ",nofailover"
     if not member.reachable:
         flags += ",fail" if member.is_self else ",fail?"
-    heard_ms = 0
+    last_contact_ms = 0
     if not member.is_self and member.last_contact_s >= 0:
-        heard_ms = context.node.clock.wall_ms() - int(member.last_contact_s * 1000)
+        last_contact_ms = context.node.clock.wall_ms() - int(member.last_contact_s * 1000)
     bus_port = host_port(member.peer_address)[1]
     link = "connected" if member.reachable or member.is_self else "disconnected"
     slots = f" {member.slots[0]}-{member.slots[-1]}" if member.slots else ""
     return (
         f"{member.cluster_name} {member.host}:{member.port}@{bus_port} {flags} {'-' if member.master else master} "
-        f"0 {heard_ms} {term} {link}{slots}\n"
+        f"0 {last_contact_ms} {term} {link}{slots}\n"
     )
 
 
 @command("CLUSTER NODES", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
          summary="List the members, one per line: id, address, role and slots.", complexity="O(N) with N the number of members")  # fmt: skip
 def cluster_nodes(context: ServerContext, _argv: Argv) -> Reply:
-    context.client.manages = True
+    context.client.is_cluster_manager = True
     found = _topology(context)
-    master = next((one.cluster_name for one in found if one.slots), "-")
+    master = next((member.cluster_name for member in found if member.slots), "-")
     term = context.node.replicator.status().term
     return text("".join(_nodes_line(member, context, term, master) for member in found))
 
 
 def _replicas_of(owner: Member, found: list[Member]) -> list[Member]:
-    return [one for one in found if owner.slots and one.reachable and one.voter and not one.master]
+    return [member for member in found if owner.slots and member.reachable and member.voter and not member.master]
 
 
 @command("CLUSTER SLOTS", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
@@ -136,7 +136,7 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
     if not owner.master:
         raise CommandError("The specified node is not a master")
     term = context.node.replicator.status().term
-    lines = [_nodes_line(one, context, term, owner.cluster_name) for one in _replicas_of(owner, found)]
+    lines = [_nodes_line(member, context, term, owner.cluster_name) for member in _replicas_of(owner, found)]
     return [line.rstrip("\n").encode() for line in lines]
 
 

@@ -19,7 +19,7 @@ def declare_help(parent: str, group: str, since: str) -> None:
 
     def show_help(_context: object, _argv: Argv) -> Reply:
         lines = [f"{parent} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
-        found = {one.name: one for one in TABLE[parent.encode()].subcommands.values()}
+        found = {command.name: command for command in TABLE[parent.encode()].subcommands.values()}
         for name in sorted(found):
             lines.append(f"{name} {found[name].syntax}".rstrip())
             lines.append(f"    {found[name].summary}")
@@ -80,7 +80,7 @@ def read_timeout_ms(word: bytes) -> int:
     return timeout_ms
 
 
-def blocked(context: ServerContext, work: Awaitable[Reply]) -> Awaitable[Reply]:
+def while_blocked(context: ServerContext, work: Awaitable[Reply]) -> Awaitable[Reply]:
     """Mark the client as blocked until ``work`` completes. If the client disconnects, the wait is cancelled."""
     client = context.client
     client.blocked = True

@@ -11,11 +11,17 @@ from collections.abc import Awaitable
 
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
-from raftkv.config import SETTINGS, WITHOUT_EFFECT, Settings, change_all, view
+from raftkv.config import IGNORED_REDIS_SETTINGS, SETTINGS, Settings, change_all, view
 from raftkv.errors import CommandError, ConfigError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import declare_help
-from raftkv.server.commands.memory_settings import changes_nothing, is_shared, share, shared_values, shared_view
+from raftkv.server.commands.memory_settings import (
+    changes_nothing,
+    is_shared,
+    replicate_settings,
+    shared_values,
+    shared_view,
+)
 from raftkv.server.context import ServerContext
 
 _FLAGS = "admin noscript loading stale"
@@ -26,7 +32,7 @@ _FLAGS = "admin noscript loading stale"
          complexity="O(N) with N the number of settings times that of patterns")  # fmt: skip
 def config_get(context: ServerContext, argv: Argv) -> Reply:
     matches = [compile_glob(pattern.lower()) for pattern in argv[2:]]
-    secret = {one.config_name for one in SETTINGS.values() if one.secret}
+    secret = {setting.config_name for setting in SETTINGS.values() if setting.secret}
     return {
         name.encode(): b"" if name in secret else value.encode()
         for name, value in (view(context.node.settings) | shared_view(context.node)).items()
@@ -34,14 +40,14 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-def _is_what_is_fixed(settings: Settings, name: str, value: str) -> bool:
+def _is_noop_on_immutable(settings: Settings, name: str, value: str) -> bool:
     """Return whether this sets an immutable setting to its current value (``appendonly yes``), which is a no-op.
 
     Raises CommandError if a Redis setting that is fixed in raftkv is set to a different value.
     """
     shown = view(settings).get(name.lower())
     known = SETTINGS.get(name.lower().replace("-", "_"))
-    if shown is None or name.lower() in WITHOUT_EFFECT or (known is not None and known.runtime):
+    if shown is None or name.lower() in IGNORED_REDIS_SETTINGS or (known is not None and known.runtime):
         return False
     if known is None and shown != value:
         raise CommandError(f"CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config")
@@ -57,7 +63,7 @@ def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     words = [word.decode("utf-8", "replace") for word in argv[2:]]
     pairs = list(zip(words[::2], words[1::2], strict=True))
     settings = context.node.settings
-    changes = [pair for pair in pairs if not (is_shared(pair[0]) or _is_what_is_fixed(settings, *pair))]
+    changes = [pair for pair in pairs if not (is_shared(pair[0]) or _is_noop_on_immutable(settings, *pair))]
     try:
         settings = change_all(settings, changes)
         shared = shared_values(context.node, [pair for pair in pairs if is_shared(pair[0])])
@@ -71,7 +77,7 @@ def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
 
 async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list[tuple[str, str]]) -> Reply:
     """Apply the cluster-wide settings first, because that step can fail, and then the local ones."""
-    await share(context.node, shared)
+    await replicate_settings(context.node, shared)
     context.node.change_settings(change_all(context.node.settings, own))
     return OK
 

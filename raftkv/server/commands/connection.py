@@ -16,7 +16,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import AuthError, CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import LINEARIZABLE, Client, parse_consistency
+from raftkv.server.client_state import LINEARIZABLE, Client, parse_consistency
 from raftkv.server.commands.common import printable
 from raftkv.server.context import ServerContext
 from raftkv.store.keyspace import DATABASES
@@ -41,7 +41,7 @@ _HELLO_NOAUTH = (
 def ping(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'ping' command")
-    if context.client.only_listens:
+    if context.client.in_subscribed_mode:
         return [b"pong", argv[1] if len(argv) == 2 else b""]
     return argv[1] if len(argv) == 2 else "PONG"
 
@@ -62,7 +62,7 @@ def quit_(context: ServerContext, _argv: Argv) -> Reply:
 @command("SELECT", arity=2, flags="loading stale fast", group="connection", since="1.0.0", scope="server",
          syntax="index|name", summary="Select the database for this connection.")  # fmt: skip
 def select(context: ServerContext, argv: Argv) -> Reply:
-    index = parse_int(context.numbered(argv[1]))
+    index = parse_int(context.resolve_database(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
         raise CommandError(f"value is out of range, value must between {-_INT32_MAX - 1} and {_INT32_MAX}")
     if not 0 <= index < DATABASES:
@@ -80,20 +80,20 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
         context.node.pubsub.forget(client)
     if client.tracking is not None:
         context.node.tracking.stop(client)
-    if client.follows:
-        context.node.feed.forget(client)
-    if client.monitors:
+    if client.is_watcher:
+        context.node.watch_service.forget(client)
+    if client.is_monitor:
         context.node.account.monitors.remove(client)
     client.name = ""
     client.proto = 2
     client.db = 0
-    client.no_evict = client.readonly = client.asking = client.redirect = client.manages = False
+    client.no_evict = client.readonly = client.asking = client.redirect = client.is_cluster_manager = False
     client.replica = None
-    client.debugs = False
+    client.script_debug = False
     client.consistency = LINEARIZABLE
     client.reply_on = True
     client.reply_skip = 0
-    context.node.guard.welcome(client)
+    context.node.access.init_client(client)
     return "RESET"
 
 
@@ -116,12 +116,12 @@ def leave_transaction(client: Client) -> None:
 
 
 # ---------------------------------------------------------------- passwords
-def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Callable[[], Reply]) -> Reply:
+def _log_in_then(context: ServerContext, user: bytes, password: bytes, then: Callable[[], Reply]) -> Reply:
     """Log in, asynchronously if necessary, and return the result of ``then``. Raises AuthError (WRONGPASS)."""
-    guard, client = context.node.guard, context.client
+    guard, client = context.node.access, context.client
 
     async def later() -> Reply:
-        await guard.log_in_slowly(client, user, password)
+        await guard.log_in_async(client, user, password)
         return then()
 
     def ended(task: asyncio.Task[Reply]) -> None:
@@ -142,10 +142,10 @@ def _logged_in(context: ServerContext, user: bytes, password: bytes, then: Calla
 def auth(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise CommandError("syntax error")
-    if len(argv) == 2 and context.node.guard.shown(DEFAULT_NAME).nopass:
+    if len(argv) == 2 and context.node.access.effective_user(DEFAULT_NAME).nopass:
         raise CommandError(_NO_PASSWORD)
     user = argv[1] if len(argv) == 3 else DEFAULT_NAME.encode()
-    return _logged_in(context, user, argv[-1], lambda: OK)
+    return _log_in_then(context, user, argv[-1], lambda: OK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,10 +183,10 @@ def _hello_options(argv: Argv) -> _HelloOptions:
          summary="Choose RESP2 or RESP3, log in and name the connection in one step.")  # fmt: skip
 def hello(context: ServerContext, argv: Argv) -> Reply:
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
-    if options.proto == 2 and context.client.follows:
+    if options.proto == 2 and context.client.is_watcher:
         raise CommandError("changes are pushed to this connection, which RESP2 cannot do: send RAFT.UNWATCH first")
     if options.credentials is not None:
-        return _logged_in(context, *options.credentials, lambda: _greet(context, options))
+        return _log_in_then(context, *options.credentials, lambda: _greet(context, options))
     if not context.client.authenticated:
         raise AuthError(_HELLO_NOAUTH)
     return _greet(context, options)

@@ -11,7 +11,7 @@ from raftkv.commands.args import parse_float, parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply, Verbatim
-from raftkv.server.commands.common import blocked, text
+from raftkv.server.commands.common import text, while_blocked
 from raftkv.server.context import ServerContext
 
 _SLEEP_MAX_S: Final = 3600.0
@@ -47,7 +47,7 @@ def debug(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
         seconds = parse_float(argv[2])
         if not 0 <= seconds <= _SLEEP_MAX_S:
             raise CommandError(f"seconds must be between 0 and {_SLEEP_MAX_S:.0f}")
-        return blocked(context, _sleep(seconds)) if context.may_block else OK
+        return while_blocked(context, _sleep(seconds)) if context.may_block else OK
     if word == b"PROTOCOL" and len(argv) == 3:
         if argv[2].lower() not in _REPLIES:
             raise CommandError(

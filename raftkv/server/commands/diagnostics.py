@@ -5,7 +5,7 @@ Formats: https://redis.io/docs/latest/commands/slowlog-get/, latency-histogram, 
 
 from __future__ import annotations
 
-from raftkv.commands.args import parse_int, shown
+from raftkv.commands.args import parse_int, printable_arg
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
@@ -92,19 +92,21 @@ def _histogram(statistics: CommandStatistics) -> Reply:
          syntax="[command [command ...]]", summary="Return the cumulative distribution of command latencies, in microseconds.",
          complexity="O(N) with N the number of commands")  # fmt: skip
 def latency_histogram(context: ServerContext, argv: Argv) -> Reply:
-    known = {name: one for name, one in sorted(context.node.statistics().commands.items()) if one.calls}
+    known = {
+        name: statistics for name, statistics in sorted(context.node.statistics().commands.items()) if statistics.calls
+    }
     asked = [word.decode("utf-8", "replace").lower() for word in argv[2:]] or list(known)
     chosen: dict[str, CommandStatistics] = {}
     for name in asked:
         # A container's name selects all of its sub-commands, as in Redis.
-        chosen.update({one: found for one, found in known.items() if one == name or one.startswith(name + "|")})
+        chosen.update({item: found for item, found in known.items() if item == name or item.startswith(name + "|")})
     return {name.encode(): _histogram(statistics) for name, statistics in chosen.items()}
 
 
 @command("LATENCY GRAPH", arity=3, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="event",
          summary="Always fails, because raftkv records no latency events.")  # fmt: skip
 def latency_graph(_context: ServerContext, argv: Argv) -> Reply:
-    raise CommandError(f"No samples available for event '{shown(argv[2])}'")
+    raise CommandError(f"No samples available for event '{printable_arg(argv[2])}'")
 
 
 declare_help("LATENCY", "server", "2.8.13")

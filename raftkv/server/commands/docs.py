@@ -8,8 +8,8 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
-from raftkv.commands.instead import INSTEAD
 from raftkv.commands.registry import Command, all_commands
+from raftkv.commands.unsupported import UNSUPPORTED
 from raftkv.server.commands.introspection import is_container, subcommands
 
 _GROUPS: Final = {
@@ -86,17 +86,17 @@ def _row(one: Command) -> str:
 def render(commands: Iterable[Command]) -> str:
     """Render the reference for the given top-level commands and their sub-commands."""
     groups: dict[str, list[Command]] = {group: [] for group in _GROUPS}
-    for one in sorted(commands, key=lambda one: one.name):
-        groups.setdefault(one.group, []).append(one)
+    for command in sorted(commands, key=lambda command: command.name):
+        groups.setdefault(command.group, []).append(command)
     lines = [_HEAD]
     for group, found in groups.items():
         if found:
             lines += [f"## {_GROUPS.get(group, group.capitalize())}", ""]
             lines += ["| command | what it does | complexity | since |", "|---|---|---|---|"]
-            lines += [row for one in found for row in _rows(one)]
+            lines += [row for command in found for row in _rows(command)]
             lines.append("")
     names: dict[str, list[str]] = {}
-    for name, reason in sorted(INSTEAD.items()):
+    for name, reason in sorted(UNSUPPORTED.items()):
         names.setdefault(reason, []).append(name)
     lines += [_MISSING_HEAD, *(f"| {', '.join(found)} | {reason} |" for reason, found in names.items()), ""]
     return "\n".join(lines)

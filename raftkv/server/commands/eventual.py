@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.server.commands.common import blocked, read_timeout_ms
+from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.context import ServerContext
 
 if TYPE_CHECKING:
@@ -32,14 +32,14 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
          summary="Report each peer's pending operations and replication lag.")  # fmt: skip
 def status(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context)
-    exchange, now_ms = databases.exchange, databases.store.clock.now_ms
+    exchange, now_ms = databases.replicator, databases.store.clock.now_ms
     return [
         {
             b"member": name.encode(),
             b"connected": int(peer.up and peer.known is not None),
             b"pending": exchange.pending(peer),
             b"behind_ms": max(now_ms - peer.clock_ms, 0) if peer.clock_ms else -1,
-            b"whole_shards_waiting": len(peer.whole),
+            b"whole_shards_waiting": len(peer.full_sync),
             b"retention": exchange.retention.members[name].stage.encode(),
         }
         for name, peer in exchange.peers.items()
@@ -62,20 +62,20 @@ def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
         raise CommandError("a token of CRDT.TOKEN is needed")
     if name == context.node.replicator.status().node_id:
         return 1
-    if name not in databases.exchange.peers:
+    if name not in databases.replicator.peers:
         raise CommandError(f"the token is of {name[:64]}, which is no other member of this cluster")
     timeout_ms = read_timeout_ms(argv[2])
     if not context.may_block:
-        return int(databases.exchange.has_heard(name, int(time)))
-    return blocked(context, _heard(context, databases, name, int(time), timeout_ms))
+        return int(databases.replicator.is_caught_up_with(name, int(time)))
+    return while_blocked(context, _wait_until_received(context, databases, name, int(time), timeout_ms))
 
 
-async def _heard(
+async def _wait_until_received(
     context: ServerContext, databases: EventualDatabases, name: str, time_ms: int, timeout_ms: int
 ) -> Reply:
     now = context.node.clock.monotonic
     deadline = now() + timeout_ms / 1000
-    while not databases.exchange.has_heard(name, time_ms):
+    while not databases.replicator.is_caught_up_with(name, time_ms):
         if timeout_ms and now() >= deadline:
             return 0
         await asyncio.sleep(_POLL_S)
@@ -87,20 +87,20 @@ async def _heard(
          summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.")  # fmt: skip
 def info(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.contents import NAMES
-    from raftkv.eventual.stamps import ms_of, replica_of
+    from raftkv.eventual.timestamps import ms_of, replica_of
 
     store = _databases(context, selected=True).store
     row = store.row(context.client.db, argv[1])
     if row is None:
         return None
     cells = [cell for _, found in row.parts for cell in found]
-    sums = [one for cell in cells for one in cell.sums]
-    stamps = [stamp for cell in cells for stamp, _ in cell.writes] + [one.stamp for one in sums]
+    sums = [row for cell in cells for row in cell.sums]
+    stamps = [stamp for cell in cells for stamp, _ in cell.writes] + [row.stamp for row in sums]
     return {
         b"types": [NAMES[kind].encode() for kind, _ in row.parts],
         b"writes": sum(len(cell.writes) for cell in cells),
-        b"sums": sum(one.stamp > one.cut_stamp for one in sums),
-        b"tombstones": sum(one.stamp <= one.cut_stamp for one in sums),
+        b"sums": sum(row.stamp > row.cut_stamp for row in sums),
+        b"tombstones": sum(row.stamp <= row.cut_stamp for row in sums),
         b"written_ms": ms_of(max(stamps)),
         b"written_by": replica_of(max(stamps)).hex().encode(),
     }
@@ -110,21 +110,21 @@ def info(context: ServerContext, argv: Argv) -> Reply:
          complexity="O(N) for N conflicts retained",
          summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times.")  # fmt: skip
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
-    from raftkv.eventual.stamps import ms_of, replica_of
+    from raftkv.eventual.timestamps import ms_of, replica_of
 
     if len(argv) > 2:
         raise CommandError("syntax error")
     store = _databases(context, selected=True).store
     return [
         {
-            b"key": one.key,
-            b"element": one.element,
-            b"reason": one.reason.encode(),
-            b"value": one.value,
-            b"lost_ms": ms_of(one.lost),
-            b"lost_by": replica_of(one.lost).hex().encode(),
-            b"won_ms": ms_of(one.won),
-            b"won_by": replica_of(one.won).hex().encode(),
+            b"key": conflict.key,
+            b"element": conflict.element,
+            b"reason": conflict.reason.encode(),
+            b"value": conflict.value,
+            b"lost_ms": ms_of(conflict.lost),
+            b"lost_by": replica_of(conflict.lost).hex().encode(),
+            b"won_ms": ms_of(conflict.won),
+            b"won_by": replica_of(conflict.won).hex().encode(),
         }
-        for one in store.conflicts.of(context.client.db, *argv[1:])
+        for conflict in store.conflicts.find(context.client.db, *argv[1:])
     ]

@@ -22,14 +22,14 @@ def _check_allowed(node: Node) -> None:
 def cut(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     _check_allowed(node)
-    others = node.replicator.status().peers
+    peers = node.replicator.status().peers
     name = argv[2].decode("utf-8", "backslashreplace")
-    if name != "*" and name not in others:
-        raise CommandError(f"no other member is called '{name[:32]}'; there are: {', '.join(others)}")
+    if name != "*" and name not in peers:
+        raise CommandError(f"no other member is called '{name[:32]}'; there are: {', '.join(peers)}")
     if len(argv) > 4:
         raise CommandError("syntax error")
     ms = parse_int(argv[3], "milliseconds must be positive", low=1) if len(argv) > 3 else 0
-    node.cut_off(set(others) if name == "*" else {name}, ms)
+    node.partition_from(set(peers) if name == "*" else {name}, ms)
     return OK
 
 
@@ -37,5 +37,5 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
          summary="Reconnect this node to all its peers.")  # fmt: skip
 def heal(context: ServerContext, _argv: Argv) -> Reply:
     _check_allowed(context.node)
-    context.node.cut_off(set(), 0)
+    context.node.partition_from(set(), 0)
     return OK

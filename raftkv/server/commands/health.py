@@ -10,12 +10,12 @@ from raftkv import __version__
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import RaftKVError
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
 from raftkv.server.context import Node, ServerContext, databases_of
 
-MAJORITY_S: Final = 1.0
+QUORUM_TIMEOUT_S: Final = 1.0
 """How long HEALTH waits for a majority to confirm that this node is up to date."""
 
 
@@ -28,8 +28,8 @@ def stats(context: ServerContext, _argv: Argv) -> Reply:
         b"node": status.node_id.encode(),
         b"role": status.role.encode(),
         b"uptime_s": int(node.clock.monotonic() - node.started),
-        b"keys": sum(one.size for one in databases),
-        b"keys_with_ttl": sum(one.expires_count for one in databases),
+        b"keys": sum(database.size for database in databases),
+        b"keys_with_ttl": sum(database.expires_count for database in databases),
         b"expired_keys": counted.expired_keys,
         b"connections": node.clients.count,
         b"commands": counted.commands_processed,
@@ -69,9 +69,9 @@ async def _why_unavailable(node: Node) -> str:
     if status.halted or status.apply_paused:
         return status.halted or status.apply_paused
     try:
-        await asyncio.wait_for(completed(node.replicator.read_barrier), MAJORITY_S)
+        await asyncio.wait_for(completed(node.replicator.read_barrier), QUORUM_TIMEOUT_S)
     except TimeoutError:
-        return f"no read within {MAJORITY_S:g} s: this node is catching up, or there is no leader with a majority"
+        return f"no read within {QUORUM_TIMEOUT_S:g} s: this node is catching up, or there is no leader with a majority"
     except RaftKVError as error:
         return error.message
     return ""

@@ -16,7 +16,7 @@ from raftkv import __version__, fast
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
-from raftkv.server.clients import CHANNEL, PATTERN, SHARD
+from raftkv.server.client_state import CHANNEL, PATTERN, SHARD
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.server.commands.persistence import last_save_s
@@ -64,8 +64,8 @@ def _clients(node: Node, _status: ReplicationStatus) -> Fields:
     return {
         "connected_clients": node.clients.count,
         "maxclients": node.settings.maxclients,
-        "client_recent_max_input_buffer": max((one[0] for one in buffers), default=0),
-        "client_recent_max_output_buffer": max((one[1] for one in buffers), default=0),
+        "client_recent_max_input_buffer": max((buffer[0] for buffer in buffers), default=0),
+        "client_recent_max_output_buffer": max((buffer[1] for buffer in buffers), default=0),
         "blocked_clients": sum(client.blocked for client in node.clients),
         "tracking_clients": len(node.tracking.clients),
     }
@@ -74,8 +74,8 @@ def _clients(node: Node, _status: ReplicationStatus) -> Fields:
 def _memory(node: Node, _status: ReplicationStatus) -> Fields:
     """``used_memory`` is the value compared with ``maxmemory``, or the resident size while memory accounting is off."""
     usage, budget = node.process_usage(), node.memory
-    budget.look(int(1000 * node.clock.monotonic()))
-    used, peak = (budget.used, budget.peak) if budget.counts else (usage.rss_bytes, usage.rss_peak_bytes)
+    budget.refresh(int(1000 * node.clock.monotonic()))
+    used, peak = (budget.used, budget.peak) if budget.accounting_enabled else (usage.rss_bytes, usage.rss_peak_bytes)
     peak_percent = 100 * used / peak if peak else 0.0
     return {
         "used_memory": used,
@@ -91,7 +91,7 @@ def _memory(node: Node, _status: ReplicationStatus) -> Fields:
         "maxmemory_human": human_bytes(budget.limit),
         "maxmemory_policy": budget.settings.maxmemory_policy,
         "memory_available": budget.available,
-        "memory_warning": int(budget.warns),
+        "memory_warning": int(budget.above_warning),
         "memory_full": int(node.machine.memory.full),
         "mem_clients_normal": sum(sum(client.buffers()) for client in node.clients),
     }
@@ -104,23 +104,23 @@ def _persistence(node: Node, status: ReplicationStatus) -> Fields:
     A single job writes a snapshot and compacts the log, so it is reported under both the save and rewrite fields.
     """
     saves, disk = node.saves, node.replicator.disk()
-    under_way, current_s = node.saves.under_way, int(status.saving_s)
+    in_progress, current_s = node.saves.in_progress, int(status.saving_s)
     outcome = "ok" if saves.last_ok else "err"
     return {
-        "loading": int(not node.recovery.over and status.applied_index < status.commit_index),
+        "loading": int(not node.recovery.finished and status.applied_index < status.commit_index),
         "async_loading": 0,
         "rdb_changes_since_last_save": max(0, status.applied_index - status.snapshot_index),
-        "rdb_bgsave_in_progress": int(under_way == "save"),
+        "rdb_bgsave_in_progress": int(in_progress == "save"),
         "rdb_last_save_time": last_save_s(node),
         "rdb_last_bgsave_status": outcome,
         "rdb_last_bgsave_time_sec": saves.last_seconds,
-        "rdb_current_bgsave_time_sec": current_s if under_way == "save" else -1,
+        "rdb_current_bgsave_time_sec": current_s if in_progress == "save" else -1,
         "rdb_saves": saves.count,
         "aof_enabled": 1,
-        "aof_rewrite_in_progress": int(under_way == "rewrite"),
+        "aof_rewrite_in_progress": int(in_progress == "rewrite"),
         "aof_rewrite_scheduled": int(saves.scheduled == "rewrite"),
         "aof_last_rewrite_time_sec": saves.last_seconds,
-        "aof_current_rewrite_time_sec": current_s if under_way == "rewrite" else -1,
+        "aof_current_rewrite_time_sec": current_s if in_progress == "rewrite" else -1,
         "aof_last_bgrewrite_status": outcome,
         "aof_last_write_status": "err" if disk.log_failed else "ok",
         "aof_current_size": disk.log_bytes,
@@ -144,7 +144,7 @@ def _persistence(node: Node, status: ReplicationStatus) -> Fields:
         "disk_reserve_bytes": node.disk.reserve_bytes,
         "disk_slow_syncs": node.disk.slow_syncs,
         "disk_wait_ms": round(1000 * node.disk.waits_s),
-        "disk_alarms": ",".join(f"{one.node}:{one.kind}" for one in node.machine.alarms.standing),
+        "disk_alarms": ",".join(f"{alarm.node}:{alarm.kind}" for alarm in node.machine.alarms.active),
         **_archive(node, status),
     }
 
@@ -197,11 +197,13 @@ def _replication(node: Node, status: ReplicationStatus) -> Fields:
     found = members(node)
     fields: Fields
     if status.role == "leader":
-        replicas = [one for one in found if not one.is_self and one.reachable]
+        replicas = [member for member in found if not member.is_self and member.reachable]
         fields = {"role": "master", "connected_slaves": len(replicas)}
-        for at, one in enumerate(replicas):
-            lag_s = max(0, int(one.last_contact_s))
-            fields[f"slave{at}"] = f"ip={one.host},port={one.port},state=online,offset={one.offset},lag={lag_s}"
+        for at, member in enumerate(replicas):
+            lag_s = max(0, int(member.last_contact_s))
+            fields[f"slave{at}"] = (
+                f"ip={member.host},port={member.port},state=online,offset={member.offset},lag={lag_s}"
+            )
     else:
         head = leader(found)
         fields = {
@@ -230,11 +232,11 @@ def _redis_replicas(node: Node) -> Fields:
     unacknowledged data.
     """
     fields: Fields = {}
-    for at, one in enumerate(node.replicas):
-        host, replica = host_port(one.client.address)[0], one.client.replica
+    for at, stream in enumerate(node.replicas):
+        host, replica = host_port(stream.client.address)[0], stream.client.replica
         fields[f"redis_replica{at}"] = (
-            f"ip={host},port={replica.port if replica else 0},state={'online' if one.online else 'copying'},"
-            f"offset={one.offset},taken={replica.offset if replica else 0},pending_keys={one.pending}"
+            f"ip={host},port={replica.port if replica else 0},state={'online' if stream.online else 'copying'},"
+            f"offset={stream.offset},taken={replica.offset if replica else 0},pending_keys={stream.pending}"
         )
     return {"redis_replicas": len(fields)} | fields
 
@@ -251,10 +253,10 @@ def _modules(_node: Node, _status: ReplicationStatus) -> Fields:
 def _commandstats(node: Node, _status: ReplicationStatus) -> Fields:
     return {
         f"cmdstat_{name}": (
-            f"calls={one.calls},usec={one.micros},usec_per_call={one.micros / one.calls if one.calls else 0:.2f},"
-            f"rejected_calls={one.rejected},failed_calls={one.failed}"
+            f"calls={statistics.calls},usec={statistics.micros},usec_per_call={statistics.micros / statistics.calls if statistics.calls else 0:.2f},"
+            f"rejected_calls={statistics.rejected},failed_calls={statistics.failed}"
         )
-        for name, one in sorted(node.statistics().commands.items())
+        for name, statistics in sorted(node.statistics().commands.items())
     }
 
 
@@ -271,10 +273,10 @@ def percentile_us(statistics: CommandStatistics, percent: float) -> int:
 def _latencystats(node: Node, _status: ReplicationStatus) -> Fields:
     return {
         f"latency_percentiles_usec_{name}": ",".join(
-            f"p{percent:g}={percentile_us(one, percent):.3f}" for percent in (50, 99, 99.9)
+            f"p{percent:g}={percentile_us(statistics, percent):.3f}" for percent in (50, 99, 99.9)
         )
-        for name, one in sorted(node.statistics().commands.items())
-        if one.calls
+        for name, statistics in sorted(node.statistics().commands.items())
+        if statistics.calls
     }
 
 
@@ -291,9 +293,9 @@ def _keyspace(node: Node, _status: ReplicationStatus) -> Fields:
     keyspace: Keyspace = node.machine.keyspace
     now_ms = max(keyspace.now_ms, node.clock.wall_ms())
     return {
-        f"db{index}": f"keys={one.size},expires={one.expires_count},avg_ttl={_mean_ttl_ms(one, now_ms)}"
-        for index, one in enumerate(databases_of(node))
-        if one.size
+        f"db{index}": f"keys={database.size},expires={database.expires_count},avg_ttl={_mean_ttl_ms(database, now_ms)}"
+        for index, database in enumerate(databases_of(node))
+        if database.size
     }
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
-from raftkv.commands.key_uses import SEARCHED, STREAMS_FROM, uses_in, uses_of
+from raftkv.commands.key_specs import KEYWORD_KEY_SPECS, STREAMS_FROM, key_flags_for_call, key_spec_flags
 from raftkv.commands.registry import TABLE, Argv, Command, all_commands, command, lookup
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
@@ -40,7 +40,7 @@ def is_container(one: Command) -> bool:
 
 def with_subcommands(commands: Iterable[Command]) -> list[Command]:
     """Return the commands, each followed by its sub-commands."""
-    return [found for one in commands for found in (one, *subcommands(one))]
+    return [found for command in commands for found in (command, *subcommands(command))]
 
 
 def find(name: bytes) -> Command | None:
@@ -62,10 +62,13 @@ def visible_flags(one: Command) -> list[str]:
 def _key_specs(one: Command) -> list[Reply]:
     """Return the command's key specs: a single spec for all keys, or one for the first key and one for the rest."""
     first, last, step = one.keys
-    uses = uses_of(one)
+    uses = key_spec_flags(one)
     if one.name in STREAMS_FROM:
         found: Reply = _searched("RO access", ("STREAMS", STREAMS_FROM[one.name]))
-        found[b"find_keys"][b"spec"] |= {b"lastkey": -1, b"limit": 2}  # the keys are the first half of the remaining arguments
+        found[b"find_keys"][b"spec"] |= {
+            b"lastkey": -1,
+            b"limit": 2,
+        }  # the keys are the first half of the remaining arguments
         return [found]
     if one.name == "MIGRATE":
         found = _searched("RW access delete incomplete", ("KEYS", -2))
@@ -74,8 +77,8 @@ def _key_specs(one: Command) -> list[Reply]:
     if not first:
         counted_at = 2 if one.group == "scripting" or one.name in {"BLMPOP", "BZMPOP"} else 1
         return [_counted_keys(uses[0], counted_at)] if one.key_finder is not None else []
-    if one.name in SEARCHED:
-        return [_key_range(uses[0], first, last, step), *(_searched(*found) for found in SEARCHED[one.name])]
+    if one.name in KEYWORD_KEY_SPECS:
+        return [_key_range(uses[0], first, last, step), *(_searched(*found) for found in KEYWORD_KEY_SPECS[one.name])]
     if len(uses) == 1:
         return [_key_range(uses[0], first, last, step)]
     others = _counted_keys(uses[1], first + 1) if last == first else _key_range(uses[1], first + 1, last, step)
@@ -97,13 +100,13 @@ def _key_spec(use: list[str], at: int, kind: bytes, where: Reply) -> Reply:
     return {b"flags": SetReply(use), b"begin_search": begin, b"find_keys": {b"type": kind, b"spec": where}}
 
 
-def _searched(use: str, behind: tuple[str, int] | None) -> Reply:
+def _searched(use: str, keyword: tuple[str, int] | None) -> Reply:
     """Return the spec for a key that follows a keyword, or for a key that only COMMAND GETKEYS can find."""
     flags: Reply = SetReply(use.split())
-    if behind is None:
+    if keyword is None:
         unknown: Reply = {b"type": b"unknown", b"spec": {}}
         return {b"flags": flags, b"begin_search": unknown, b"find_keys": unknown}
-    word, start = behind
+    word, start = keyword
     begin: Reply = {b"type": b"keyword", b"spec": {b"keyword": word.encode(), b"startfrom": start}}
     where: Reply = {b"lastkey": 0, b"keystep": 1, b"limit": 0}
     return {b"flags": flags, b"begin_search": begin, b"find_keys": {b"type": b"range", b"spec": where}}
@@ -129,7 +132,7 @@ def info_entry(one: Command) -> list[Reply]:
 def command_(_context: object, argv: Argv) -> Reply:
     if len(argv) > 1:
         raise unknown_subcommand(argv)
-    return [info_entry(one) for one in all_commands()]
+    return [info_entry(command) for command in all_commands()]
 
 
 @command("COMMAND INFO", arity=-2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
@@ -137,9 +140,9 @@ def command_(_context: object, argv: Argv) -> Reply:
          complexity="O(N) with N the number of commands requested")  # fmt: skip
 def command_info(_context: object, argv: Argv) -> Reply:
     if len(argv) == 2:
-        return [info_entry(one) for one in all_commands()]
+        return [info_entry(command) for command in all_commands()]
     found = [find(name) for name in argv[2:]]
-    return [None if one is None else info_entry(one) for one in found]
+    return [None if command is None else info_entry(command) for command in found]
 
 
 @command("COMMAND COUNT", arity=2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
@@ -159,7 +162,7 @@ def _argument_entry(argument: Argument) -> Reply:
     if flags:
         entry[b"flags"] = SetReply(flags)
     if argument.arguments:
-        entry[b"arguments"] = [_argument_entry(one) for one in argument.arguments]
+        entry[b"arguments"] = [_argument_entry(argument) for argument in argument.arguments]
     return entry
 
 
@@ -184,17 +187,17 @@ def docs_entry(one: Command) -> dict[bytes, Reply]:
          complexity="O(N) with N the number of commands requested")  # fmt: skip
 def command_docs(_context: object, argv: Argv) -> Reply:
     found = [find(name) for name in argv[2:]] if len(argv) > 2 else all_commands()
-    return {one.wire_name.encode(): docs_entry(one) for one in found if one is not None}
+    return {command.wire_name.encode(): docs_entry(command) for command in found if command is not None}
 
 
 # ---------------------------------------------------------------- COMMAND LIST
 def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
     if kind == b"ACLCAT":
         category = value.decode("utf-8", "replace").lower()
-        return lambda one: category in one.categories()
+        return lambda command: category in command.categories()
     if kind == b"PATTERN":
         matches = compile_glob(value, ignore_case=True)
-        return lambda one: matches(one.wire_name.encode())
+        return lambda command: matches(command.wire_name.encode())
     if kind == b"MODULE":
         return lambda _one: False
     raise CommandError("syntax error")
@@ -206,11 +209,11 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
 def command_list(_context: object, argv: Argv) -> Reply:
     every = with_subcommands(all_commands())
     if len(argv) == 2:
-        return [one.wire_name.encode() for one in every]
+        return [command.wire_name.encode() for command in every]
     if len(argv) != 5 or argv[2].upper() != b"FILTERBY":
         raise CommandError("syntax error")
     wanted = _name_filter(argv[3].upper(), argv[4])
-    return [one.wire_name.encode() for one in every if wanted(one)]
+    return [command.wire_name.encode() for command in every if wanted(command)]
 
 
 # ---------------------------------------------------------------- COMMAND GETKEYS
@@ -218,15 +221,15 @@ def _keys_in(words: Argv) -> tuple[Command, list[bytes]]:
     if find(words[0]) is None or b"|" in words[0]:
         raise CommandError("Invalid command specified")
     try:
-        one = lookup(words)
+        command = lookup(words)
     except CommandError:
         raise CommandError("Invalid number of arguments specified for command") from None
-    if one.key_finder is None and not one.keys[0]:
+    if command.key_finder is None and not command.keys[0]:
         raise CommandError("The command has no key arguments")
-    keys = one.keys_of(words)
+    keys = command.keys_of(words)
     if not keys:
         raise CommandError("Invalid arguments specified for command")
-    return one, keys
+    return command, keys
 
 
 @command("COMMAND GETKEYS", arity=-4, flags=_FLAGS, group="server", since="2.8.13", scope="server",
@@ -240,8 +243,8 @@ def command_getkeys(_context: object, argv: Argv) -> Reply:
          syntax="command [arg [arg ...]]", summary="Extract the keys from a command, each with its access flags.",
          complexity="O(N) with N the number of arguments")  # fmt: skip
 def command_getkeysandflags(_context: object, argv: Argv) -> Reply:
-    one, keys = _keys_in(argv[2:])
-    uses = uses_in(one, argv[2:], len(keys))
+    command, keys = _keys_in(argv[2:])
+    uses = key_flags_for_call(command, argv[2:], len(keys))
     return [[key, SetReply(use)] for key, use in zip(keys, uses, strict=True)]
 
 

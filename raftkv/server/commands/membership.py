@@ -12,23 +12,23 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
-from raftkv.config_values import Members, is_wildcard, split_address
 from raftkv.errors import CommandError, NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Add, MembershipChange, Promote, Remove, ReplicationStatus
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.commands.topology import Member, members
 from raftkv.server.context import Node, ServerContext
+from raftkv.util.setting_types import Members, is_wildcard, split_address
 from raftkv.versions import LATEST
 
 _SINCE = "raftkv 0.1.0"
-PARTING_POLL_S: Final = 0.005
+DRAIN_POLL_S: Final = 0.005
 
 
 # ---------------------------------------------------------------- queries
 def _role_of(member: Member, status: ReplicationStatus) -> str:
     """Return the member's Raft role, or ``learner`` for a non-voting member."""
-    if member.leads:
+    if member.is_leader:
         return "leader"
     if not member.voter:
         return "learner" if status.is_member or not member.is_self else "none"
@@ -84,7 +84,7 @@ def raft_members(context: ServerContext, _argv: Argv) -> Reply:
         b"configuration_index": status.configuration_index,
         b"changing": int(status.changing),
         b"members": [
-            _member_fields(one, status) | _versions(one, status, context.node) for one in members(context.node)
+            _member_fields(member, status) | _versions(member, status, context.node) for member in members(context.node)
         ],
         b"eventual_databases": list(context.node.machine.eventual),
         b"cluster_version": context.node.machine.cluster_version,
@@ -100,7 +100,7 @@ def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[byt
 
 
 def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Reply]:
-    said = status if member.is_self else status.peers[member.node_id]
+    state = status if member.is_self else status.peers[member.node_id]
     return {
         b"node": member.node_id.encode(),
         b"role": _role_of(member, status).encode(),
@@ -111,9 +111,9 @@ def _member_fields(member: Member, status: ReplicationStatus) -> dict[bytes, Rep
         b"match_index": status.durable_index if member.is_self else member.offset,
         b"lag": _lag(member, status),
         b"last_contact_ms": _last_contact_ms(member),
-        b"disk": said.disk.encode(),
-        b"promote": int(said.promote),
-        b"replaces": said.replaces.encode(),
+        b"disk": state.disk.encode(),
+        b"promote": int(state.promote),
+        b"replaces": state.replaces.encode(),
     }
 
 
@@ -133,7 +133,7 @@ def require_leader(node: Node) -> None:
     raise NoLeaderError(f"{status.node_id} does not lead; the leader is {status.leader_id}, for clients at {address}")
 
 
-async def _changed(context: ServerContext, change: MembershipChange) -> Reply:
+async def _commit_change(context: ServerContext, change: MembershipChange) -> Reply:
     """Commit a membership change. This node must be the leader."""
     node = context.node
     require_leader(node)
@@ -174,7 +174,7 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
                 raise CommandError("syntax error")
     if replaces and not promote:
         raise CommandError("LEARNER and REPLACES cannot be combined: a replacement must become a voter")
-    return await _changed(context, Add(node_id, address, promote, replaces))
+    return await _commit_change(context, Add(node_id, address, promote, replaces))
 
 
 @command("RAFT.REMOVE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
@@ -183,16 +183,16 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
 async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     while True:
-        if node.replicator.status().role != "leader" or node.partings.is_over(_text(argv[1])):
+        if node.replicator.status().role != "leader" or node.member_drain.is_drained(_text(argv[1])):
             break
-        await asyncio.sleep(PARTING_POLL_S)
-    return await _changed(context, Remove(_text(argv[1])))
+        await asyncio.sleep(DRAIN_POLL_S)
+    return await _commit_change(context, Remove(_text(argv[1])))
 
 
 @command("RAFT.PROMOTE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
          summary="Promote a learner that has caught up to voter.")  # fmt: skip
 async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
-    return await _changed(context, Promote(_text(argv[1])))
+    return await _commit_change(context, Promote(_text(argv[1])))
 
 
 @command("RAFT.TRANSFER", arity=-1, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="[member]",

@@ -7,22 +7,22 @@ from functools import partial
 from typing import Final
 
 from raftkv.config import CLUSTER_WIDE, SETTINGS, change_all
-from raftkv.machine.memory import setting
+from raftkv.machine.memory import settings_group
 from raftkv.replicator import Applied
-from raftkv.server.clients import GroupTicket, completed
+from raftkv.server.client_state import PendingGroup, completed
 from raftkv.server.context import Node
 
-OWN: Final = "default"
+RESET_VALUE: Final = "default"
 """The value that resets each node to the setting it was started with."""
 
 
-def _declared(name: str) -> str:
+def _normalize(name: str) -> str:
     return name.lower().replace("-", "_")
 
 
 def is_shared(name: str) -> bool:
     """Return whether ``name``, in any spelling, is a cluster-wide setting."""
-    return _declared(name) in CLUSTER_WIDE
+    return _normalize(name) in CLUSTER_WIDE
 
 
 def shared_view(node: Node) -> dict[str, str]:
@@ -33,9 +33,10 @@ def shared_view(node: Node) -> dict[str, str]:
 
 def shared_values(node: Node, pairs: Sequence[tuple[str, str]]) -> dict[str, str]:
     """Validate the name-value pairs and return them in the form stored in the log. Raises ConfigError."""
-    checked = change_all(node.settings, [pair for pair in pairs if pair[1].lower() != OWN])
+    checked = change_all(node.settings, [pair for pair in pairs if pair[1].lower() != RESET_VALUE])
     return {
-        _declared(name): "" if value.lower() == OWN else str(getattr(checked, _declared(name))) for name, value in pairs
+        _normalize(name): "" if value.lower() == RESET_VALUE else str(getattr(checked, _normalize(name)))
+        for name, value in pairs
     }
 
 
@@ -44,18 +45,20 @@ def changes_nothing(node: Node, values: dict[str, str]) -> bool:
 
     A no-op needs no log entry. This matters because members on an older version could not read the entry.
     """
-    untouched = not (node.memory.counts or node.machine.memory.settings)
+    untouched = not (node.memory.accounting_enabled or node.machine.memory.settings)
     return untouched and all(value in {"", str(getattr(node.settings, name))} for name, value in values.items())
 
 
-async def share(node: Node, values: dict[str, str]) -> None:
+async def replicate_settings(node: Node, values: dict[str, str]) -> None:
     """Replicate the values to all members and wait until they are applied here. Raises the same errors as a write."""
 
     def submit(done: Applied) -> None:
-        node.forwarder.submit(GroupTicket(setting(values), [], 2, done))
+        node.forwarder.submit(PendingGroup(settings_group(values), [], 2, done))
 
     def await_applied(index: int, done: Applied) -> None:
-        node.replicator.await_applied(index, lambda _: done(None, None))  # the entry is committed, even if this node lags
+        node.replicator.await_applied(
+            index, lambda _: done(None, None)
+        )  # the entry is committed, even if this node lags
 
     await completed(node.replicator.read_barrier)
     if not changes_nothing(node, values):

@@ -15,15 +15,15 @@ from typing import Any, Final
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, ProtocolError, RaftKVError
-from raftkv.machine.batch import TXN, WATCH, Group, Watched
+from raftkv.machine.batch import TXN, WATCH, Group, WatchedKey
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import OK, Reply
-from raftkv.server.clients import GroupTicket, completed
+from raftkv.server.client_state import PendingGroup, completed
 from raftkv.server.context import ServerContext
-from raftkv.tls.mistakes import explain, is_mistake
+from raftkv.tls.errors import explain, is_tls_failure
 
-PIECE_BYTES: Final = 64 * 1024
+CHUNK_BYTES: Final = 64 * 1024
 """The size of each write to the target. The timeout applies per chunk, not to the whole transfer."""
 REPLY_BYTES_MAX: Final = 4096
 """The reply size limit per command. A target that sends more is not a Redis server."""
@@ -79,13 +79,13 @@ def _keys(argv: Argv) -> list[bytes]:
 async def migrate(context: ServerContext, argv: Argv) -> Reply:
     options, database = _parse(argv), context.client.db
     timeout_ms = parse_int(argv[5])
-    greeting = [*options.login, [b"SELECT", b"%d" % parse_int(argv[4])]]
+    setup = [*options.login, [b"SELECT", b"%d" % parse_int(argv[4])]]
     if context.client.eventual:
         raise CommandError(f"database {database} is eventual: MIGRATE cannot know of writes at other nodes. Use DUMP")
     if not options.keys:
         return "NOKEY"
-    since = 0 if options.copy else await _order(context, WATCH, [options.keys])
-    found = await _order(context, TXN, [[name, key] for key in options.keys for name in (b"DUMP", b"PTTL")])
+    since = 0 if options.copy else await _commit(context, WATCH, [options.keys])
+    found = await _commit(context, TXN, [[name, key] for key in options.keys for name in (b"DUMP", b"PTTL")])
     restores = [
         [b"RESTORE", key, b"%d" % max(0, left_ms), payload, *options.replace]
         for key, payload, left_ms in zip(options.keys, found[::2], found[1::2], strict=True)
@@ -94,7 +94,7 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
     if not restores:
         return "NOKEY"
     tls = context.node.tls.context("migrate") if context.node.settings.tls_migrate == "yes" else None
-    replies = await _hand_over(argv[1], argv[2], tls, timeout_ms / 1000 if timeout_ms > 0 else 1, greeting, restores)
+    replies = await _send_to_target(argv[1], argv[2], tls, timeout_ms / 1000 if timeout_ms > 0 else 1, setup, restores)
     moved = [words[1] for words, reply in zip(restores, replies, strict=True) if reply == b"OK"]
     if moved and not options.copy:
         await _remove(context, moved, since)
@@ -104,9 +104,9 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
 
 async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None:
     """Delete the migrated keys. The target already has them, so no error may claim that nothing happened."""
-    watches = tuple(Watched(context.client.db, key, since) for key in keys)
+    watches = tuple(WatchedKey(context.client.db, key, since) for key in keys)
     try:
-        if await _order(context, TXN, [[b"DEL", *keys]], watches) is not None:
+        if await _commit(context, TXN, [[b"DEL", *keys]], watches) is not None:
             return
         reason = "one was changed meanwhile"
     except RaftKVError as error:
@@ -116,52 +116,54 @@ async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None
     raise TargetError(f"the keys were copied, but {reason}: all stay here, too. Migrate again with REPLACE")
 
 
-async def _order(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[Watched, ...] = ()) -> Any:
+async def _commit(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[WatchedKey, ...] = ()) -> Any:
     """Commit a group and return its result as plain values, whether it was computed here or forwarded by the leader."""
     group = Group(kind, context.client.db, len(commands), encode_commands(commands), watches)
-    result: Reply = await completed(lambda done: context.node.forwarder.submit(GroupTicket(group, commands, 2, done)))
+    result: Reply = await completed(lambda done: context.node.forwarder.submit(PendingGroup(group, commands, 2, done)))
     (value,) = ReplyParser().feed(encode(result, 2))
     if isinstance(value, RaftKVError):
         raise value
     return value
 
 
-async def _hand_over(
-    host: bytes, port: bytes, tls: SSLContext | None, timeout_s: float, greeting: list[Argv], restores: list[Argv]
+async def _send_to_target(
+    host: bytes, port: bytes, tls: SSLContext | None, timeout_s: float, setup: list[Argv], restores: list[Argv]
 ) -> list[Any]:
     number = parse_int(port, "the port must be a number from 1 to 65535", low=1, high=65535)
     try:
         reader, writer = await asyncio.wait_for(asyncio.open_connection(host.decode(), number, ssl=tls), timeout_s)
     except (OSError, ValueError) as error:
-        if is_mistake(error):
+        if is_tls_failure(error):
             raise TargetError(f"no TLS with the target (see tls_migrate): {explain(error)}") from None
         raise TargetError("error or timeout connecting to the client") from None
     try:
-        _check(await _converse(reader, writer, greeting, timeout_s))  # checked first, or the keys could land in the wrong database
-        return await _converse(reader, writer, restores, timeout_s)
+        _check(
+            await _exchange(reader, writer, setup, timeout_s)
+        )  # checked first, or the keys could land in the wrong database
+        return await _exchange(reader, writer, restores, timeout_s)
     except (OSError, ProtocolError):
         raise TargetError("error or timeout reading to target instance") from None
     finally:
         writer.transport.abort()
 
 
-async def _converse(
+async def _exchange(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, commands: list[Argv], timeout_s: float
 ) -> list[Any]:
     data = encode_commands(commands)
-    for at in range(0, len(data), PIECE_BYTES):
+    for at in range(0, len(data), CHUNK_BYTES):
         if writer.is_closing():
             raise ConnectionError
-        writer.write(data[at : at + PIECE_BYTES])
+        writer.write(data[at : at + CHUNK_BYTES])
         await asyncio.wait_for(writer.drain(), timeout_s)
-    parser, room = ReplyParser(), REPLY_BYTES_MAX * len(commands)
+    parser, budget = ReplyParser(), REPLY_BYTES_MAX * len(commands)
     replies: list[Any] = []
     while len(replies) < len(commands):
-        piece = await asyncio.wait_for(reader.read(room), timeout_s)
-        if not piece:
+        chunk = await asyncio.wait_for(reader.read(budget), timeout_s)
+        if not chunk:
             raise ConnectionError
-        room -= len(piece)
-        replies += parser.feed(piece)
+        budget -= len(chunk)
+        replies += parser.feed(chunk)
     return replies[: len(commands)]
 
 

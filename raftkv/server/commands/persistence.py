@@ -20,9 +20,9 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import Compacted
-from raftkv.server.clients import completed
-from raftkv.server.commands.replicas import send_copy
-from raftkv.server.commands.replication import acknowledged_index, synced_here, synced_there
+from raftkv.server.client_state import completed
+from raftkv.server.commands.redis_replicas import send_copy
+from raftkv.server.commands.replication import acknowledged_index, sync_local, sync_peer
 from raftkv.server.context import Node, ServerContext
 
 T = TypeVar("T")
@@ -48,25 +48,25 @@ async def save(context: ServerContext, _argv: Argv) -> Reply:
 def bgsave(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() != b"SCHEDULE"):
         raise CommandError("syntax error")
-    if context.node.saves.under_way == "rewrite":
+    if context.node.saves.in_progress == "rewrite":
         if len(argv) == 1:
             raise CommandError(_OTHER_CHILD)
         context.node.saves.scheduled = "save"
         return "Background saving scheduled"
-    context.node.saves.begin_snapshot(_forget)
+    context.node.saves.begin_snapshot(_ignore_result)
     return "Background saving started"
 
 
 @command("BGREWRITEAOF", arity=1, flags=_FLAGS, group="server", since="1.0.0", scope="server",
          summary="Start writing a snapshot of this node, so that its log can be compacted.")  # fmt: skip
 def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
-    under_way = context.node.saves.under_way
-    if under_way == "rewrite":
+    in_progress = context.node.saves.in_progress
+    if in_progress == "rewrite":
         raise CommandError("Background append only file rewriting already in progress")
-    if under_way:
+    if in_progress:
         context.node.saves.scheduled = context.node.saves.scheduled or "rewrite"
         return "Background append only file rewriting scheduled"
-    context.node.saves.begin_snapshot(_forget, "rewrite")
+    context.node.saves.begin_snapshot(_ignore_result, "rewrite")
     return "Background append only file rewriting started"
 
 
@@ -78,7 +78,7 @@ def lastsave(context: ServerContext, _argv: Argv) -> Reply:
 
 def last_save_s(node: Node) -> int:
     """Return the Unix time that LASTSAVE reports."""
-    return node.saves.last_s or node.saves.begun_s
+    return node.saves.last_s or node.saves.started_s
 
 
 # ---------------------------------------------------------------- kvlite commands
@@ -88,15 +88,15 @@ def _on_all(argv: Argv) -> bool:
     return len(argv) == 2
 
 
-async def _everywhere(node: Node, here: Awaitable[Reply], there: Callable[[str], Awaitable[Reply]]) -> Reply:
+async def _on_every_member(node: Node, local: Awaitable[Reply], remote: Callable[[str], Awaitable[Reply]]) -> Reply:
     """Run an operation on every member, and return each member's result or error by node id."""
     status = node.replicator.status()
-    works = {status.node_id: here} | {peer: there(peer) for peer in status.peers}
-    answers = await asyncio.gather(*map(_answer, works.values()))
+    works = {status.node_id: local} | {peer: remote(peer) for peer in status.peers}
+    answers = await asyncio.gather(*map(_result_or_error, works.values()))
     return {name.encode(): answer for name, answer in sorted(zip(works, answers, strict=True))}
 
 
-async def _answer(work: Awaitable[Reply]) -> Reply:
+async def _result_or_error(work: Awaitable[Reply]) -> Reply:
     try:
         return await work
     except RaftKVError as error:
@@ -109,12 +109,12 @@ async def _answer(work: Awaitable[Reply]) -> Reply:
 async def sync(context: ServerContext, argv: Argv) -> Reply:
     """Return the log index up to which entries survive a power failure. With ALL, return a map by member."""
     node = context.node
-    if len(argv) == 1 and (context.client.replica is not None or context.client.manages):
+    if len(argv) == 1 and (context.client.replica is not None or context.client.is_cluster_manager):
         return await send_copy(context)
     if not _on_all(argv):
-        return await synced_here(node, 0)
+        return await sync_local(node, 0)
     index = await acknowledged_index(node)
-    return await _everywhere(node, synced_here(node, index), lambda peer: synced_there(node, peer, index))
+    return await _on_every_member(node, sync_local(node, index), lambda peer: sync_peer(node, peer, index))
 
 
 async def _compacted(start: Callable[[Callable[[Compacted | None, RaftKVError | None], None]], None]) -> Reply:
@@ -137,8 +137,8 @@ async def compact(context: ServerContext, argv: Argv) -> Reply:
     here = _compacted(node.saves.begin_compaction)
     if not on_all:
         return await here
-    return await _everywhere(node, here, lambda peer: _compacted(partial(node.calls.ask, peer, "compact", 0)))
+    return await _on_every_member(node, here, lambda peer: _compacted(partial(node.calls.call, peer, "compact", 0)))
 
 
-def _forget(_index: int, _error: RaftKVError | None) -> None:
+def _ignore_result(_index: int, _error: RaftKVError | None) -> None:
     return None

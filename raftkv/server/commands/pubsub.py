@@ -11,17 +11,17 @@ from typing import Final
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import CHANNEL, PATTERN, SHARD, Kind
+from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, SubscriptionType
 from raftkv.server.commands.common import declare_help
 from raftkv.server.context import ServerContext
 
-_LISTEN: Final = "pubsub noscript loading stale"
-_PUBLISH: Final = "pubsub loading stale fast"
-_ASK: Final = "pubsub loading stale"
-_EACH: Final = "O(N) with N the number of names"
+_SUBSCRIBE_FLAGS: Final = "pubsub noscript loading stale"
+_PUBLISH_FLAGS: Final = "pubsub loading stale fast"
+_QUERY_FLAGS: Final = "pubsub loading stale"
+_PER_NAME: Final = "O(N) with N the number of names"
 
 
-def _declare(name: str, kind: Kind, since: str, what: str, word: str) -> None:
+def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str) -> None:
     keys = (1, -1, 1) if kind == SHARD else (0, 0, 0)  # cluster clients compute the slot from these
 
     def subscribe(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
@@ -31,11 +31,11 @@ def _declare(name: str, kind: Kind, since: str, what: str, word: str) -> None:
         return context.node.pubsub.unsubscribe(context.client, kind, argv[1:])
 
     command(
-        f"{name}SUBSCRIBE", arity=-2, flags=_LISTEN, group="pubsub", since=since, scope="server", complexity=_EACH,
+        f"{name}SUBSCRIBE", arity=-2, flags=_SUBSCRIBE_FLAGS, group="pubsub", since=since, scope="server", complexity=_PER_NAME,
         syntax=f"{word} [{word} ...]", summary=f"Subscribe to {what}, for messages published on any node.", keys=keys,
     )(subscribe)  # fmt: skip
     command(
-        f"{name}UNSUBSCRIBE", arity=-1, flags=_LISTEN, group="pubsub", since=since, scope="server", complexity=_EACH,
+        f"{name}UNSUBSCRIBE", arity=-1, flags=_SUBSCRIBE_FLAGS, group="pubsub", since=since, scope="server", complexity=_PER_NAME,
         syntax=f"[{word} [{word} ...]]", summary=f"Unsubscribe from {what}, or from all if none are given.", keys=keys,
     )(unsubscribe)  # fmt: skip
 
@@ -45,54 +45,54 @@ _declare("P", PATTERN, "2.0.0", "channels that match these patterns", "pattern")
 _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
 
 
-@command("PUBLISH", arity=3, flags=_PUBLISH, group="pubsub", since="2.0.0", scope="server", syntax="channel message",
+@command("PUBLISH", arity=3, flags=_PUBLISH_FLAGS, group="pubsub", since="2.0.0", scope="server", syntax="channel message",
          summary="Publish a message to subscribers on all nodes, and return the number of receivers.",
          complexity="O(N+M) with N the number of receivers and M that of patterns")  # fmt: skip
 def publish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
 
 
-@command("SPUBLISH", arity=3, flags=_PUBLISH, group="pubsub", since="7.0.0", scope="server", syntax="shardchannel message", keys=(1, 1, 1),
+@command("SPUBLISH", arity=3, flags=_PUBLISH_FLAGS, group="pubsub", since="7.0.0", scope="server", syntax="shardchannel message", keys=(1, 1, 1),
          summary="Publish a message to a sharded channel, and return the number of receivers.", complexity="O(N) with N the number of receivers")  # fmt: skip
 def spublish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(SHARD, argv[1], argv[2], context.client.published_index)
 
 
-def _channels(context: ServerContext, argv: Argv, kind: Kind) -> Reply:
+def _channels(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Reply:
     names = context.node.pubsub.channels(kind)
     return [*names] if len(argv) == 2 or argv[2] == b"*" else [*filter(compile_glob(argv[2]), names)]
 
 
-def _clients(context: ServerContext, argv: Argv, kind: Kind) -> Reply:
+def _clients(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Reply:
     return [part for name in argv[2:] for part in (name, context.node.pubsub.count(kind, name))]
 
 
-@command("PUBSUB CHANNELS", arity=-2, flags=_ASK, group="pubsub", since="2.8.0", scope="server", syntax="[pattern]",
+@command("PUBSUB CHANNELS", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server", syntax="[pattern]",
          summary="List the channels that have subscribers, across the whole cluster.",
          complexity="O(N) with N the number of channels")  # fmt: skip
 def pubsub_channels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, CHANNEL)
 
 
-@command("PUBSUB NUMSUB", arity=-2, flags=_ASK, group="pubsub", since="2.8.0", scope="server", complexity=_EACH,
+@command("PUBSUB NUMSUB", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server", complexity=_PER_NAME,
          syntax="[channel [channel ...]]", summary="Count the subscribers of each channel.")  # fmt: skip
 def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
 
 
-@command("PUBSUB NUMPAT", arity=2, flags=_ASK, group="pubsub", since="2.8.0", scope="server",
+@command("PUBSUB NUMPAT", arity=2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server",
          summary="Count the subscribed patterns.")  # fmt: skip
 def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.pubsub.channels(PATTERN))
 
 
-@command("PUBSUB SHARDCHANNELS", arity=-2, flags=_ASK, group="pubsub", since="7.0.0", scope="server", syntax="[pattern]",
+@command("PUBSUB SHARDCHANNELS", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="7.0.0", scope="server", syntax="[pattern]",
          summary="List the sharded channels that have subscribers.", complexity="O(N) with N the number of channels")  # fmt: skip
 def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, SHARD)
 
 
-@command("PUBSUB SHARDNUMSUB", arity=-2, flags=_ASK, group="pubsub", since="7.0.0", scope="server", complexity=_EACH,
+@command("PUBSUB SHARDNUMSUB", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="7.0.0", scope="server", complexity=_PER_NAME,
          syntax="[shardchannel [shardchannel ...]]",
          summary="Count the subscribers of each sharded channel.")  # fmt: skip
 def pubsub_shardnumsub(context: ServerContext, argv: Argv) -> Reply:

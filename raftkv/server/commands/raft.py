@@ -11,7 +11,7 @@ from raftkv import fast
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
 from raftkv.server.commands.replication import acknowledged_index
@@ -69,16 +69,16 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"changing": int(status.changing),
         b"cluster_version": node.machine.cluster_version,
         b"supported_version": LATEST,
-        b"client_addresses": [one.address.encode() for one in members(node) if one.address],
-        b"alarms": [one.encode() for one in alarm_texts(node)],
+        b"client_addresses": [member.address.encode() for member in members(node) if member.address],
+        b"alarms": [text.encode() for text in alarm_texts(node)],
         b"halted": status.halted.encode(),
         b"apply_paused": status.apply_paused.encode(),
         b"failed_index": status.failed_index,
-        b"waiting_for": [one.encode() for one in status.waiting_for],
+        b"waiting_for": [item.encode() for item in status.waiting_for],
         b"repairing": status.repairing.encode(),
         b"state_repair": int(node.integrity.repairing),
         b"digest_conflict": node.integrity.unresolved.encode(),
-        b"bad_values": [one.encode() for one in node.integrity.bad_values],
+        b"bad_values": [value.encode() for value in node.integrity.bad_values],
         b"fast_path": fast.FORM.encode(),
         b"uptime_s": int(node.clock.monotonic() - node.started),
     }

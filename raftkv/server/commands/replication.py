@@ -16,17 +16,17 @@ from raftkv.commands.registry import Argv, command
 from raftkv.errors import NodeStoppedError, RaftKVError
 from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
-from raftkv.server.clients import completed
-from raftkv.server.commands.common import blocked, read_timeout_ms
+from raftkv.server.client_state import completed
+from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.commands.topology import leader, members
 from raftkv.server.context import Node, ServerContext
 
 if TYPE_CHECKING:
-    from raftkv.eventual.exchange import Exchange
+    from raftkv.eventual.replication import EventualReplicator
 
 _WAIT_POLL_S: Final = 0.005
 """The polling interval of WAIT. It is shorter than the heartbeat interval, within which a follower acknowledges."""
-_ASK_AGAIN_S: Final = 0.1
+_RETRY_DELAY_S: Final = 0.1
 """The delay before retrying a member that did not reply, and between checks of the membership."""
 _NOT_NEGATIVE: Final = "value is out of range, must be positive"
 
@@ -37,11 +37,11 @@ def role(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = members(context.node)
     if status.role == "leader":
-        replicas = [one for one in found if not one.is_self and one.reachable]
+        replicas = [member for member in found if not member.is_self and member.reachable]
         return [
             b"master",
             status.commit_index,
-            [[one.host.encode(), str(one.port).encode(), str(one.offset).encode()] for one in replicas],
+            [[member.host.encode(), str(member.port).encode(), str(member.offset).encode()] for member in replicas],
         ]
     head = leader(found)
     if head is None:
@@ -74,9 +74,9 @@ def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     wanted, timeout_ms = parse_int(argv[1]), read_timeout_ms(argv[2])
     eventual = context.node.eventual
     if eventual is not None and context.client.db in eventual and context.may_block:
-        return blocked(context, _wait_eventual(context.node, eventual.exchange, wanted, timeout_ms))
+        return while_blocked(context, _wait_eventual(context.node, eventual.replicator, wanted, timeout_ms))
     if context.may_block:
-        return blocked(context, _wait(context.node, wanted, timeout_ms))
+        return while_blocked(context, _wait(context.node, wanted, timeout_ms))
     status = context.node.replicator.status()
     return max(0, min(wanted, followers_holding(status, status.commit_index)))
 
@@ -93,12 +93,12 @@ async def _wait(node: Node, wanted: int, timeout_ms: int) -> Reply:
         status = node.replicator.status()
 
 
-async def _wait_eventual(node: Node, exchange: Exchange, wanted: int, timeout_ms: int) -> Reply:
+async def _wait_eventual(node: Node, exchange: EventualReplicator, wanted: int, timeout_ms: int) -> Reply:
     """WAIT for an eventual database: count the peers that have received this node's earlier writes."""
-    position, deadline = exchange.feed.head, node.clock.monotonic() + timeout_ms / 1000
-    exchange.ask(node.clock.monotonic())
+    position, deadline = exchange.backlog.head, node.clock.monotonic() + timeout_ms / 1000
+    exchange.request_acks(node.clock.monotonic())
     while True:
-        held = exchange.holding(position)
+        held = exchange.count_acknowledged(position)
         if held >= min(wanted, len(exchange.peers)) or (timeout_ms and node.clock.monotonic() >= deadline):
             return max(0, min(wanted, held))
         await asyncio.sleep(_WAIT_POLL_S)
@@ -121,7 +121,7 @@ async def acknowledged_index(node: Node) -> int:
     return await completed(start)
 
 
-async def synced_here(node: Node, index: int) -> int:
+async def sync_local(node: Node, index: int) -> int:
     """Fsync this node's log through the committed entry ``index``, and return the synced index."""
 
     def start(done: Callable[[None, RaftKVError | None], None]) -> None:
@@ -131,62 +131,62 @@ async def synced_here(node: Node, index: int) -> int:
     return node.replicator.status().synced_index
 
 
-async def synced_there(node: Node, peer: str, index: int) -> int:
+async def sync_peer(node: Node, peer: str, index: int) -> int:
     """Ask a peer to fsync its log through ``index``, and return ``index``. Raises RaftKVError if it does not
     confirm.
     """
-    await completed(partial(node.calls.ask, peer, "sync", index))
+    await completed(partial(node.calls.call, peer, "sync", index))
     return index
 
 
 @dataclass(slots=True)
-class _Synced:
+class _SyncProgress:
     """The members known to have fsynced the requested index."""
 
-    here: bool = False
-    there: set[str] = field(default_factory=set)
+    local: bool = False
+    peers: set[str] = field(default_factory=set)
 
 
-async def _sync_here(node: Node, index: int, reached: _Synced) -> None:
-    while not reached.here:
+async def _retry_sync_local(node: Node, index: int, progress: _SyncProgress) -> None:
+    while not progress.local:
         try:
-            await synced_here(node, index)
-            reached.here = True
+            await sync_local(node, index)
+            progress.local = True
         except NodeStoppedError:
             raise  # the disk has failed, so retrying is pointless
         except RaftKVError:
-            await asyncio.sleep(_ASK_AGAIN_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
 
-async def _sync_there(node: Node, peer: str, index: int, reached: _Synced) -> None:
-    while peer not in reached.there:
+async def _retry_sync_peer(node: Node, peer: str, index: int, progress: _SyncProgress) -> None:
+    while peer not in progress.peers:
         try:
-            await synced_there(node, peer, index)
-            reached.there.add(peer)
+            await sync_peer(node, peer, index)
+            progress.peers.add(peer)
         except RaftKVError:
-            await asyncio.sleep(_ASK_AGAIN_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
 
 
-async def _sync_until(node: Node, wants_local: bool, wanted: int, reached: _Synced) -> None:
+async def _sync_until(node: Node, wants_local: bool, wanted: int, progress: _SyncProgress) -> None:
     """Wait until this node (if ``wants_local``) and ``wanted`` other voters, or all of them if fewer, have fsynced."""
     index = await acknowledged_index(node)
     status = node.replicator.status()
     tasks: dict[str, asyncio.Task[None]] = {}
     try:
-        reached.here = status.synced_index >= index
-        if wants_local and not reached.here:
-            tasks[status.node_id] = asyncio.create_task(_sync_here(node, index, reached))
+        progress.local = status.synced_index >= index
+        if wants_local and not progress.local:
+            tasks[status.node_id] = asyncio.create_task(_retry_sync_local(node, index, progress))
         while True:
             voters = {peer.node_id for peer in node.replicator.status().peers.values() if peer.voter}
-            reached.there &= voters
+            progress.peers &= voters
             for gone in tasks.keys() - voters - {status.node_id}:
                 tasks.pop(gone).cancel()  # if it rejoins, it must fsync again
-            if wants_local <= reached.here and len(reached.there) >= min(wanted, len(voters)):
+            if wants_local <= progress.local and len(progress.peers) >= min(wanted, len(voters)):
                 return
             for peer in sorted(voters - tasks.keys()) if wanted else ():
-                tasks[peer] = asyncio.create_task(_sync_there(node, peer, index, reached))
+                tasks[peer] = asyncio.create_task(_retry_sync_peer(node, peer, index, progress))
             pending = [task for task in tasks.values() if not task.done()]
-            finished, _ = await asyncio.wait(pending, timeout=_ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
+            finished, _ = await asyncio.wait(pending, timeout=_RETRY_DELAY_S, return_when=asyncio.FIRST_COMPLETED)
             for task in finished:
                 task.result()  # re-raise any error
     finally:
@@ -195,13 +195,13 @@ async def _sync_until(node: Node, wants_local: bool, wanted: int, reached: _Sync
 
 
 async def _waitaof(node: Node, wants_local: bool, wanted: int, timeout_ms: int) -> Reply:
-    reached = _Synced()
+    progress = _SyncProgress()
     try:
         async with asyncio.timeout(timeout_ms / 1000 or None):
-            await _sync_until(node, wants_local, wanted, reached)
+            await _sync_until(node, wants_local, wanted, progress)
     except TimeoutError:
         pass  # reply with the counts reached so far
-    return [int(reached.here), len(reached.there)]
+    return [int(progress.local), len(progress.peers)]
 
 
 @command("WAITAOF", arity=4, flags="noscript blocking", group="connection", since="7.2.0", scope="server",
@@ -219,7 +219,7 @@ def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     wanted = parse_int(argv[2], _NOT_NEGATIVE, low=0)
     timeout_ms = read_timeout_ms(argv[3])
     if context.may_block:
-        return blocked(context, _waitaof(context.node, wants_local, wanted, timeout_ms))
+        return while_blocked(context, _waitaof(context.node, wants_local, wanted, timeout_ms))
     status = context.node.replicator.status()
     leads = status.role == "leader"  # on a follower, only the leader may know of the previous write
     return [int(leads and status.synced_index >= status.commit_index), 0]

@@ -13,15 +13,15 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv, command
-from raftkv.config_values import split_address
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Reply
-from raftkv.server.clients import CHANNEL
+from raftkv.server.client_state import CHANNEL
 from raftkv.server.commands import topology
 from raftkv.server.commands.common import declare_help, flat_text
 from raftkv.server.commands.topology import Member, cluster_name, leader
 from raftkv.server.context import Node, ServerContext
 from raftkv.server.pubsub import PubSub
+from raftkv.util.setting_types import split_address
 
 MASTER_NAMES: Final = (b"raftkv", b"mymaster")
 """The master names that resolve to the leader: raftkv's own, and the one used in every Sentinel example."""
@@ -29,11 +29,11 @@ MASTER_NAMES: Final = (b"raftkv", b"mymaster")
 
 def members(node: Node) -> list[Member]:
     """Return the voters, which exclude this node if it is not one."""
-    return [one for one in topology.members(node) if one.voter]
+    return [member for member in topology.members(node) if member.voter]
 
 
-def _others(found: list[Member]) -> int:
-    return sum(not one.is_self for one in found)
+def _peer_count(found: list[Member]) -> int:
+    return sum(not member.is_self for member in found)
 
 
 def _require_known(name: bytes) -> None:
@@ -45,7 +45,7 @@ def _quorum(member_count: int) -> int:
     return member_count // 2 + 1
 
 
-def _heard_ms(member: Member) -> int:
+def _last_contact_ms(member: Member) -> int:
     """Return the milliseconds since the last contact with the member, or 0 for this node or if there was none."""
     return max(0, int(member.last_contact_s * 1000))
 
@@ -56,13 +56,13 @@ def _flags(kind: str, member: Member) -> str:
 
 
 def _link_fields(member: Member) -> dict[str, object]:
-    heard_ms = _heard_ms(member)
+    contact_ms = _last_contact_ms(member)
     return {
         "link-pending-commands": 0,
         "link-refcount": 1,
         "last-ping-sent": 0,
-        "last-ok-ping-reply": heard_ms,
-        "last-ping-reply": heard_ms,
+        "last-ok-ping-reply": contact_ms,
+        "last-ping-reply": contact_ms,
     }
 
 
@@ -78,11 +78,11 @@ def _master_state(node: Node, name: bytes, found: list[Member]) -> Reply:
         "flags": flags,
         **(_link_fields(head) if head else {}),
         "down-after-milliseconds": node.settings.election_timeout_ms,
-        "info-refresh": _heard_ms(head) if head else 0,
+        "info-refresh": _last_contact_ms(head) if head else 0,
         "role-reported": "master",
         "config-epoch": node.replicator.status().term,
-        "num-slaves": sum(not one.leads for one in found),
-        "num-other-sentinels": _others(found),
+        "num-slaves": sum(not member.is_leader for member in found),
+        "num-other-sentinels": _peer_count(found),
         "quorum": _quorum(len(found)),
         "failover-timeout": node.settings.election_timeout_ms,
         "parallel-syncs": 1,
@@ -120,7 +120,7 @@ def _replica_state(member: Member, head: Member | None) -> Reply:
         "runid": member.cluster_name,
         "flags": _flags("slave", member),
         **_link_fields(member),
-        "info-refresh": _heard_ms(member),
+        "info-refresh": _last_contact_ms(member),
         "role-reported": "slave",
         "master-link-down-time": 0,
         "master-link-status": "ok" if head else "err",
@@ -135,7 +135,7 @@ def _replica_state(member: Member, head: Member | None) -> Reply:
 def _replicas(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     found = members(context.node)
-    return [_replica_state(member, leader(found)) for member in found if not member.leads and member.address]
+    return [_replica_state(member, leader(found)) for member in found if not member.is_leader and member.address]
 
 
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "2.8.4")):
@@ -158,7 +158,7 @@ def sentinel_sentinels(context: ServerContext, argv: Argv) -> Reply:
             "runid": member.cluster_name,
             "flags": _flags("sentinel", member),
             **_link_fields(member),
-            "last-hello-message": _heard_ms(member),
+            "last-hello-message": _last_contact_ms(member),
             "voted-leader": "?",
             "voted-leader-epoch": 0,
         })
@@ -187,7 +187,7 @@ def sentinel_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
 
-def tell_of_master(pubsub: PubSub, old: str, new: str) -> None:
+def publish_switch_master(pubsub: PubSub, old: str, new: str) -> None:
     """Publish ``+switch-master`` to this node's subscribers. ``old`` and ``new`` are the leaders' host:port."""
     moved = " ".join(str(part) for address in (old, new) for part in split_address(address))
     for name in MASTER_NAMES:

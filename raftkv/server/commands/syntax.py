@@ -117,8 +117,8 @@ def _append_optional(found: list[Argument], alternatives: list[tuple[Argument, .
         del found[-len(group) :]
         found.append(replace(_group(alternatives), multiple=True))
     else:
-        one = _group(alternatives)
-        found.append(replace(one, optional=True, multiple=one.multiple or repeated))
+        argument = _group(alternatives)
+        found.append(replace(argument, optional=True, multiple=argument.multiple or repeated))
 
 
 def _with_tokens(found: list[Argument]) -> tuple[Argument, ...]:
@@ -126,18 +126,18 @@ def _with_tokens(found: list[Argument]) -> tuple[Argument, ...]:
     merged: list[Argument] = []
     at = 0
     while at < len(found):
-        one = found[at]
+        argument = found[at]
         at += 1
-        if one.type == "pure-token" and not one.optional:
+        if argument.type == "pure-token" and not argument.optional:
             values = []
             while at < len(found) and found[at].type != "pure-token" and not found[at].optional:
                 values.append(found[at])
                 at += 1
             if len(values) == 1 and not values[0].token:
-                one = replace(values[0], token=one.token)
+                argument = replace(values[0], token=argument.token)
             elif values:
-                one = Argument(one.name, "block", token=one.token, arguments=tuple(values))
-        merged.append(one)
+                argument = Argument(argument.name, "block", token=argument.token, arguments=tuple(values))
+        merged.append(argument)
     return tuple(merged)
 
 
@@ -150,12 +150,12 @@ def _group(alternatives: list[tuple[Argument, ...]]) -> Argument:
 def _block(sequence: tuple[Argument, ...]) -> Argument:
     if len(sequence) == 1:
         return sequence[0]
-    return Argument("-".join(one.name for one in sequence[:2]), "block", arguments=sequence)
+    return Argument("-".join(argument.name for argument in sequence[:2]), "block", arguments=sequence)
 
 
 def _one_of(alternatives: list[tuple[Argument, ...]]) -> Argument:
     choices = tuple(_block(sequence) for sequence in alternatives)
-    return Argument("-or-".join(one.name for one in choices[:2]), "oneof", arguments=choices)
+    return Argument("-or-".join(argument.name for argument in choices[:2]), "oneof", arguments=choices)
 
 
 def _type_of(name: str) -> str:

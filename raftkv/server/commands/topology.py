@@ -39,7 +39,7 @@ class Member:
     is_self: bool
     voter: bool
     """False for a learner, which clients are not directed to."""
-    leads: bool
+    is_leader: bool
     reachable: bool
     """Whether the member is connected and its address is known. For this node, whether it is serving."""
     last_contact_s: float
@@ -71,7 +71,7 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
     found = [
         Member(
             node_id=status.node_id, cluster_name=cluster_name(status.node_id), address=own_address,
-            peer_address=node.settings.peer_advertise, is_self=True, voter=status.voter, leads=status.role == "leader",
+            peer_address=node.settings.peer_advertise, is_self=True, voter=status.voter, is_leader=status.role == "leader",
             reachable=bool(own_address) and status.is_member and not status.halted, last_contact_s=0.0,
             offset=status.applied_index,
         )
@@ -81,7 +81,7 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
         found.append(
             Member(
                 node_id=peer.node_id, cluster_name=cluster_name(peer.node_id), address=address,
-                peer_address=peer.peer_address, is_self=False, voter=peer.voter, leads=status.leader_id == peer.node_id,
+                peer_address=peer.peer_address, is_self=False, voter=peer.voter, is_leader=status.leader_id == peer.node_id,
                 reachable=peer.connected and bool(address), last_contact_s=peer.last_contact_s, offset=peer.match_index,
             )
         )  # fmt: skip
@@ -92,21 +92,28 @@ def members(node: Node) -> list[Member]:
     """Return the members with their advertised slots, sorted by node id. This node is included even if not a member."""
     found = _unassigned(node, node.replicator.status())
     masters = _masters(found, node.settings)
-    owners = [one.node_id for one in found if one.reachable and one.node_id in masters]
+    owners = [member.node_id for member in found if member.reachable and member.node_id in masters]
     shares = {
         owner: range(at * SLOTS // len(owners), (at + 1) * SLOTS // len(owners)) for at, owner in enumerate(owners)
     }
-    return [replace(one, master=one.node_id in masters, slots=shares.get(one.node_id, one.slots)) for one in found]
+    return [
+        replace(member, master=member.node_id in masters, slots=shares.get(member.node_id, member.slots))
+        for member in found
+    ]
 
 
 def _masters(found: list[Member], settings: Settings) -> set[str]:
-    masters = {one.node_id for one in found if one.leads or (one.voter and settings.cluster_masters == "all")}
-    if settings.redirect == "forward" and not any(one.reachable for one in found if one.node_id in masters):
-        voters = sorted((one for one in found if one.reachable and one.voter), key=lambda one: not one.is_self)
-        masters |= {one.node_id for one in voters[:1]}
+    masters = {
+        member.node_id for member in found if member.is_leader or (member.voter and settings.cluster_masters == "all")
+    }
+    if settings.redirect == "forward" and not any(member.reachable for member in found if member.node_id in masters):
+        voters = sorted(
+            (member for member in found if member.reachable and member.voter), key=lambda member: not member.is_self
+        )
+        masters |= {member.node_id for member in voters[:1]}
     return masters
 
 
 def leader(found: list[Member]) -> Member | None:
     """Return the leader among the members, or None if this node knows no leader."""
-    return next((member for member in found if member.leads), None)
+    return next((member for member in found if member.is_leader), None)

@@ -8,7 +8,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
-from raftkv.server.clients import Caching, ClientRegistry
+from raftkv.server.client_state import ClientRegistry, TrackingOptions
 from raftkv.server.commands.common import on_off
 from raftkv.server.context import ServerContext
 
@@ -16,8 +16,8 @@ _OWN: Final = "noscript loading stale"
 _WORDS: Final = {b"BCAST": "broadcast", b"OPTIN": "opt_in", b"OPTOUT": "opt_out", b"NOLOOP": "no_loop"}
 
 
-def _options(words: Argv, clients: ClientRegistry) -> Caching:
-    options = Caching()
+def _options(words: Argv, clients: ClientRegistry) -> TrackingOptions:
+    options = TrackingOptions()
     at = 0
     while at < len(words):
         word, more = words[at].upper(), at + 1 < len(words)
@@ -39,15 +39,15 @@ def _options(words: Argv, clients: ClientRegistry) -> Caching:
     return options
 
 
-def _check(options: Caching, known: list[bytes]) -> None:
+def _check(options: TrackingOptions, known: list[bytes]) -> None:
     if options.prefixes and not options.broadcast:
         raise CommandError("PREFIX option requires BCAST mode to be enabled")
     if options.opt_in and options.opt_out:
         raise CommandError("You can't specify both OPTIN mode and OPTOUT mode")
     if options.broadcast and (options.opt_in or options.opt_out):
         raise CommandError("OPTIN and OPTOUT are not compatible with BCAST")
-    for place, prefix in enumerate(options.prefixes):
-        for others, what in ((known, "an existing"), (options.prefixes[place + 1 :], "another provided")):
+    for position, prefix in enumerate(options.prefixes):
+        for others, what in ((known, "an existing"), (options.prefixes[position + 1 :], "another provided")):
             for other in others:
                 if prefix.startswith(other) or other.startswith(prefix):
                     one, two = (text.decode("utf-8", "replace") for text in (prefix, other))
@@ -101,12 +101,12 @@ def client_trackinginfo(context: ServerContext, _argv: Argv) -> Reply:
     options = context.client.tracking
     if options is None:
         return {b"flags": SetReply([b"off"]), b"redirect": -1, b"prefixes": []}
-    said = {
+    flags = {
         b"on": True, b"bcast": options.broadcast, b"optin": options.opt_in, b"caching-yes": options.caching is True,
         b"optout": options.opt_out, b"caching-no": options.caching is False, b"noloop": options.no_loop,
         b"broken_redirect": bool(options.redirect) and context.node.clients.get(options.redirect) is None,
     }  # fmt: skip
     return {
-        b"flags": SetReply([name for name, holds in said.items() if holds]), b"redirect": options.redirect,
+        b"flags": SetReply([name for name, holds in flags.items() if holds]), b"redirect": options.redirect,
         b"prefixes": options.prefixes,
     }  # fmt: skip

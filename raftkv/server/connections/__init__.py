@@ -1,9 +1,9 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
+from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.connection import Connection
-from raftkv.server.connections.door import Door
-from raftkv.server.connections.host import Feeder, Host
-from raftkv.server.connections.inlet import Inlet
+from raftkv.server.connections.host import ConnectionHost, SocketReader
+from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.routing import Routing
 
-__all__ = ["Connection", "Door", "Feeder", "Host", "Inlet", "Routing"]
+__all__ = ["BatchReader", "ClientListener", "Connection", "ConnectionHost", "Routing", "SocketReader"]

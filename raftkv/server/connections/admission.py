@@ -5,36 +5,36 @@ from __future__ import annotations
 import hmac
 from typing import Final
 
-from raftkv.access.rights import Rights
+from raftkv.access.permissions import Rights
 from raftkv.access.scripts import SCRIPTS
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import AuthError, CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES
 from raftkv.machine.sessions import SessionError
-from raftkv.server.access import signature
-from raftkv.server.clients import LINEARIZABLE, Client
+from raftkv.server.access import session_signature
+from raftkv.server.client_state import LINEARIZABLE, Client
 from raftkv.server.commands.memory_settings import is_shared
-from raftkv.server.connections.host import Host
+from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
 from raftkv.server.connections.sessions import RUN
 
-_WHILE_LISTENING: Final = frozenset(
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
 ) | {"PING", "QUIT", "RESET"}  # fmt: skip
-_ABOUT_THE_CLUSTER: Final = frozenset({
+_CLUSTER_WIDE_COMMANDS: Final = frozenset({
     "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE", "RAFT.TRANSFER", "RAFT.ALARM CLEAR",
 })  # fmt: skip
 
 
-def admit(node: Host, client: Client, command: Command, argv: Argv) -> None:
+def admit(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> None:
     """Raise a RaftKVError if the client may not run the command now."""
-    node.guard.check(client, command, argv)
+    node.access.check(client, command, argv)
     if client.rights is not None and command.full_name == RUN:
-        node.guard.check(client, lookup(argv[5:]), argv[5:])
+        node.access.check(client, lookup(argv[5:]), argv[5:])
         identity, signed = argv[2][: 2 * SESSION_ID_BYTES], argv[2][2 * SESSION_ID_BYTES :]
-        if not hmac.compare_digest(signed, signature(client, identity)):
+        if not hmac.compare_digest(signed, session_signature(client, identity)):
             raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
-    if client.only_listens and command.full_name not in _WHILE_LISTENING:
+    if client.in_subscribed_mode and command.full_name not in _ALLOWED_WHILE_SUBSCRIBED:
         raise CommandError(
             f"Can't execute '{command.full_name.lower()}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
             "allowed in this context"
@@ -48,7 +48,7 @@ def admit(node: Host, client: Client, command: Command, argv: Argv) -> None:
         raise refusal
 
 
-def passes(rights: Rights, argv: Argv) -> bool:
+def is_batchable(rights: Rights, argv: Argv) -> bool:
     """Return whether a data command is permitted and can be batched unchanged (a script cannot)."""
     try:
         return argv[0].upper() not in SCRIPTS and rights.refusal(lookup(argv), argv) is None
@@ -61,16 +61,16 @@ def ends_transaction(command: Command, argv: Argv) -> bool:
     return command.name in {"EXEC", ONCE} or (command.full_name == RUN and argv[5].upper() == b"EXEC")
 
 
-def needs_cluster(client: Client, command: Command, argv: Argv) -> bool:
+def needs_leader(client: Client, command: Command, argv: Argv) -> bool:
     """Return whether the command needs a leader anyway, so that waiting for the latest ACL costs no availability."""
     if not client.authenticated:
         return False
     if client.transaction is None:
         if command.full_name == "CONFIG SET":
             return any(is_shared(name.decode(errors="replace")) for name in argv[2::2])
-        return command.full_name in _ABOUT_THE_CLUSTER or _is_ordered(client, command)
+        return command.full_name in _CLUSTER_WIDE_COMMANDS or _is_ordered(client, command)
     queued = map(lookup, client.transaction)
-    return ends_transaction(command, argv) and any(_is_ordered(client, one) for one in (command, *queued))
+    return ends_transaction(command, argv) and any(_is_ordered(client, command) for command in (command, *queued))
 
 
 def _is_ordered(client: Client, command: Command) -> bool:

@@ -6,13 +6,13 @@ import select
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, ForwardedError, RaftKVError
-from raftkv.machine.batch import Run
+from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
-from raftkv.server.connections.turns import Turns
-from raftkv.server.waits import Answer, Wish
+from raftkv.server.blocking import BlockedRequest, EncodedReply
+from raftkv.server.connections.reply_sequencer import ReplySequencer
 
 
-def patience_ms(command: Command, argv: Argv) -> int | None:
+def blocking_timeout_ms(command: Command, argv: Argv) -> int | None:
     """Return the command's timeout, where 0 means forever.
 
     Return None if the command does not block, or if its arguments are invalid (its handler then reports the error).
@@ -26,20 +26,22 @@ def patience_ms(command: Command, argv: Argv) -> int | None:
         return None
 
 
-def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run: Run | None = None) -> None:
+def run_blocking(
+    connection: ReplySequencer, command: Command, argv: Argv, timeout_ms: int, run: SessionRequest | None = None
+) -> None:
     """Run a blocking command, and pause the connection until the command has been replied to."""
     client, node = connection.client, connection.node
     connection.pause()
-    client.waits_with = argv
+    client.blocked_command = argv
     had_hung_up = _has_hung_up(connection)
     client.seat.last_command = command.full_name
 
-    def done(answer: Answer | None, error: RaftKVError | None) -> bool:
+    def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:
             if client.closing or (client.blocked and _has_hung_up(connection)):
                 return False
-            client.blocked, client.waits_with = False, None
-            value = error if answer is None else _reply(answer[client.proto - 2])
+            client.blocked, client.blocked_command = False, None
+            value = error if reply is None else _reply(reply[client.proto - 2])
             # Time spent blocked does not count as execution time.
             connection.finish(command, argv, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
@@ -48,16 +50,16 @@ def wait(connection: Turns, command: Command, argv: Argv, patience_ms: int, run:
         connection.resume()
         return True
 
-    def waits() -> None:
-        if had_hung_up or connection.has_ended:  # the client may be gone, so it must not stay blocked
-            node.waiters.unblock(client.id, lambda _result, _error: None)
+    def on_blocked() -> None:
+        if had_hung_up or connection.is_half_closed:  # the client may be gone, so it must not stay blocked
+            node.blocked_clients.unblock(client.id, lambda _result, _error: None)
         else:
             client.blocked = True
 
-    node.waiters.wait(client.id, Wish(argv, client.db, patience_ms, done, waits, run))
+    node.blocked_clients.block(client.id, BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run))
 
 
-def _has_hung_up(connection: Turns) -> bool:
+def _has_hung_up(connection: ReplySequencer) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
     if connection.transport.is_closing():
         return True
@@ -66,9 +68,9 @@ def _has_hung_up(connection: Turns) -> bool:
     return bool(poll.poll(0))
 
 
-def _reply(answer: bytes) -> Reply:
+def _reply(reply: bytes) -> Reply:
     """Wrap an encoded reply. An error is decoded so that it is counted in the error statistics."""
-    if not answer.startswith(b"-"):
-        return Raw(answer)
-    code, _, message = answer[1:-2].decode(errors="replace").partition(" ")
+    if not reply.startswith(b"-"):
+        return Raw(reply)
+    code, _, message = reply[1:-2].decode(errors="replace").partition(" ")
     return ForwardedError(code, message, definite=True)

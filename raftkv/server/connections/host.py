@@ -5,33 +5,33 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-from raftkv.fast import Seat
+from raftkv.fast import ClientSocket
 from raftkv.fast.plain import Lane
-from raftkv.server.clients import Consistency, Lone, Singles, Ticket
+from raftkv.server.client_state import Consistency, PendingRequest, UnpipelinedBatch, UnpipelinedConnection
 from raftkv.server.connections.routing import Routing
 from raftkv.server.context import Node
 from raftkv.server.reads import Readers
 from raftkv.server.telemetry import Logger
 
 
-class Writes(Protocol):
+class WritePath(Protocol):
     """The destination of a connection's writes."""
 
-    def submit(self, ticket: Ticket) -> None:
+    def submit(self, request: PendingRequest) -> None:
         """Execute the request's commands, locally or on the leader."""
         ...
 
 
-class Reads(Protocol):
+class ReadPath(Protocol):
     """The destination of a connection's reads."""
 
     consistency: Consistency
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
         ...
 
-    def add_singles(self, singles: Singles) -> None:
+    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
         """Queue a batch of unpipelined commands that share one :meth:`lane`."""
         ...
 
@@ -40,31 +40,31 @@ class Reads(Protocol):
         ...
 
 
-class Fed(Lone, Protocol):
+class ReadableConnection(UnpipelinedConnection, Protocol):
     """The interface that a :class:`SocketReader` needs from a connection."""
 
     transport: asyncio.Transport
     reading: bool
     """Whether the connection currently accepts input."""
-    reader: Reads
+    reader: ReadPath
 
     def data_received(self, data: bytes) -> None:
         """Handle any input other than a single command that can be batched immediately."""
         ...
 
 
-class Feeder(Protocol):
-    """Reads from client sockets (see :class:`raftkv.server.connections.inlet.Inlet`)."""
+class SocketReader(Protocol):
+    """Reads from client sockets (see :class:`raftkv.server.connections.batch_reader.BatchReader`)."""
 
-    def add(self, connection: Fed) -> None:
+    def add(self, connection: ReadableConnection) -> None:
         """Take over reading from the connection's transport, which must already have started reading."""
         ...
 
-    def remove(self, seat: Seat) -> None:
+    def remove(self, seat: ClientSocket) -> None:
         """Stop reading a socket, because the connection is closing or its transport takes over again."""
         ...
 
-    def watch(self, socket: int, wanted: bool) -> None:
+    def set_reading(self, socket: int, enabled: bool) -> None:
         """Resume or pause reading a socket."""
         ...
 
@@ -73,7 +73,7 @@ class Feeder(Protocol):
         ...
 
 
-class Host(Node, Protocol):
+class ConnectionHost(Node, Protocol):
     """The node as a connection sees it: the interface of server commands, plus routing and the read paths."""
 
     log: Logger
@@ -82,4 +82,4 @@ class Host(Node, Protocol):
     clients_max: int
     routing: Routing
     readers: Readers
-    inlet: Feeder
+    batch_reader: SocketReader

@@ -1,4 +1,4 @@
-"""RAFT.ONCE: an EXEC with an idempotency key (see :mod:`raftkv.machine.receipts`).
+"""RAFT.ONCE: an EXEC with an idempotency key (see :mod:`raftkv.machine.idempotency`).
 
 Its commands were queued after MULTI, so each has already passed the admission check.
 """
@@ -9,16 +9,16 @@ from typing import Final
 
 from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
-from raftkv.machine.receipts import once
+from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import GroupTicket
+from raftkv.server.client_state import PendingGroup
 from raftkv.server.commands.connection import leave_transaction
-from raftkv.server.connections.turns import PENDING, Turns
+from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
 
 ONCE: Final = "RAFT.ONCE"
 
 
-def exec_once(connection: Turns, argv: Argv) -> Reply:
+def exec_once(connection: ReplySequencer, argv: Argv) -> Reply:
     """RAFT.ONCE name fingerprint."""
     client, node = connection.client, connection.node
     queue, failed, watches = client.transaction, client.transaction_failed, bool(client.watches)
@@ -31,19 +31,21 @@ def exec_once(connection: Turns, argv: Argv) -> Reply:
         raise CommandError("an idempotency key needs consensus, and this database is eventual")
     if watches or client.tracking is not None:
         raise CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
-    if any(one.scope != "data" or one.group == "scripting" for one in map(lookup, queue)):
+    if any(command.scope != "data" or command.group == "scripting" for command in map(lookup, queue)):
         raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
     for queued in queue:  # rights may have changed since
-        node.guard.check(client, lookup(queued), queued)
+        node.access.check(client, lookup(queued), queued)
 
-    def told(result: Reply) -> Reply:
+    def show_to_monitors(result: Reply) -> Reply:
         if node.account.monitors.clients:
-            node.account.monitors.tell(client, queue)
+            node.account.monitors.broadcast(client, queue)
         return result
 
-    group = once(
+    group = idempotent_group(
         client.user.encode(errors="surrogateescape"), argv[1], argv[2], queue, database=client.db, proto=client.proto,
-        window_ms=node.settings.idempotency_window_s * 1000, room=node.settings.idempotency_max_bytes,
+        window_ms=node.settings.idempotency_window_s * 1000, capacity=node.settings.idempotency_max_bytes,
     )  # fmt: skip
-    connection.writer.submit(GroupTicket(group, queue, client.proto, connection.later(lookup(argv), argv, told)))
+    connection.writer.submit(
+        PendingGroup(group, queue, client.proto, connection.defer_reply(lookup(argv), argv, show_to_monitors))
+    )
     return PENDING

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
-from raftkv.clock import Clock
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
@@ -13,8 +12,9 @@ from raftkv.errors import RaftKVError
 from raftkv.fast.plain import READ, WRITE
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
-from raftkv.server.clients import LINEARIZABLE, Consistency
+from raftkv.server.client_state import LINEARIZABLE, Consistency
 from raftkv.store.slots import key_slot
+from raftkv.util.clock import Clock
 
 
 class MovedError(RaftKVError):
@@ -44,19 +44,19 @@ class Routing:
         self._paused_writes_only = False
         self._paused: list[Callable[[], None]] = []
         plain = {
-            name: one
-            for name, one in TABLE.items()
-            if one.scope == "data"
-            and not one.subcommands
-            and one.blocking is None
-            and name in (one.name.encode(), one.name.lower().encode())
+            name: command
+            for name, command in TABLE.items()
+            if command.scope == "data"
+            and not command.subcommands
+            and command.blocking is None
+            and name in (command.name.encode(), command.name.lower().encode())
         }
         self._data_names = frozenset(plain)
-        self._read_names = frozenset(name for name, one in plain.items() if not one.write)
-        self.kinds = {name: WRITE if one.write else READ for name, one in plain.items()}
-        self.detour = False
+        self._read_names = frozenset(name for name, command in plain.items() if not command.write)
+        self.kinds = {name: WRITE if command.write else READ for name, command in plain.items()}
+        self.slow_path_only = False
         """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
-        self.decide()
+        self.refresh()
 
     def classify(self, names: AbstractSet[bytes]) -> int:
         """Return READ if all commands are reads, WRITE if all are data commands, or 0 if each needs its own check."""
@@ -65,11 +65,11 @@ class Routing:
         return WRITE if names <= self._data_names else 0
 
     # ------------------------------------------------------------ redirection
-    def decide(self, settings: Settings | None = None) -> None:
+    def refresh(self, settings: Settings | None = None) -> None:
         """Recompute :attr:`slow_path_only` after a change of leader, alarms or ``settings``."""
         self._settings = settings or self._settings
         redirects = self._settings.redirect == "moved" and not self._raft.is_leader
-        self.detour = redirects or bool(self._paused_until) or self._machine.refusal is not None
+        self.slow_path_only = redirects or bool(self._paused_until) or self._machine.refusal is not None
 
     def refusal(self, *commands: Command) -> RaftKVError | None:
         """Return an error if any of the commands may use more space while a member is out of space."""
@@ -100,9 +100,9 @@ class Routing:
         self._paused_until = until
         self._paused_writes_only = writes_only
         self.release_paused(self._clock.monotonic())
-        self.decide()
+        self.refresh()
 
-    def holds(self, command: Command, resume: Callable[[], None]) -> bool:
+    def defer_if_paused(self, command: Command, resume: Callable[[], None]) -> bool:
         """Return whether ``command`` is paused. If so, ``resume`` is called when the pause ends."""
         if not self._paused_until or command.full_name.startswith("CLIENT"):
             return False
@@ -117,7 +117,7 @@ class Routing:
             return
         if self._paused_until or self._paused:
             self._paused_until = 0.0
-            self.decide()
+            self.refresh()
             paused, self._paused = self._paused, []
             for resume in paused:
                 resume()

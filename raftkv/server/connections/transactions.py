@@ -10,22 +10,22 @@ from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.machine.batch import TXN, WATCH, Group, Run, Watched
+from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
-from raftkv.server.clients import CHANNEL, SHARD, GroupTicket, Ticket
+from raftkv.server.client_state import CHANNEL, SHARD, PendingGroup, PendingRequest
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
-from raftkv.server.connections.turns import PENDING, Turns, note_reads
+from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, track_reads
 from raftkv.server.context import ServerContext
 from raftkv.versions import V4
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
 
-def watch(connection: Turns, argv: Argv) -> Reply:
+def watch(connection: ReplySequencer, argv: Argv) -> Reply:
     """Register the keys through the log; they are watched from that entry on."""
     client = connection.client
     if client.transaction is not None:
@@ -39,12 +39,12 @@ def watch(connection: Turns, argv: Argv) -> Reply:
         return OK
 
     group = Group(WATCH, database, 1, encode_command(keys))
-    done = connection.later(lookup(argv), argv, registered)
-    connection.writer.submit(GroupTicket(group, [keys], client.proto, done))
+    done = connection.defer_reply(lookup(argv), argv, registered)
+    connection.writer.submit(PendingGroup(group, [keys], client.proto, done))
     return PENDING
 
 
-class _Reads(Ticket):
+class _ReadOnlyTransaction(PendingRequest):
     """A read-only transaction, whose replies are passed to a callback."""
 
     __slots__ = ("_done",)
@@ -53,77 +53,80 @@ class _Reads(Ticket):
         super().__init__(commands, None, database)
         self._done = done
 
-    def answer(self, replies: Any) -> None:
+    def complete(self, replies: Any) -> None:
         self._done(replies, None)
 
     def fail(self, error: RaftKVError) -> None:
         self._done(None, error)
 
 
-def exec_(connection: Turns, argv: Argv, run: Run | None = None) -> Reply:
+def exec_(connection: ReplySequencer, argv: Argv, run: SessionRequest | None = None) -> Reply:
     """Run the queued commands as one log entry, or as one read if none of them writes."""
     client = connection.client
     if client.transaction is None:
         return check_exec(connection.context, argv)
     queue, failed = client.transaction, client.transaction_failed
-    watches = tuple(Watched(database, key, index) for (database, key), index in client.watches.items())
+    watches = tuple(WatchedKey(database, key, index) for (database, key), index in client.watches.items())
     leave_transaction(client)
     if failed:
         raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
     if not queue and not watches:
         return []
-    commands = [lookup(one) for one in queue]
-    guard = connection.node.guard
+    commands = [lookup(item) for item in queue]
+    guard = connection.node.access
     if client.rights is not None:  # they may have changed since the commands were queued
-        for command, one in zip(commands, queue, strict=True):
-            guard.check(client, command, one)
+        for command, item in zip(commands, queue, strict=True):
+            guard.check(client, command, item)
     refusal = connection.node.routing.refusal(*commands)
-    if refusal is not None and not is_answered(connection, run):
+    if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
-    if _mixes(connection, queue, commands):
+    if _spans_eventual_database(connection, queue, commands):
         raise CommandError(
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
     publishes = run is None and _publishes_in_the_log(connection, commands)
     replicated = [
-        one.scope == "data" or one.name == "SELECT" or (publishes and one.name in _PUBLISHES) for one in commands
+        command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
+        for command in commands
     ]
-    data = [guard.limited(client, one) for one, is_data in zip(queue, replicated, strict=True) if is_data]
+    data = [guard.attach_rights(client, item) for item, is_data in zip(queue, replicated, strict=True) if is_data]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
 
     caching = client.tracking
-    kept = caching is not None and caching.wants()
+    tracked = caching is not None and caching.should_track_next()
 
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
-            connection.node.account.monitors.answered(client, queue)
+            connection.node.account.monitors.finished(client, queue)
         if result is not NIL_ARRAY:
-            connection.node.account.transaction(client.db, data)
-        if kept:
-            note_reads(connection, data, here=reads_only)
+            connection.node.account.record_transaction(client.db, data)
+        if tracked:
+            track_reads(connection, data, local=reads_only)
         if result is NIL_ARRAY or run is not None:
             return result if run is None else run_reply(connection, result)
         return _merge(connection, queue, commands, replicated, iter(result))
 
     if connection.node.account.monitors.clients:
         connection.node.account.monitors.submitted(client, queue)
-    done = connection.later(lookup([b"EXEC"]), argv, merge)
-    reads_only = not (watches or run or publishes or any(one.write or one.name == "SELECT" for one in commands))
+    done = connection.defer_reply(lookup([b"EXEC"]), argv, merge)
+    reads_only = not (
+        watches or run or publishes or any(command.write or command.name == "SELECT" for command in commands)
+    )
     if reads_only:
-        connection.reader.add(_Reads(data, client.db, done))
+        connection.reader.add(_ReadOnlyTransaction(data, client.db, done))
     else:
         group = Group(TXN, client.db, len(data), encode_commands(data), watches, run)
-        connection.writer.submit(GroupTicket(group, data, client.proto, done))
+        connection.writer.submit(PendingGroup(group, data, client.proto, done))
     return PENDING
 
 
-def _publishes_in_the_log(connection: Turns, commands: list[Command]) -> bool:
+def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -> bool:
     """Whether the transaction has messages that every node delivers as it applies them, and so in commit order.
 
     Subscriptions change after the entry, so a transaction that changes its own keeps its messages with them.
     """
-    names = {one.name for one in commands}
+    names = {command.name for command in commands}
     return (
         not names.isdisjoint(_PUBLISHES)
         and not any(name.endswith("SUBSCRIBE") for name in names)
@@ -132,17 +135,21 @@ def _publishes_in_the_log(connection: Turns, commands: list[Command]) -> bool:
     )
 
 
-def _mixes(connection: Turns, queue: list[Argv], commands: list[Command]) -> bool:
+def _spans_eventual_database(connection: ReplySequencer, queue: list[Argv], commands: list[Command]) -> bool:
     """Return whether a transaction spans an eventual database and another database, which cannot be atomic."""
     eventual = connection.node.eventual
     selected = [argv[1] for argv, command in zip(queue, commands, strict=True) if command.name == "SELECT"]
     if eventual is None or not selected:
         return False
-    return connection.client.db in eventual or any(one.isdigit() and int(one) in eventual for one in selected)
+    return connection.client.db in eventual or any(item.isdigit() and int(item) in eventual for item in selected)
 
 
 def _merge(
-    connection: Turns, queue: list[Argv], commands: list[Command], replicated: list[bool], results: Iterator[Reply]
+    connection: ReplySequencer,
+    queue: list[Argv],
+    commands: list[Command],
+    replicated: list[bool],
+    results: Iterator[Reply],
 ) -> Reply:
     """Return the replies in queue order, running the server commands (which are not replicated) now."""
     replies: list[Reply] = []
@@ -155,14 +162,16 @@ def _merge(
                 connection.client.published_index = ReplyParser().feed(encode(reply, 2))[0]
                 reply = connection.node.pubsub.receivers(_PUBLISHES[command.name], argv[1])
         else:
-            reply = _run_here(connection, command, argv)
+            reply = _run_locally(connection, command, argv)
         replies.append(reply)
     return replies
 
 
-def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
+def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Reply:
     try:
-        connection.node.guard.check(connection.client, command, argv)  # permissions may have changed during replication
+        connection.node.access.check(
+            connection.client, command, argv
+        )  # permissions may have changed during replication
         reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error
@@ -177,11 +186,11 @@ def _run_here(connection: Turns, command: Command, argv: Argv) -> Reply:
 
 
 # ---------------------------------------------------------------- sessions
-def is_answered(connection: Turns, run: Run | None) -> bool:
+def is_completed_retry(connection: ReplySequencer, run: SessionRequest | None) -> bool:
     """Return whether this is a retry of a completed request, which only fetches the cached reply and uses no space."""
-    return run is not None and connection.node.machine.sessions.has_answered(run)
+    return run is not None and connection.node.machine.sessions.has_reply(run)
 
 
-def run_reply(connection: Turns, result: Any) -> Reply:
+def run_reply(connection: ReplySequencer, result: Any) -> Reply:
     """Return a session request's reply. The leader has both RESP2 and RESP3 forms; a follower only the one needed."""
     return Raw(result[connection.client.proto - 2]) if isinstance(result, tuple) else result

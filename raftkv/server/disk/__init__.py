@@ -2,31 +2,31 @@
 
 from raftkv.server.disk.archiver import Archiver, ArchiveState, make_archiver
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups
-from raftkv.server.disk.care import DiskCare
-from raftkv.server.disk.failure import ANSWER_S, EXIT_DISK, end_soon, is_disk_error
+from raftkv.server.disk.failure import EXIT_DISK, REPLY_GRACE_S, is_disk_error, schedule_exit
 from raftkv.server.disk.integrity import Integrity
-from raftkv.server.disk.opening import Disk, open_disk
-from raftkv.server.disk.replay import Replay
-from raftkv.server.disk.saves import Saves
+from raftkv.server.disk.monitor import DiskMonitor
+from raftkv.server.disk.replay import ReplayTracker
+from raftkv.server.disk.saves import SaveTracker
 from raftkv.server.disk.space import alarm_group
-from raftkv.server.disk.state import DiskState
+from raftkv.server.disk.startup import RecoveredDisk, open_disk
+from raftkv.server.disk.state import DiskStatus
 
 __all__ = [
-    "ANSWER_S",
     "EXIT_DISK",
     "PIECE_BYTES_MAX",
+    "REPLY_GRACE_S",
     "ArchiveState",
     "Archiver",
     "Backups",
-    "Disk",
-    "DiskCare",
-    "DiskState",
+    "DiskMonitor",
+    "DiskStatus",
     "Integrity",
-    "Replay",
-    "Saves",
+    "RecoveredDisk",
+    "ReplayTracker",
+    "SaveTracker",
     "alarm_group",
-    "end_soon",
     "is_disk_error",
     "make_archiver",
     "open_disk",
+    "schedule_exit",
 ]

@@ -18,20 +18,20 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from persistence.archive import ArchiveWriter, Place
-from persistence.backup import Origin
-from persistence.directory import explain
-from persistence.entries import Archived
+from persistence.archive import ArchiveWriter, LogPosition
+from persistence.backup import BackupHeader
+from persistence.directory import to_directory_error
+from persistence.entries import ArchivedEntry
 from persistence.errors import PersistenceError
 from persistence.files import Files
 from raftkv import __version__
-from raftkv.clock import Clock
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import stamp_of
+from raftkv.machine.batch import timestamp_of
 from raftkv.machine.summary import StateSummary
 from raftkv.replicator import OpenSnapshot, Report
+from raftkv.util.clock import Clock
 
 SLICE_BYTES: Final = 4 * 1024 * 1024
 """The size of one slice handed to the thread. The next slice waits until this one is compressed."""
@@ -55,7 +55,7 @@ class Log(Protocol):
     def term_at(self, index: int) -> int | None: ...
 
 
-class Source(Protocol):
+class ArchiveSource(Protocol):
     """The replica whose log and snapshots are archived."""
 
     @property
@@ -67,7 +67,7 @@ class Source(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class ArchiverOptions:
     """The values of the ``archive_*`` settings."""
 
     directory: str
@@ -76,18 +76,18 @@ class Options:
     base_s: float
 
 
-NOWHERE: Final = Place(0, 0)
+START_POSITION: Final = LogPosition(0, 0)
 
 
 @dataclass(frozen=True, slots=True)
-class _View:
+class _WriterView:
     """A copy of the archive writer's position that the event loop can read safely."""
 
     run: int = 0
-    archived: Place = NOWHERE
-    added: Place = NOWHERE
+    archived: LogPosition = START_POSITION
+    added: LogPosition = START_POSITION
     stamp_ms: int = 0
-    open_bytes: int = 0
+    buffered_bytes: int = 0
     base_index: int = 0
     base_taken_ms: int = 0
     unusable: str = ""
@@ -119,7 +119,7 @@ class Archiver:
     """Archives a node's log in the background. The node calls :meth:`step` a few times per second."""
 
     def __init__(
-        self, source: Source, options: Options, *, cluster_id: str, node_id: str, clock: Clock, report: Report,
+        self, source: ArchiveSource, options: ArchiverOptions, *, cluster_id: str, node_id: str, clock: Clock, report: Report,
         call_soon_threadsafe: Callable[[Callable[[], None]], object], files: Files | None = None,
     ) -> None:  # fmt: skip
         self._source = source
@@ -131,11 +131,11 @@ class Archiver:
         self._files = files
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._writer: ArchiveWriter | None = None  # owned by the thread while a job runs
-        self._view: _View | None = None
-        self._busy = self._stopping = self._asked = False
+        self._view: _WriterView | None = None
+        self._busy = self._stopping = self._snapshot_requested = False
         self._retry_at = 0.0
         self._retry_s = RETRY_S
-        self._held = 0
+        self._retain_from = 0
         """The first entry to retain for a base backup that is being written, or 0."""
         self._newest = 0
         """The highest index that this process has seen archived. Reset to 0 once the gap after it is reported."""
@@ -147,8 +147,8 @@ class Archiver:
     # ------------------------------------------------------------ log retention
     def first_needed(self) -> int:
         """Return the first index that the log must retain for the archive, or 1 while that is unknown."""
-        if self._held:
-            return self._held
+        if self._retain_from:
+            return self._retain_from
         return max(1, self._view.archived.index) if self._view is not None else 1
 
     # ------------------------------------------------------------ steps, on the loop
@@ -169,16 +169,16 @@ class Archiver:
         view = self._view
         if view is None or self._writer is None:
             self._submit(self._open)
-        elif gap := self._gap(view):
+        elif gap := self._gap_reason(view):
             self._begin_run(gap)
         elif (base := self._due_base(view)) is not None:
             self._submit(lambda: self._add_base(base))
-        elif view.open_bytes and now - (self.state.behind_since or 0.0) >= self._options.file_s:
+        elif view.buffered_bytes and now - (self.state.behind_since or 0.0) >= self._options.file_s:
             self._submit(self._flush)
         elif entries := self._collect(view):
             self._submit(lambda: self._add(entries))
 
-    def _gap(self, view: _View) -> str:
+    def _gap_reason(self, view: _WriterView) -> str:
         """Return why the current run cannot continue, or empty if it can."""
         at, log = view.added, self._source.log
         if not view.run and self._newest:
@@ -194,40 +194,40 @@ class Archiver:
             return f"entries {at.index + 1} to {log.first_index - 1} left the log before they were archived"
         return f"entry {at.index} has term {term}, but was archived with term {at.term}: the histories diverge"
 
-    def _collect(self, view: _View) -> list[Archived]:
-        found: list[Archived] = []
+    def _collect(self, view: _WriterView) -> list[ArchivedEntry]:
+        found: list[ArchivedEntry] = []
         size, stamp_ms, low = 0, view.stamp_ms, view.added.index + 1
         count = SLICE_ENTRIES
         while size < SLICE_BYTES and low <= self._source.applied:
             read = self._source.log.entries(low, min(count, self._source.applied + 1 - low))
             for payload, index, term in read:
                 if payload[0] == REGULAR:
-                    stamp_ms = max(stamp_ms, stamp_of(payload))
-                found.append(Archived(index, term, stamp_ms, payload))
+                    stamp_ms = max(stamp_ms, timestamp_of(payload))
+                found.append(ArchivedEntry(index, term, stamp_ms, payload))
                 size += len(payload)
             low += len(read)
             if size > SLICE_BYTES // SLICE_ENTRIES * len(found):
                 count = 1
         return found
 
-    def _begin_run(self, why: str) -> None:
+    def _begin_run(self, reason: str) -> None:
         snapshot, log = self._source.open_snapshot(), self._source.log
         fits = log.first_index <= 1 if snapshot is None else log.term_at(snapshot.index) == snapshot.term
         if not fits:
             if snapshot is not None:
                 snapshot.file.close()
-            self._ask_for_snapshot()
+            self._request_snapshot()
             return
-        view = self._view or _View()
+        view = self._view or _WriterView()
         if archived := max(self._newest, view.archived.index):
             self.state.gaps += 1
             self._report.error("ARCHIVE GAP: points between its runs cannot be restored", directory=self._options.directory,
-                               run=view.run, archived=archived, reason=why)  # fmt: skip
+                               run=view.run, archived=archived, reason=reason)  # fmt: skip
             self._newest = 0
-        self._held = 1 if snapshot is None else snapshot.index + 1
+        self._retain_from = 1 if snapshot is None else snapshot.index + 1
         self._submit(lambda: self._begin(snapshot))
 
-    def _due_base(self, view: _View) -> OpenSnapshot | None:
+    def _due_base(self, view: _WriterView) -> OpenSnapshot | None:
         """Return the snapshot to archive as a base backup if one is due. The first base waits for a regular
         snapshot.
         """
@@ -243,16 +243,16 @@ class Archiver:
             if snapshot.index > view.added.index:
                 return None  # archive the entries up to it first
         if view.base_taken_ms or snapshot is not None:
-            self._ask_for_snapshot()
+            self._request_snapshot()
         return None
 
-    def _ask_for_snapshot(self) -> None:
-        if not self._asked:
-            self._asked = True
+    def _request_snapshot(self) -> None:
+        if not self._snapshot_requested:
+            self._snapshot_requested = True
             self._source.take_snapshot(self._snapshot_taken)
 
     def _snapshot_taken(self, _index: int, error: RaftKVError | None) -> None:
-        self._asked = False
+        self._snapshot_requested = False
         if error is not None:
             self._failed(error)
 
@@ -270,10 +270,10 @@ class Archiver:
         finally:
             snapshot.file.close()
 
-    def _add(self, entries: list[Archived]) -> None:
+    def _add(self, entries: list[ArchivedEntry]) -> None:
         assert self._writer is not None
         self._writer.add(entries)
-        if self._writer.open_bytes >= self._options.file_bytes:
+        if self._writer.buffered_bytes >= self._options.file_bytes:
             self._flush()
 
     def _flush(self) -> None:
@@ -290,8 +290,8 @@ class Archiver:
         finally:
             snapshot.file.close()
 
-    def _origin(self, snapshot: OpenSnapshot) -> Origin:
-        return Origin(
+    def _origin(self, snapshot: OpenSnapshot) -> BackupHeader:
+        return BackupHeader(
             self._cluster_id, self._node_id, snapshot.index, snapshot.term, snapshot.size_bytes, self._clock.wall_ms(),
             f"raftkv {__version__}",
         )  # fmt: skip
@@ -316,7 +316,7 @@ class Archiver:
             except RuntimeError:
                 return  # the event loop is closed
 
-    def _done(self, error: Exception | None, view: _View | None) -> None:
+    def _done(self, error: Exception | None, view: _WriterView | None) -> None:
         self._busy = False
         if self._stopped is not None:
             self._stopped.set()
@@ -324,7 +324,7 @@ class Archiver:
             self._failed(error)
             return
         assert view is not None
-        self._view, self._held = view, 0
+        self._view, self._retain_from = view, 0
         self._newest = max(self._newest, view.archived.index)
         state = self.state
         caught_up = view.archived.index >= self._source.applied
@@ -332,12 +332,12 @@ class Archiver:
         if wrote:
             state.behind_since = None if caught_up else self._clock.monotonic()
         if wrote or caught_up:
-            self._works()
+            self._clear_error()
         state.run, state.index, state.base_index = view.run, view.archived.index, view.base_index
         if view.added.index < self._source.applied:
             self.step()
 
-    def _works(self) -> None:
+    def _clear_error(self) -> None:
         """Clear the error state after a successful write, or when there is nothing to write."""
         if self.state.error:
             self._report.info("archive works again", directory=self._options.directory)
@@ -346,7 +346,7 @@ class Archiver:
 
     def _failed(self, error: Exception) -> None:
         if isinstance(error, OSError):
-            error = explain(error, self._options.directory, "archive")
+            error = to_directory_error(error, self._options.directory, "archive")
         text = str(error) if isinstance(error, PersistenceError | RaftKVError) else repr(error)
         state = self.state
         state.failures += 1
@@ -356,7 +356,7 @@ class Archiver:
         state.error = text
         self._retry_at = self._clock.monotonic() + self._retry_s
         self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
-        self._held = 0
+        self._retain_from = 0
 
     # ------------------------------------------------------------ shutdown
     async def stop(self) -> None:
@@ -390,18 +390,18 @@ def make_archiver(
     """Create the node's archiver and register its log retention hold. Return None if archiving is disabled."""
     if settings.archive_dir is None:
         return None
-    options = Options(
+    options = ArchiverOptions(
         str(settings.archive_dir), settings.archive_file_bytes, settings.archive_file_s, settings.archive_base_s
     )
     archiver = Archiver(
-        _Replica(raft), options, cluster_id=settings.cluster_id, node_id=settings.node_id, clock=clock, report=report,
+        _ReplicaSource(raft), options, cluster_id=settings.cluster_id, node_id=settings.node_id, clock=clock, report=report,
         call_soon_threadsafe=call_soon_threadsafe,
     )  # fmt: skip
     raft.replica.retention.hold("archive", archiver.first_needed, settings.archive_retain_bytes)
     return archiver
 
 
-class _Replica:
+class _ReplicaSource:
     """Adapts a RaftNode to :class:`ArchiveSource`."""
 
     def __init__(self, raft: RaftNode) -> None:
@@ -426,10 +426,10 @@ def _reader(snapshot: OpenSnapshot) -> Callable[[int, int], bytes]:
     return lambda offset, length: snapshot.file.pread(length, offset)
 
 
-def _view_of(writer: ArchiveWriter | None) -> _View | None:
+def _view_of(writer: ArchiveWriter | None) -> _WriterView | None:
     if writer is None:
         return None
-    return _View(
-        writer.run, writer.archived, writer.added, writer.stamp_ms, writer.open_bytes, writer.base_index,
+    return _WriterView(
+        writer.run, writer.archived, writer.added, writer.timestamp_ms, writer.buffered_bytes, writer.base_index,
         writer.base_taken_ms, writer.unusable,
     )  # fmt: skip

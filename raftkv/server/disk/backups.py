@@ -16,16 +16,16 @@ from raftkv.replicator import OpenSnapshot
 
 HELD_MAX: Final = 8
 """The maximum number of concurrent backups."""
-HELD_S: Final = 60.0
+IDLE_TIMEOUT_S: Final = 60.0
 """The idle time after which a held snapshot is released."""
 PIECE_BYTES_MAX: Final = 1024 * 1024
 """The maximum size of one read."""
 
 
 @dataclass(slots=True)
-class _Held:
+class _HeldSnapshot:
     snapshot: OpenSnapshot
-    used: float
+    last_used: float
     readers: int = 0
     ended: bool = False
     eventual: OpenSnapshot | None = None
@@ -47,8 +47,8 @@ class Backups:
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
-        self._held: dict[int, _Held] = {}
-        self._last = 0
+        self._held: dict[int, _HeldSnapshot] = {}
+        self._last_id = 0
         self.writing = asyncio.Lock()
         """Held while a snapshot of eventual databases is written."""
 
@@ -57,18 +57,18 @@ class Backups:
 
     def hold(self, snapshot: OpenSnapshot, eventual: OpenSnapshot | None = None) -> int:
         """Hold a snapshot and return its backup id. At the limit, close the snapshot and raise BusyError."""
-        held = _Held(snapshot, self._monotonic(), eventual=eventual)
+        held = _HeldSnapshot(snapshot, self._monotonic(), eventual=eventual)
         if len(self._held) >= HELD_MAX:
             held.close()
             raise BusyError(f"{HELD_MAX} backups are being read from this node; wait until one is done")
-        self._last += 1
-        self._held[self._last] = held
-        return self._last
+        self._last_id += 1
+        self._held[self._last_id] = held
+        return self._last_id
 
-    async def read(self, number: int, offset: int, length: int) -> bytes:
+    async def read(self, backup_id: int, offset: int, length: int) -> bytes:
         """Read up to ``length`` bytes (at most PIECE_BYTES_MAX) on a worker thread."""
-        held = self._get(number)
-        held.used = self._monotonic()
+        held = self._get(backup_id)
+        held.last_used = self._monotonic()
         held.readers += 1
         try:
             return await asyncio.to_thread(held.pread, min(length, PIECE_BYTES_MAX), offset)
@@ -76,33 +76,35 @@ class Backups:
             raise CommandError(f"the snapshot cannot be read: {error.strerror or error}; ask another node") from error
         finally:
             held.readers -= 1
-            held.used = self._monotonic()
+            held.last_used = self._monotonic()
             self._close_if_done(held)
 
-    def end(self, number: int) -> None:
+    def end(self, backup_id: int) -> None:
         """Release a backup's snapshot."""
-        held = self._get(number)
-        del self._held[number]
+        held = self._get(backup_id)
+        del self._held[backup_id]
         held.ended = True
         self._close_if_done(held)
 
     def sweep(self) -> None:
         """Release the snapshots that have been idle for IDLE_TIMEOUT_S."""
-        oldest = self._monotonic() - HELD_S
-        for number in [number for number, held in self._held.items() if held.used < oldest and not held.readers]:
-            self.end(number)
+        oldest = self._monotonic() - IDLE_TIMEOUT_S
+        for backup_id in [
+            backup_id for backup_id, held in self._held.items() if held.last_used < oldest and not held.readers
+        ]:
+            self.end(backup_id)
 
-    def _get(self, number: int) -> _Held:
-        held = self._held.get(number)
+    def _get(self, backup_id: int) -> _HeldSnapshot:
+        held = self._held.get(backup_id)
         if held is None:
             raise CommandError(
-                f"no backup {number} is being read: it was ended, it was idle for {HELD_S:g} s, or the node "
+                f"no backup {backup_id} is being read: it was ended, it was idle for {IDLE_TIMEOUT_S:g} s, or the node "
                 "restarted; begin another one"
             )
         return held
 
     @staticmethod
-    def _close_if_done(held: _Held) -> None:
+    def _close_if_done(held: _HeldSnapshot) -> None:
         if (
             held.ended and not held.readers
         ):  # never close during a read: the descriptor could be reused for another file

@@ -19,9 +19,9 @@ EXIT_DISK: Final = 74
 """The exit code for a disk failure (EX_IOERR in sysexits.h). Restart the node once the disk works or has space."""
 DISK_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 """The errno values that indicate a disk problem, after which a later start may succeed."""
-ANSWER_S: Final = 0.3
+REPLY_GRACE_S: Final = 0.3
 """The time allowed for replying to waiting clients before exit: a few housekeeping cycles."""
-END_WITHIN_S: Final = 5.0
+EXIT_WITHIN_S: Final = 5.0
 """The deadline for a forced exit, because a hung disk can block a thread, and so a clean shutdown, forever."""
 
 
@@ -34,8 +34,8 @@ def is_disk_error(error: BaseException | None) -> bool:
     return False
 
 
-def end_soon(within_s: float = END_WITHIN_S, end: Callable[[int], object] = os._exit) -> None:
+def schedule_exit(within_s: float = EXIT_WITHIN_S, exit_process: Callable[[int], object] = os._exit) -> None:
     """Force the process to exit with :data:`EXIT_DISK` if it is still running after ``within_s`` seconds."""
-    timer = threading.Timer(within_s, end, (EXIT_DISK,))
+    timer = threading.Timer(within_s, exit_process, (EXIT_DISK,))
     timer.daemon = True
     timer.start()

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, TypeAlias
 
-from raftkv.consensus.fork import ForkedDigester
+from raftkv.consensus.repair.verification import Outcome, describe
 from raftkv.consensus.replica import Replica
-from raftkv.consensus.verification import Outcome, describe
+from raftkv.consensus.snapshots.fork import ForkedDigester
 from raftkv.errors import BadValue, BadValuesError, CommandError, NodeStoppedError
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
@@ -37,11 +37,13 @@ class Integrity:
         self._log = log
         self._bad: dict[Finder, list[BadValue]] = {"digest": [], "snapshot": []}
         self._digester = ForkedDigester(
-            lambda: full_digest(machine), lambda values: self._note("digest", values), self._on_digest_failure
+            lambda: full_digest(machine),
+            lambda values: self._record_bad_values("digest", values),
+            self._on_digest_failure,
         )
-        replica.verifier.enable(self._digester, machine.audit.interval, takes_part)
+        replica.verifier.enable(self._digester, machine.verifier.interval, takes_part)
         replica.verifier.on_outcome = self._on_outcome
-        machine.audit.on_mismatch = self._on_window_mismatch
+        machine.verifier.on_mismatch = self._on_window_mismatch
 
     # ------------------------------------------------------------ findings
     def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:
@@ -60,14 +62,14 @@ class Integrity:
         """Update the bad values after a snapshot was written or failed (size 0)."""
         error = self._replica.snapshots.error
         if size_bytes:
-            self._note("snapshot", [])
+            self._record_bad_values("snapshot", [])
         elif isinstance(error, BadValuesError):
-            self._note("snapshot", error.values)
+            self._record_bad_values("snapshot", error.values)
 
-    def _note(self, finder: Finder, values: list[BadValue]) -> None:
-        for one in values:
-            if one not in self._bad[finder]:
-                self._log.error(f"a value cannot be put into a {finder}; delete its key", value=str(one))
+    def _record_bad_values(self, finder: Finder, values: list[BadValue]) -> None:
+        for value in values:
+            if value not in self._bad[finder]:
+                self._log.error(f"a value cannot be put into a {finder}; delete its key", value=str(value))
         self._bad[finder] = values
 
     # ------------------------------------------------------------ status
@@ -75,8 +77,12 @@ class Integrity:
     def bad_values(self) -> list[str]:
         """The keys that were found bad and still exist, each with its database and the error."""
         databases = self._machine.keyspace.databases
-        found = {(one.database, one.key): one for values in self._bad.values() for one in values}
-        return [str(one) for one in found.values() if one.is_cut or databases[one.database].raw(one.key) is not None]
+        found = {(value.database, value.key): value for values in self._bad.values() for value in values}
+        return [
+            str(value)
+            for value in found.values()
+            if value.is_cut or databases[value.database].raw(value.key) is not None
+        ]
 
     @property
     def unresolved(self) -> str:
@@ -114,8 +120,8 @@ class Integrity:
         core = self._replica.core
         if core.halted:
             raise NodeStoppedError(core.halted)
-        if source not in core.others:
-            others = ", ".join(core.others) or "there is none"
+        if source not in core.other_members:
+            others = ", ".join(core.other_members) or "there is none"
             raise CommandError(f"the source must be another member ({others}); nothing was done")
         if not self._takes_part(source):
             raise CommandError(f"{source} is not connected or runs an older release; nothing was done")

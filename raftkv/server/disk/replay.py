@@ -8,7 +8,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.server.telemetry import Logger, Progress
 
 
-class Replay:
+class ReplayTracker:
     """Tracks log replay at startup, which is complete once a read barrier succeeds."""
 
     def __init__(self, recovery: Progress, raft: RaftNode, machine: StateMachine, log: Logger) -> None:
@@ -17,7 +17,7 @@ class Replay:
         self._machine = machine
         self._log = log
         self._start = raft.replica.snapshots.index
-        self._asked = False
+        self._barrier_pending = False
         self.caught_up = False
         """Whether all entries committed before startup are applied. Recovery ends sooner if the node cannot serve."""
 
@@ -26,22 +26,22 @@ class Replay:
         recovery, core = self._recovery, self._raft.replica.core
         if self.caught_up:
             return
-        if not recovery.over:
-            recovery.at(core.applied - self._start, core.committed - self._start)
+        if not recovery.finished:
+            recovery.update(core.applied - self._start, core.committed - self._start)
         if self._raft.refusal() is not None:
-            if not recovery.over:
+            if not recovery.finished:
                 recovery.end()  # not a member, or halted: there is nothing to catch up with
-        elif not self._asked:
-            self._asked = True
-            self._raft.read_barrier(self._answered)
+        elif not self._barrier_pending:
+            self._barrier_pending = True
+            self._raft.read_barrier(self._on_barrier)
 
-    def _answered(self, _now_ms: int, error: RaftKVError | None) -> None:
-        self._asked = False
+    def _on_barrier(self, _now_ms: int, error: RaftKVError | None) -> None:
+        self._barrier_pending = False
         self.caught_up = error is None
-        if error is None and not self._recovery.over:
+        if error is None and not self._recovery.finished:
             self._recovery.end()
             seconds = {f"{phase}_s": round(taken, 3) for phase, taken in self._recovery.seconds.items()}
             self._log.info(
                 "recovered", snapshot=self._start, applied=self._raft.replica.core.applied,
-                keys=sum(one.size for one in self._machine.keyspace.databases), **seconds,
+                keys=sum(database.size for database in self._machine.keyspace.databases), **seconds,
             )  # fmt: skip

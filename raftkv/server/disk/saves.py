@@ -10,22 +10,22 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from raftkv.clock import Clock
 from raftkv.errors import CommandError, NodeStoppedError, RaftKVError
 from raftkv.replicator import Compacted, Replicator
+from raftkv.util.clock import Clock
 
 T = TypeVar("T")
 
 IN_PROGRESS: Final = "Background save already in progress"
 
 
-class Saves:
+class SaveTracker:
     """Runs the snapshots that commands request, and tracks all snapshots since the node started."""
 
-    def __init__(self, replicator: Replicator, clock: Clock, begun_s: int) -> None:
+    def __init__(self, replicator: Replicator, clock: Clock, started_s: int) -> None:
         self._replicator = replicator
         self._clock = clock
-        self.begun_s = begun_s
+        self.started_s = started_s
         """The node's start time in Unix seconds, stored because the clock may be adjusted later."""
         self.last_s = 0
         """The Unix time at which the last snapshot was written or received, or 0 if none since startup."""
@@ -44,7 +44,7 @@ class Saves:
         """The size of the log just after the last snapshot, or at startup."""
 
     @property
-    def under_way(self) -> str:
+    def in_progress(self) -> str:
         """The kind of snapshot being written: ``save`` (including automatic ones), ``rewrite`` or empty."""
         return self.running or ("save" if self._replicator.status().saving_s >= 0 else "")
 
@@ -69,7 +69,7 @@ class Saves:
     ) -> None:
         if halted := self._replicator.status().halted:
             raise NodeStoppedError(halted)
-        if self.under_way:
+        if self.in_progress:
             raise CommandError(IN_PROGRESS)
         self.running = kind
 
@@ -86,14 +86,14 @@ class Saves:
     # ------------------------------------------------------------ background events
     def step(self) -> None:
         """Start a scheduled snapshot once the previous one has finished. Called periodically."""
-        if self.scheduled and not self.under_way:
+        if self.scheduled and not self.in_progress:
             kind, self.scheduled = self.scheduled, ""
             with suppress(NodeStoppedError):
-                self.begin_snapshot(_forget, kind)
+                self.begin_snapshot(_ignore_result, kind)
         # The log shrinks only some time after the snapshot, once the compaction record is synced.
         self.base_bytes = min(self.base_bytes, self._replicator.disk().log_bytes)
 
-    def written(self, size_bytes: int, seconds: float) -> None:
+    def on_written(self, size_bytes: int, seconds: float) -> None:
         """Record that a snapshot, from any source, was written or failed (size 0)."""
         self.last_seconds = round(seconds)
         if not self.running:  # a command-initiated snapshot records its own outcome
@@ -103,7 +103,7 @@ class Saves:
         if size_bytes:
             self.base_bytes = self._replicator.disk().log_bytes
 
-    def received(self) -> None:
+    def on_received(self) -> None:
         """Record that a snapshot was received from the leader."""
         self.last_s = self._now_s()
         self.base_bytes = self._replicator.disk().log_bytes
@@ -112,5 +112,5 @@ class Saves:
         return self._clock.wall_ms() // 1000
 
 
-def _forget(_index: int, _error: RaftKVError | None) -> None:
+def _ignore_result(_index: int, _error: RaftKVError | None) -> None:
     return None

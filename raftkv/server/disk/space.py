@@ -11,37 +11,42 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from persistence.files import Files, Space
+from persistence.files import DiskSpace, Files
 from persistence.reserve import Reserve
 from raftkv.commands.registry import Argv
-from raftkv.machine.alarms import NOSPACE, Alarms, clearing, raising
+from raftkv.machine.alarms import NOSPACE, Alarms, clear_command, raise_command
 from raftkv.machine.batch import ALARM, Group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.telemetry import human_bytes
 
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 """The interval between two checks of free space."""
-ORDER_AGAIN_S: Final = 2.0
+PROPOSE_RETRY_S: Final = 2.0
 """The delay before an alarm change that has not taken effect is proposed again."""
 
 
-def alarm_group(words: Argv) -> Group:
+def alarm_group(argv: Argv) -> Group:
     """Build the command group that raises or clears an alarm."""
-    return Group(ALARM, 0, 1, encode_commands([words]))
+    return Group(ALARM, 0, 1, encode_commands([argv]))
 
 
-class SpaceWatch:
+class SpacePoller:
     """A thread that polls free disk space. ``report`` is called on that thread after each poll and must not block."""
 
     def __init__(
-        self, path: str, reserve: Reserve, files: Files, low_bytes: Callable[[], int], report: Callable[[Space], object]
+        self,
+        path: str,
+        reserve: Reserve,
+        files: Files,
+        low_bytes: Callable[[], int],
+        report: Callable[[DiskSpace], object],
     ) -> None:
         self._path = path
         self._reserve = reserve
         self._files = files
         self._low_bytes = low_bytes
         self._report = report
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         # A daemon thread, so that a hung disk cannot keep the process from exiting.
         self._thread = threading.Thread(target=self._run, name="disk-space", daemon=True)
 
@@ -50,30 +55,30 @@ class SpaceWatch:
 
     def stop(self) -> None:
         """Stop polling, without waiting for a poll in progress."""
-        self._ended.set()
+        self._stopped.set()
 
     def _run(self) -> None:
-        while not self._ended.is_set():
+        while not self._stopped.is_set():
             try:
-                self._report(self.look())
+                self._report(self.poll())
             except OSError:
                 pass  # the log detects and reports disk failures
             except RuntimeError:
                 return  # the event loop is closed
-            self._ended.wait(LOOK_S)
+            self._stopped.wait(POLL_INTERVAL_S)
 
-    def look(self) -> Space:
+    def poll(self) -> DiskSpace:
         """Reallocate the reserve if it is missing or incomplete and there is room, then return the disk space."""
         reserve, space = self._reserve, self._files.space(self._path)
         held = 0 if reserve.shortage else reserve.held_bytes  # after a shortage allocate() needs extra room
         lacking = reserve.size_bytes - held
-        if reserve.wanting and space.free >= lacking + self._low_bytes():
-            reserve.make()
+        if reserve.needs_allocation and space.free >= lacking + self._low_bytes():
+            reserve.allocate()
             space = self._files.space(self._path)
         return space
 
 
-class SpaceKeeper:
+class SpaceAlarmPolicy:
     """Decides when to raise and clear the node's NOSPACE alarm. ``propose`` submits an alarm command, best effort."""
 
     def __init__(
@@ -81,7 +86,7 @@ class SpaceKeeper:
         node_id: str,
         reserve: Reserve,
         alarms: Callable[[], Alarms],
-        order: Callable[[Argv], object],
+        propose: Callable[[Argv], object],
         shortage: Callable[[], str] = str,
     ) -> None:
         """``shortage`` describes any other operation that lacks space, or returns an empty string."""
@@ -89,21 +94,21 @@ class SpaceKeeper:
         self._reserve = reserve
         self._shortage = shortage
         self._alarms = alarms
-        self._order = order
-        self._ordered_at = -ORDER_AGAIN_S
+        self._propose = propose
+        self._proposed_at = -PROPOSE_RETRY_S
 
-    def look(self, now: float, free: int, low: int, high: int) -> None:
+    def update(self, now: float, free: int, low: int, high: int) -> None:
         """Raise the alarm if ``free`` is below ``low`` or there is a shortage. Clear it once ``free`` exceeds
         ``high``.
         """
-        own = self._alarms().of(self._node_id)
-        trouble = self.trouble(free, low)
-        if own is None and trouble:
-            self._order_at(now, raising(self._node_id, NOSPACE, trouble))
-        elif own is not None and not trouble and free > high:
-            self._order_at(now, clearing(self._node_id, NOSPACE))
+        own = self._alarms().nospace_alarm(self._node_id)
+        reason = self.alarm_reason(free, low)
+        if own is None and reason:
+            self._propose_throttled(now, raise_command(self._node_id, NOSPACE, reason))
+        elif own is not None and not reason and free > high:
+            self._propose_throttled(now, clear_command(self._node_id, NOSPACE))
 
-    def trouble(self, free: int, low: int) -> str:
+    def alarm_reason(self, free: int, low: int) -> str:
         """Return the reason to raise an alarm, or empty if there is none."""
         shortage = self._shortage() or self._reserve.shortage
         if shortage:
@@ -112,14 +117,14 @@ class SpaceKeeper:
             return f"{human_bytes(free)} free, below disk_low_bytes {human_bytes(low)}"
         return ""
 
-    def clear_of_former(self, now: float, members: Iterable[str]) -> None:
+    def clear_removed_members(self, now: float, members: Iterable[str]) -> None:
         """Clear the alarms of removed nodes, which cannot do so themselves. Called on the leader."""
         known = set(members)
-        for one in self._alarms().standing:
-            if one.node not in known:
-                self._order_at(now, clearing(one.node, one.kind))
+        for alarm in self._alarms().active:
+            if alarm.node not in known:
+                self._propose_throttled(now, clear_command(alarm.node, alarm.kind))
 
-    def _order_at(self, now: float, words: Argv) -> None:
-        if now - self._ordered_at >= ORDER_AGAIN_S:
-            self._ordered_at = now
-            self._order(words)
+    def _propose_throttled(self, now: float, argv: Argv) -> None:
+        if now - self._proposed_at >= PROPOSE_RETRY_S:
+            self._proposed_at = now
+            self._propose(argv)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class DiskState:
+class DiskStatus:
     """The most recent measurements of the disk that holds the data directory."""
 
     free_bytes: int = 0

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Final
 
 from persistence.snapshots import SnapshotMeta, SnapshotStore
-from raftkv import forked
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.eventual.exchange import Exchange
-from raftkv.eventual.saved import dump
+from raftkv.eventual.disk_format import dump
+from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.store import Store
 from raftkv.replicator import OpenSnapshot
-from raftkv.server.clients import completed
+from raftkv.server.client_state import completed
 from raftkv.server.writes import PeerCalls
+from raftkv.util import forked
 
 DIRECTORY: Final = "eventual-backup"
 """The temporary folder in the data directory that holds the snapshot while it is written."""
@@ -29,7 +29,7 @@ META: Final = SnapshotMeta(0, 0, b"")
 REMEDY: Final = "see the node's log; ask another node, or back up with --no-eventual"
 
 
-async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
+async def catch_up(exchange: EventualReplicator, calls: PeerCalls) -> list[str]:
     """Wait until this node has every write that its peers had at this call. Return the peers it did not catch up with.
 
     A member puts its clock into a message only when it has sent everything. Links are ordered, so a clock value that
@@ -39,9 +39,9 @@ async def catch_up(exchange: Exchange, calls: PeerCalls) -> list[str]:
     async def received(name: str) -> bool:
         try:
             async with asyncio.timeout(CATCH_UP_S):
-                await completed(partial(calls.ask, name, "sync", 0))
+                await completed(partial(calls.call, name, "sync", 0))
                 mark = exchange.peers[name].clock_ms if name in exchange.peers else 0
-                while not exchange.has_heard(name, mark):
+                while not exchange.is_caught_up_with(name, mark):
                     if name not in exchange.peers or not exchange.peers[name].up:
                         return False
                     await asyncio.sleep(POLL_S)
@@ -59,9 +59,9 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
 
     Quarantined keys are left out. Calls must not overlap. Raises CommandError on failure.
     """
-    place = data_dir / DIRECTORY
+    directory = data_dir / DIRECTORY
     try:
-        snapshots = SnapshotStore(str(place))
+        snapshots = SnapshotStore(str(directory))
 
         def write() -> None:
             # This affects only the child. Peers would treat an omitted key as deleted, but a restored cluster never
@@ -82,14 +82,14 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
     except OSError as error:
         raise CommandError(f"the snapshot of eventual databases failed: {error.strerror or error}; {REMEDY}") from error
     finally:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 async def _run_forked(work: Callable[[], None]) -> int:
     """Run ``work`` in a forked child and return its exit status. Cancellation kills the child."""
     child = forked.start("snapshot of eventual databases for a backup", work)
     try:
-        while (status := forked.ended(child)) is None:  # noqa: ASYNC110 -- a child's exit raises no event
+        while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- a child's exit raises no event
             await asyncio.sleep(POLL_S)
     except asyncio.CancelledError:
         os.kill(child, signal.SIGKILL)

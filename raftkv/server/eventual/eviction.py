@@ -20,10 +20,10 @@ from random import Random
 from typing import Final
 
 from raftkv.commands.registry import Context
-from raftkv.eventual.exchange import Exchange
+from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.runner import EventualRunner
 from raftkv.machine.forced_eviction import in_common_order
-from raftkv.server.memory import Budget, Victims
+from raftkv.server.memory import EvictionSelector, MemoryBudget
 
 KEYS_PER_STEP: Final = 500
 """A step evicts at most this many keys, plus two for each operation that led to it, so that it keeps up with writes."""
@@ -47,9 +47,9 @@ class Evictor:
     def __init__(
         self,
         name: str,
-        budget: Budget,
+        budget: MemoryBudget,
         runner: EventualRunner,
-        exchange: Exchange,
+        exchange: EventualReplicator,
         monotonic: Callable[[], float],
         current: Callable[[], bool],
     ) -> None:
@@ -61,7 +61,7 @@ class Evictor:
         self._current = current
         self._level: int | None = None
         """The memory used by the eventual databases at the last measurement, or None if unknown."""
-        self._head = exchange.feed.head
+        self._head = exchange.backlog.head
         self._own = self._received = self._rest = 0
         """The bytes that this node has yet to free, in the three categories of the module docstring."""
         self._barrier: int | None = None
@@ -86,15 +86,15 @@ class Evictor:
         budget, growth = self._budget, self._runner.growth
         room = None
         if budget.limit:
-            self._look()
-            room = budget.eventual_room
-        self._runner.fill(full=room is not None and room < 0)
+            self._measure()
+            room = budget.eventual_headroom
+        self._runner.set_full(full=room is not None and room < 0)
         evict = self._evict_within_pipeline if budget.evicts and budget.eventual_evicts else None
         growth.set_ceiling(None if room is None else growth.grown + room, evict)
 
     def after_commands(self) -> None:
         """Free the memory that this node's clients have added, and continue the work that earlier steps have left."""
-        if self.pending or self._exchange.feed.head != self._head:
+        if self.pending or self._exchange.backlog.head != self._head:
             self._own = max(self._own + self._growth(), 0)
             self._evict()
 
@@ -110,10 +110,10 @@ class Evictor:
         if not (excess and self._current()):
             self._barrier, self._rest = None, 0
             return
-        if self._barrier is None or excess < self._lowest - self._budget.ahead:
+        if self._barrier is None or excess < self._lowest - self._budget.min_eviction_bytes:
             self._lowest, self._progress_s = excess, now
         if self._barrier is None:
-            self._barrier = self._exchange.feed.head
+            self._barrier = self._exchange.backlog.head
         peers = {name: peer for name, peer in self._exchange.peers.items() if peer.up}
         synced = all(peer.passed >= self._barrier for peer in peers.values())
         syncing = not synced and now - self._progress_s < SYNC_S
@@ -125,21 +125,21 @@ class Evictor:
             self._evict()
 
     # ------------------------------------------------------------ evicting
-    def _look(self) -> None:
-        self._budget.look(int(1000 * self._monotonic()))
+    def _measure(self) -> None:
+        self._budget.refresh(int(1000 * self._monotonic()))
 
     def _growth(self) -> int:
         """Return the number of bytes added since the last call."""
         budget, before = self._budget, self._level
         self._level = None
         if budget.limit and budget.evicts:
-            self._look()
+            self._measure()
             self._level = budget.eventual_used if budget.complete else None
         return 0 if before is None or self._level is None else self._level - before
 
     def _evict(self) -> None:
         """Run one bounded eviction step."""
-        most = KEYS_PER_STEP + 2 * (self._exchange.feed.head - self._head)
+        max_keys = KEYS_PER_STEP + 2 * (self._exchange.backlog.head - self._head)
         if self.pending:
             budget, excess = self._budget, self._budget.eventual_excess
             # Without a leader, linearizable databases cannot give up what they hold above their share.
@@ -148,14 +148,18 @@ class Evictor:
             self._received = min(self._received, max(excess - budget.slack, 0))
             self._rest = min(self._rest, excess)
             if self._own:
-                wanted = budget.ahead if excess <= budget.ahead and self._own < budget.ahead else self._own
-                self._own = _left(self._own, self._by_policy(wanted, most))
+                wanted = (
+                    budget.min_eviction_bytes
+                    if excess <= budget.min_eviction_bytes and self._own < budget.min_eviction_bytes
+                    else self._own
+                )
+                self._own = _remaining(self._own, self._by_policy(wanted, max_keys))
             elif self._received:
-                self._received = _left(self._received, self._in_common_order(self._received, most))
+                self._received = _remaining(self._received, self._in_common_order(self._received, max_keys))
                 self._progress_s = self._monotonic()
             elif self._rest:
-                self._rest = _left(self._rest, self._by_policy(self._rest, most))
-        self._head = self._exchange.feed.head
+                self._rest = _remaining(self._rest, self._by_policy(self._rest, max_keys))
+        self._head = self._exchange.backlog.head
 
     def _evict_within_pipeline(self, _context: Context, wanted: int) -> int:
         self._own = max(self._own + self._growth(), 0)
@@ -163,18 +167,20 @@ class Evictor:
         self._own = max(self._own - freed, 0)
         return freed
 
-    def _by_policy(self, wanted: int, most: int | None) -> int:
+    def _by_policy(self, wanted: int, max_keys: int | None) -> int:
         victims = self._budget.victims(eventual=True)
-        victims.choose(wanted, most)
+        victims.choose(wanted, max_keys)
         return self._delete(victims)
 
-    def _in_common_order(self, wanted: int, most: int) -> int:
+    def _in_common_order(self, wanted: int, max_keys: int) -> int:
         store, victims = self._exchange.store, self._budget.victims(eventual=True)
         rng = Random(store.clock.now_ms // ORDER_MS)  # noqa: S311 -- must be the same on all members
-        victims.take(in_common_order(store.keyspace.databases, rng, most, expiring=victims.expiring), wanted, most)
+        victims.take(
+            in_common_order(store.keyspace.databases, rng, max_keys, expiring=victims.expiring), wanted, max_keys
+        )
         return self._delete(victims)
 
-    def _delete(self, victims: Victims) -> int:
+    def _delete(self, victims: EvictionSelector) -> int:
         try:
             for number, keys in victims.keys.items():
                 self._budget.count_evicted(self._runner.evict(number, keys))
@@ -184,6 +190,6 @@ class Evictor:
         return victims.freed
 
 
-def _left(owed: int, freed: int) -> int:
+def _remaining(owed: int, freed: int) -> int:
     """Return the bytes left for later steps, or 0 if no key could be evicted."""
     return max(owed - freed, 0) if freed else 0

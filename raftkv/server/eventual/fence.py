@@ -18,7 +18,7 @@ from persistence.files import OsFiles
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.server.telemetry import Logger
-from raftkv.server.writes import PARTS_S
+from raftkv.server.writes import DRAIN_HOLD_S
 
 FILE: Final = "eventual-fenced"
 CONFIRM_AGAIN_S: Final = 0.5
@@ -37,7 +37,7 @@ class WriteFence:
         self._monotonic = monotonic
         self._log = log
         self._fenced = self._path.exists()
-        self._removal_until = monotonic() + PARTS_S if self._fenced else 0.0
+        self._removal_until = monotonic() + DRAIN_HOLD_S if self._fenced else 0.0
         """The time until which an announced removal may still be committed."""
         self._confirm_at = 0.0
         self._contact_until: float | None = None
@@ -73,7 +73,7 @@ class WriteFence:
 
     def announce_removal(self) -> None:
         """Fence the node because the leader is about to remove it."""
-        self._removal_until = self._monotonic() + PARTS_S
+        self._removal_until = self._monotonic() + DRAIN_HOLD_S
         self._fence()
 
     def step(self, now: float) -> None:

@@ -16,7 +16,6 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
 from persistence.errors import LogFailedError
-from raftkv.clock import Clock
 from raftkv.commands.registry import Context, Publish
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
@@ -29,31 +28,34 @@ from raftkv.errors import (
     UnknownOutcomeError,
 )
 from raftkv.eventual.chunks import CHUNKED
-from raftkv.eventual.exchange import Exchange, Limits
+from raftkv.eventual.disk_format import encode_entry
 from raftkv.eventual.operations import KEY_TTLS
+from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.retention import Stage
 from raftkv.eventual.runner import INTERRUPTED, EventualRunner
-from raftkv.eventual.saved import entry_of
 from raftkv.fast.plain import Lane
-from raftkv.machine.answers import Answered, Apart
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
+from raftkv.machine.results import EncodedReplies, PerRequestResults
 from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import LOCAL, Accounting, GroupTicket, Singles, Ticket, answer_apart
-from raftkv.server.eventual.disk import Saved
+from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, UnpipelinedBatch, complete_each
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
-from raftkv.server.memory import Budget
+from raftkv.server.eventual.storage import EventualStorage
+from raftkv.server.memory import MemoryBudget
 from raftkv.server.telemetry import Logger, internal_errors
 from raftkv.server.writes import EVENTUAL_MARK
+from raftkv.util.clock import Clock
 from raftkv.versions import V4
 
-ASK_AGAIN_S: Final = 2.0
-UNWRITTEN: Final = "the log of eventual databases cannot be written; other members may have the command's changes"
-HEIRS_POLL_S: Final = 0.005
+PROPOSE_RETRY_S: Final = 2.0
+LOG_WRITE_FAILED: Final = (
+    "the log of eventual databases cannot be written; other members may have the command's changes"
+)
+HANDOFF_POLL_S: Final = 0.005
 ANONYMOUS: Final = b"\0" * 16
 """The placeholder ID of every session. Eventual databases do not deduplicate, so a retry may be applied twice."""
 STAGES: Final[dict[Stage, str]] = {
@@ -66,19 +68,19 @@ STAGES: Final[dict[Stage, str]] = {
 _Result = TypeVar("_Result")
 
 
-class _Early(NamedTuple):
+class _DeferredRequest(NamedTuple):
     """A request that waits for its database to become eventual."""
 
     until: float
     database: int
-    again: Callable[[], None]
+    retry: Callable[[], None]
     fail: Callable[[RaftKVError], None]
 
 
-def _together(one: tuple[Ticket, bool]) -> tuple[int, bool, Ticket | None]:
+def _batch_key(one: tuple[PendingRequest, bool]) -> tuple[int, bool, PendingRequest | None]:
     """Return the key by which adjacent requests are batched. A transaction always gets a batch of its own."""
-    ticket, writes = one
-    return ticket.database, writes, None if ticket.group is None else ticket
+    request, writes = one
+    return request.database, writes, None if request.group is None else request
 
 
 class EventualDatabases:
@@ -87,12 +89,12 @@ class EventualDatabases:
     consistency = LOCAL
 
     def __init__(
-        self, settings: Settings, saved: Saved, raft: RaftNode, machine: StateMachine, clock: Clock, account: Accounting,
-        submit: Callable[[Ticket], None], log: Logger, budget: Budget, replayed: Callable[[], bool],
+        self, settings: Settings, storage: EventualStorage, raft: RaftNode, machine: StateMachine, clock: Clock, account: Accounting,
+        submit: Callable[[PendingRequest], None], log: Logger, budget: MemoryBudget, replayed: Callable[[], bool],
     ) -> None:  # fmt: skip
         """``submit`` sends a write to the Raft leader. ``replayed`` returns whether startup log replay has finished."""
         self._settings = settings
-        self._saved = saved
+        self._storage = storage
         self._raft = raft
         self._machine = machine
         self._clock = clock
@@ -102,37 +104,37 @@ class EventualDatabases:
         self._loop = asyncio.get_running_loop()
         self._rng = Random()  # noqa: S311 -- for SPOP and the like: each node draws its own and replicates the result
         self._records: list[bytes] = []
-        self._arrived: list[tuple[Ticket, bool]] = []
+        self._requests: list[tuple[PendingRequest, bool]] = []
         """Queued requests, each with whether it may write."""
-        self._singles: list[Singles] = []
+        self._unpipelined: list[UnpipelinedBatch] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
-        self._waiting: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
+        self._pending_replies: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
         """Reply callbacks, each with the log index that must be durable before it runs."""
         self._scheduled = False
-        self._telling: asyncio.Handle | None = None
-        self._asked_s = 0.0
+        self._replication_timer: asyncio.Handle | None = None
+        self._proposed_s = 0.0
         self._was_ready = False
-        self._fence = WriteFence(saved.directory, raft, clock.monotonic, log)
-        self._forgetting: asyncio.Handle | None = None
+        self._fence = WriteFence(storage.directory, raft, clock.monotonic, log)
+        self._gc_handle: asyncio.Handle | None = None
         self._wanted = set(settings.eventual)
         """Databases that are configured as eventual but not yet committed as such through Raft.
 
         Commands on them wait, because they must not leave keys in the linearizable database of the same number.
         """
-        self._early: list[_Early] = []
+        self._deferred: list[_DeferredRequest] = []
         self.publish: Publish | None = None
         """Delivers a script's PUBLISH to subscribers on all nodes, because only this node runs the script."""
-        self.store = saved.store
-        self.exchange = Exchange(self.store, self._send, self._records_came, _limits(settings))
-        self.exchange.retention.on_stage = self._log_stage
-        self.runner = EventualRunner(self.store, self.exchange.publish, strict=settings.eventual_strict)
+        self.store = storage.store
+        self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
+        self.replicator.retention.on_stage = self._log_stage
+        self.runner = EventualRunner(self.store, self.replicator.publish, strict=settings.eventual_strict)
         self._budget = budget
         self._replayed = replayed
         self._evictor = Evictor(
             raft.me.node_id,
             budget,
             self.runner,
-            self.exchange,
+            self.replicator,
             clock.monotonic,
             lambda: replayed() and raft.replica.core.applied >= raft.replica.core.committed,
         )
@@ -151,19 +153,21 @@ class EventualDatabases:
                 self._log.info("database is eventual", number=number)
         self._wanted -= set(self._machine.eventual)
         if self.store.views:
-            self._meet(self._clock.monotonic())
-        early, self._early = self._early, []
-        for one in early:
-            one.again()  # it waits again if its database is still pending
+            self._update_peers(self._clock.monotonic())
+        early, self._deferred = self._deferred, []
+        for request in early:
+            request.retry()  # it waits again if its database is still pending
 
-    def _meet(self, now: float) -> None:
+    def _update_peers(self, now: float) -> None:
         """Update the replicator's peers from the current membership."""
-        self.exchange.set_members(self._raft.status().peers, now)
-        for name, peer in self.exchange.peers.items():
+        self.replicator.set_members(self._raft.status().peers, now)
+        for name, peer in self.replicator.peers.items():
             if self._raft.links.both_ways(name) and not peer.up:
-                self.exchange.link(name, True, now)
+                self.replicator.link(name, True, now)
 
-    def _waits(self, database: int, again: Callable[[], None], fail: Callable[[RaftKVError], None]) -> bool:
+    def _defer_until_eventual(
+        self, database: int, again: Callable[[], None], fail: Callable[[RaftKVError], None]
+    ) -> bool:
         """Defer a request if its database is not eventual yet, and return whether it was deferred.
 
         ``again`` is called once the cluster has committed the mode, or ``fail`` if it does not.
@@ -171,27 +175,29 @@ class EventualDatabases:
         if database in self.store.views:
             return False
         until = self._clock.monotonic() + self._raft.replica.core.timing.request_s
-        self._early.append(_Early(until, database, again, fail))
+        self._deferred.append(_DeferredRequest(until, database, again, fail))
         return True
 
-    def _give_up(self, now: float) -> None:
+    def _expire_deferred(self, now: float) -> None:
         """Fail the deferred requests that have timed out or whose database will not become eventual."""
-        late = [one for one in self._early if one.until <= now or one.database not in self]
-        self._early = [one for one in self._early if one not in late]
-        for one in late:
+        late = [request for request in self._deferred if request.until <= now or request.database not in self]
+        self._deferred = [request for request in self._deferred if request not in late]
+        for request in late:
             why = (
-                "waits for a leader to become eventual" if one.database in self else "is not eventual: SELECT it again"
+                "waits for a leader to become eventual"
+                if request.database in self
+                else "is not eventual: SELECT it again"
             )
-            one.fail(BusyError(f"database {one.database} {why}; nothing was done"))
+            request.fail(BusyError(f"database {request.database} {why}; nothing was done"))
 
-    def _ask(self, now: float) -> None:
+    def _propose_modes(self, now: float) -> None:
         """Propose that the configured databases become eventual, once there is a leader."""
-        if self._wanted and now - self._asked_s > ASK_AGAIN_S and self._raft.leader_id:
-            self._asked_s = now
+        if self._wanted and now - self._proposed_s > PROPOSE_RETRY_S and self._raft.leader_id:
+            self._proposed_s = now
             for number in sorted(self._wanted):
-                self._submit(GroupTicket(modes_group([number]), [], 2, partial(self._answered, number)))
+                self._submit(PendingGroup(modes_group([number]), [], 2, partial(self._on_modes_result, number)))
 
-    def _answered(self, number: int, result: object, error: RaftKVError | None) -> None:
+    def _on_modes_result(self, number: int, result: object, error: RaftKVError | None) -> None:
         refused = result if isinstance(result, RaftKVError) else error
         if refused is not None and refused.code == CommandError.code:  # any other error is transient
             self._wanted.discard(number)
@@ -207,42 +213,42 @@ class EventualDatabases:
         def durable(_sequence: int) -> None:
             self._loop.call_soon_threadsafe(self._on_durable)
 
-        self._saved.log.start_committer(durable, failed)
+        self._storage.log.start_committer(durable, failed)
         self._fence.start()
 
     def close(self) -> None:
         """Run the queued requests, then flush and close the log."""
-        for handle in (self._telling, self._forgetting):
+        for handle in (self._replication_timer, self._gc_handle):
             if handle is not None:
                 handle.cancel()
-        self._take_turn()
-        self._saved.log.close()
+        self._process_requests()
+        self._storage.log.close()
         self._on_durable()
 
     def step(self, now: float) -> None:
         """Do the periodic work: eviction, garbage collection, replication and snapshots."""
-        self._ask(now)
+        self._propose_modes(now)
         self._fence.step(now)
-        if self._singles or self._arrived:
-            self._soon()
-        if self._early:
-            self._give_up(now)
+        if self._unpipelined or self._requests:
+            self._schedule()
+        if self._deferred:
+            self._expire_deferred(now)
         if self.store.views:  # until then, peers may run a release without eventual databases
-            self._meet(now)
+            self._update_peers(now)
             self._allow_eviction()
             self._evictor.step()
-            retention, limit = self.exchange.retention, self._budget.limit
-            retention.maxmemory, retention.room = limit, limit - self._budget.used if limit else None
-            if self._forgetting is None:
-                self._forget()
-            self._tell()
+            retention, limit = self.replicator.retention, self._budget.limit
+            retention.maxmemory, retention.free_bytes = limit, limit - self._budget.used if limit else None
+            if self._gc_handle is None:
+                self._collect_garbage()
+            self._replicate()
         with suppress(LogFailedError):  # the log's thread reports it
-            if self._saved.care(self._settings.snapshot_log_bytes):
-                self._saved.log.request_sync()
+            if self._storage.maintain(self._settings.snapshot_log_bytes):
+                self._storage.log.request_sync()
 
     def _log_stage(self, member: str, stage: Stage) -> None:
         write = self._log.warning if stage in ("excused", "abandoned") else self._log.info
-        write(STAGES[stage], member=member, stage=stage, held_bytes=self.exchange.retention.held_bytes)
+        write(STAGES[stage], member=member, stage=stage, held_bytes=self.replicator.retention.held_bytes)
 
     def _allow_eviction(self) -> None:
         """Enable eviction only if the cluster is upgraded and this node accepts writes.
@@ -254,20 +260,20 @@ class EventualDatabases:
         allowed = self._budget.evicts and upgraded and (self._replayed() or not self._raft.leader_id)
         self._budget.eventual_evicts = allowed and self._fence.refusal() is None
 
-    def _forget(self) -> None:
+    def _collect_garbage(self) -> None:
         """Remove expired keys and tombstones, in steps between which clients are served."""
-        self._forgetting = None
-        if self.exchange.forget(self._clock.monotonic()):
-            self._forgetting = self._loop.call_soon(self._forget)
+        self._gc_handle = None
+        if self.replicator.collect_garbage(self._clock.monotonic()):
+            self._gc_handle = self._loop.call_soon(self._collect_garbage)
 
     # ------------------------------------------------------------ leaving
-    def part(self, done: Callable[[], None]) -> None:
+    def prepare_removal(self, done: Callable[[], None]) -> None:
         """Prepare for this node's removal: refuse further writes, and call ``done`` once a peer has all its data."""
         now = self._clock.monotonic()
         self._fence.announce_removal()
-        self._take_turn()
-        self.exchange.ask(now)
-        self._await_heirs(self.exchange.feed.head, done)
+        self._process_requests()
+        self.replicator.request_acks(now)
+        self._await_handoff(self.replicator.backlog.head, done)
 
     def why_not_ready(self) -> str:
         """Return why this node cannot serve eventual databases, or an empty string if it can. No leader is needed."""
@@ -276,36 +282,38 @@ class EventualDatabases:
         if not self.store.views:
             return "no database is eventual yet: that needs a leader once"
         if not self._was_ready:  # only after a start: when a partition heals, all nodes would drop out together
-            connected = [name for name, peer in self.exchange.peers.items() if peer.up]
-            if self._fence.undecided or (connected and not any(self.exchange.has_heard(one, 0) for one in connected)):
+            connected = [name for name, peer in self.replicator.peers.items() if peer.up]
+            if self._fence.undecided or (
+                connected and not any(self.replicator.is_caught_up_with(item, 0) for item in connected)
+            ):
                 return "this node is fetching the writes that it missed from the other members"
             self._was_ready = True
         return ""
 
-    def _await_heirs(self, position: int, done: Callable[[], None]) -> None:
-        if self.exchange.holding(position) or not self._fence.removal_pending:
+    def _await_handoff(self, position: int, done: Callable[[], None]) -> None:
+        if self.replicator.count_acknowledged(position) or not self._fence.removal_pending:
             done()
         else:
-            self._loop.call_later(HEIRS_POLL_S, self._await_heirs, position, done)
+            self._loop.call_later(HANDOFF_POLL_S, self._await_handoff, position, done)
 
     # ------------------------------------------------------------ clients
-    def submit(self, ticket: Ticket) -> None:
+    def submit(self, request: PendingRequest) -> None:
         """Queue a request that contains writes."""
-        opens = ticket.group is not None and ticket.group.kind == OPEN  # opening a session involves no database
-        if opens or not self._waits(ticket.database, lambda: self.submit(ticket), ticket.fail):
-            self._arrived.append((ticket, True))
-            self._soon()
+        opens = request.group is not None and request.group.kind == OPEN  # opening a session involves no database
+        if opens or not self._defer_until_eventual(request.database, lambda: self.submit(request), request.fail):
+            self._requests.append((request, True))
+            self._schedule()
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
-        if not self._waits(ticket.database, lambda: self.add(ticket), ticket.fail):
-            self._arrived.append((ticket, False))
-            self._soon()
+        if not self._defer_until_eventual(request.database, lambda: self.add(request), request.fail):
+            self._requests.append((request, False))
+            self._schedule()
 
-    def add_singles(self, singles: Singles) -> None:
+    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
         """Run a batch of unpipelined commands immediately."""
-        self._singles.append(singles)
-        self._take_turn()
+        self._unpipelined.append(batch)
+        self._process_requests()
 
     def lane(self, database: int, proto: int) -> Lane | None:
         """Return the key under which unpipelined commands are batched, or None until the database is eventual."""
@@ -313,12 +321,12 @@ class EventualDatabases:
             return None
         return self._lanes.setdefault((database, proto), (database, proto, True))
 
-    def _soon(self) -> None:
+    def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            self._loop.call_soon(self._take_turn)
+            self._loop.call_soon(self._process_requests)
 
-    def _take_turn(self) -> None:
+    def _process_requests(self) -> None:
         """Run the requests of one event loop iteration. Their writes form one log entry and are replicated together."""
         self._scheduled = True  # the writes of this call need no further callback
         held = self._fence.undecided  # step() tries again
@@ -329,30 +337,30 @@ class EventualDatabases:
             self._evictor.after_commands()
             if self._records:
                 self._write()
-                self._tell()
+                self._replicate()
         finally:
             self._scheduled = False
-            waiting = not held and (self._singles or self._arrived)  # from clients that just got their replies
+            waiting = not held and (self._unpipelined or self._requests)  # from clients that just got their replies
             if self._records or waiting or self._evictor.pending:
-                self._soon()
+                self._schedule()
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
         self._evictor.before_commands()
-        crowds, self._singles = self._singles, []
+        batches, self._unpipelined = self._unpipelined, []
         refusal = self._fence.refusal()
-        for singles in crowds:
-            if refusal is not None and singles.writes:
-                singles.fail(refusal)
+        for batch in batches:
+            if refusal is not None and batch.writes:
+                batch.fail(refusal)
             else:
-                self._run_singles(singles, started)
-        arrived, self._arrived = self._arrived, []
-        for (_, writes, alone), found in groupby(arrived, key=_together):
+                self._run_unpipelined(batch, started)
+        arrived, self._requests = self._requests, []
+        for (_, writes, alone), found in groupby(arrived, key=_batch_key):
             if refusal is not None and writes:
-                for ticket, _ in found:
-                    ticket.fail(refusal)
+                for request, _ in found:
+                    request.fail(refusal)
             elif alone is None:
-                self._run([ticket for ticket, _ in found], started, writes=writes)
+                self._run([request for request, _ in found], started, writes=writes)
             else:
                 self._run_group(alone, started)
 
@@ -365,8 +373,8 @@ class EventualDatabases:
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
-            keyspace, database, 0, self._rng, self.runner, publish=self.publish, refused=self._machine.refused,
-            full=self.runner.full, monitor=self._machine.monitor,
+            keyspace, database, 0, self._rng, self.runner, publish=self.publish, on_denied=self._machine.refused,
+            out_of_memory=self.runner.full, monitor=self._machine.monitor,
         )  # fmt: skip
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
@@ -387,74 +395,76 @@ class EventualDatabases:
             raise UnknownOutcomeError(INTERRUPTED)
         return result
 
-    def _run_singles(self, singles: Singles, started: float) -> None:
-        def run(context: Context) -> tuple[list[bytes], int, list[tuple[int, Answered]]]:
-            replies, missed = singles.run(self.runner, context)
-            rest = range(len(replies), len(singles))
-            return replies, missed, [(place, singles.run_one(self.runner, context, place)) for place in rest]
+    def _run_unpipelined(self, batch: UnpipelinedBatch, started: float) -> None:
+        def run(context: Context) -> tuple[list[bytes], int, list[tuple[int, EncodedReplies]]]:
+            replies, missed = batch.run(self.runner, context)
+            rest = range(len(replies), len(batch))
+            return replies, missed, [(position, batch.run_one(self.runner, context, position)) for position in rest]
 
         try:
-            replies, missed, unusual = self._execute(singles.database, run, writes=singles.writes)
+            replies, missed, slow_replies = self._execute(batch.database, run, writes=batch.writes)
         except RaftKVError as error:
-            singles.fail(error)
+            batch.fail(error)
             return
-        answer = partial(self._answer_singles, singles, replies, unusual, started)
-        if singles.writes:
-            self._answer_when_written(answer)
+        send_reply = partial(self._reply_unpipelined, batch, replies, slow_replies, started)
+        if batch.writes:
+            self._reply_when_durable(send_reply)
         else:
-            missed += sum(answered.misses for _, answered in unusual)
+            missed += sum(answered.misses for _, answered in slow_replies)
             self._account.misses += missed
-            self._account.hits += len(singles) - missed
-            answer(None)
+            self._account.hits += len(batch) - missed
+            send_reply(None)
 
-    def _answer_singles(
-        self, singles: Singles, replies: list[bytes], unusual: list[tuple[int, Answered]], started: float,
+    def _reply_unpipelined(
+        self, batch: UnpipelinedBatch, replies: list[bytes], slow_replies: list[tuple[int, EncodedReplies]], started: float,
         error: RaftKVError | None,
     ) -> None:  # fmt: skip
         if error is None:
-            singles.answer(replies)
-            for place, answered in unusual:
-                singles.answer_one(place, answered)
+            batch.send_replies(replies)
+            for position, answered in slow_replies:
+                batch.send_reply(position, answered)
         else:
-            singles.fail(error)
-        self._account.singles(singles, started)
+            batch.fail(error)
+        self._account.record_unpipelined(batch, started)
 
-    def _run(self, tickets: list[Ticket], started: float, *, writes: bool) -> None:
-        for ticket in tickets:
-            if ticket.raw is None:
-                ticket.raw = encode_commands(ticket.commands)
+    def _run(self, requests: list[PendingRequest], started: float, *, writes: bool) -> None:
+        for request in requests:
+            if request.raw is None:
+                request.raw = encode_commands(request.commands)
         try:
-            run = partial(self.runner.answer_apart, askers=tickets, writes=writes)
-            results = self._execute(tickets[0].database, run, writes=writes)
+            run = partial(self.runner.run_requests, requests=requests, writes=writes)
+            results = self._execute(requests[0].database, run, writes=writes)
         except RaftKVError as error:
-            for ticket in tickets:
-                ticket.fail(error)
+            for request in requests:
+                request.fail(error)
             return
-        answer = partial(self._answer, tickets, results, started)
+        send_reply = partial(self._send_replies, requests, results, started)
         if writes:
-            self._answer_when_written(answer)
+            self._reply_when_durable(send_reply)
         else:
-            answer(None)
+            send_reply(None)
 
-    def _answer(self, tickets: list[Ticket], results: Any, started: float, error: RaftKVError | None) -> None:
+    def _send_replies(
+        self, requests: list[PendingRequest], results: Any, started: float, error: RaftKVError | None
+    ) -> None:
         if error is not None:
-            for ticket in tickets:
-                ticket.fail(error)
-        elif isinstance(results, Apart):
-            answer_apart(tickets, results)
-            self._account.tickets(tickets, started)
+            for request in requests:
+                request.fail(error)
+        elif isinstance(results, PerRequestResults):
+            complete_each(requests, results)
+            self._account.record_requests(requests, started)
         else:
-            tickets[0].answer(results)
+            requests[0].complete(results)
 
-    def _run_group(self, ticket: Ticket, started: float) -> None:
+    def _run_group(self, request: PendingRequest, started: float) -> None:
         """Run a transaction or a session request. A transaction is atomic here, but peers may see it partly applied."""
-        assert ticket.group is not None
+        assert request.group is not None
         try:
-            reply = self._reply_to(ticket.group)
+            reply = self._reply_to(request.group)
         except RaftKVError as error:
-            ticket.fail(error)
+            request.fail(error)
             return
-        self._answer_when_written(partial(self._answer, [ticket], [reply], started))
+        self._reply_when_durable(partial(self._send_replies, [request], [reply], started))
 
     def _reply_to(self, group: Group) -> object:
         if group.kind == OPEN:
@@ -462,7 +472,7 @@ class EventualDatabases:
         if group.kind not in (PLAIN, TXN) or group.watches:
             raise CommandError("WATCH needs the agreement of all nodes, and this database is eventual")
         commands = commands_in(group)
-        if group.kind == TXN and (aborted := self.runner.abort(commands)) is not None:
+        if group.kind == TXN and (aborted := self.runner.transaction_refusal(commands)) is not None:
             raise aborted
         run = partial(self.runner.growth.run_atomically, commands=commands)
         replies = self._execute(group.database, run, writes=True)
@@ -470,22 +480,22 @@ class EventualDatabases:
         return reply if group.run is None else (encode(reply, 2), encode(reply, 3))
 
     # ------------------------------------------------------------ the log
-    def _records_came(self, records: list[bytes]) -> None:
+    def _queue_records(self, records: list[bytes]) -> None:
         self._records += records
-        self._soon()
+        self._schedule()
 
-    def _answer_when_written(self, answer: Callable[[RaftKVError | None], None]) -> None:
+    def _reply_when_durable(self, send_reply: Callable[[RaftKVError | None], None]) -> None:
         """Call ``send_reply`` once all changes so far are durable, or immediately if none is pending."""
-        if self._records or self._waiting:
-            self._waiting.append((self._saved.log.last_index + bool(self._records), answer))
+        if self._records or self._pending_replies:
+            self._pending_replies.append((self._storage.log.last_index + bool(self._records), send_reply))
         else:
-            answer(None)
+            send_reply(None)
 
     def _write(self) -> None:
-        log = self._saved.log
+        log = self._storage.log
         records, self._records = self._records, []
         with suppress(LogFailedError):  # checking first would race with the log's thread, which reports the failure
-            log.append(log.last_index + 1, TERM, entry_of(records, self.store.format))
+            log.append(log.last_index + 1, TERM, encode_entry(records, self.store.format))
             if not log.write_now():
                 log.request_sync()
                 return
@@ -497,23 +507,23 @@ class EventualDatabases:
 
     def _on_durable(self) -> None:
         """Send the replies whose log entries have become durable. Runs on the event loop."""
-        log, waiting = self._saved.log, self._waiting
+        log, waiting = self._storage.log, self._pending_replies
         while waiting and (waiting[0][0] <= log.durable_index or log.failed is not None):
-            waiting.popleft()[1](None if log.failed is None else UnknownOutcomeError(UNWRITTEN))
+            waiting.popleft()[1](None if log.failed is None else UnknownOutcomeError(LOG_WRITE_FAILED))
 
     # ------------------------------------------------------------ other members
-    def _tell(self) -> None:
+    def _replicate(self) -> None:
         """Send peers what they are missing, and schedule the next step if more remains."""
         now = self._clock.monotonic()
         self._raise_format()
-        self.exchange.step(now)
-        wait_s = self.exchange.more_in_s(now)
-        if wait_s is not None and self._telling is None:
-            self._telling = self._loop.call_later(wait_s, self._tell_more)
+        self.replicator.step(now)
+        wait_s = self.replicator.next_step_in_s(now)
+        if wait_s is not None and self._replication_timer is None:
+            self._replication_timer = self._loop.call_later(wait_s, self._on_replication_timer)
 
-    def _tell_more(self) -> None:
-        self._telling = None
-        self._tell()
+    def _on_replication_timer(self) -> None:
+        self._replication_timer = None
+        self._replicate()
 
     def _send(self, peer: str, data: bytes) -> bool:
         return self._raft.send_application(peer, EVENTUAL_MARK + data)
@@ -522,18 +532,20 @@ class EventualDatabases:
         """Handle the link to a peer coming up or going down."""
         now = self._clock.monotonic()
         if not up or self._raft.links.both_ways(peer):
-            self.exchange.link(peer, up, now)
+            self.replicator.link(peer, up, now)
 
     def on_message(self, peer: str, data: bytes) -> None:
         """Handle a replication message from a peer."""
         try:
-            self.exchange.receive(peer, data[len(EVENTUAL_MARK) :], self._clock.monotonic())
+            self.replicator.receive(peer, data[len(EVENTUAL_MARK) :], self._clock.monotonic())
         except ProtocolError as error:
-            self._log.error("cannot decode a replication message for eventual databases", peer=peer, reason=error.message)
+            self._log.error(
+                "cannot decode a replication message for eventual databases", peer=peer, reason=error.message
+            )
         except Exception as error:  # noqa: BLE001 -- the replicator has logged what it applied, and requests the rest again
             internal_errors.report("eventual", error, peer=peer)
-        if self._telling is None:
-            self._telling = self._loop.call_soon(self._tell_more)
+        if self._replication_timer is None:
+            self._replication_timer = self._loop.call_soon(self._on_replication_timer)
 
 
 def _limits(settings: Settings) -> Limits:

@@ -1,9 +1,17 @@
 """``maxmemory``: memory accounting, the limit, and eviction."""
 
-from raftkv.server.memory.budget import SLACK_BYTES_MIN, Budget
-from raftkv.server.memory.keeper import MEMORY_MARK, MemoryKeeper
+from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
+from raftkv.server.memory.eviction import EvictionSelector
+from raftkv.server.memory.manager import MEMORY_MARK, MemoryManager
 from raftkv.server.memory.system import memory_available
-from raftkv.server.memory.victims import Victims
 from raftkv.server.memory.young_generation import YoungGenerationLimit
 
-__all__ = ["MEMORY_MARK", "SLACK_BYTES_MIN", "Budget", "MemoryKeeper", "YoungGenerationLimit", "Victims", "memory_available"]
+__all__ = [
+    "MEMORY_MARK",
+    "SLACK_BYTES_MIN",
+    "EvictionSelector",
+    "MemoryBudget",
+    "MemoryManager",
+    "YoungGenerationLimit",
+    "memory_available",
+]

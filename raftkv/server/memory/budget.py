@@ -17,23 +17,23 @@ from random import Random
 from typing import Final
 
 from raftkv.config import CLUSTER_WIDE, ConfigError, Settings, change
-from raftkv.config_values import Limit
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.memory import ANY, EXPIRING, NONE, capping, evicting, filling
-from raftkv.server.memory.victims import Victims
+from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, evict_group, full_group
+from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.store.keyspace import Database
-from raftkv.store.usage import Usage
+from raftkv.store.usage import MemoryUsage
+from raftkv.util.setting_types import MemoryLimit
 from raftkv.versions import LATEST, V4
 
-KEYS_A_STEP: Final = 8192
+KEYS_PER_STEP: Final = 8192
 """The number of existing keys measured per step when accounting starts."""
-BYTES_A_STEP: Final = 512 * 1024
+BYTES_PER_STEP: Final = 512 * 1024
 """After the limit is lowered, each entry frees this many bytes more than were added."""
 AHEAD_SHARE: Final = 256
 AHEAD_BYTES_MAX: Final = 64 * 1024
 """An eviction frees at least min(limit / AHEAD_SHARE, AHEAD_BYTES_MAX), to spread its fixed cost over small entries."""
-BYTES_AN_ELEMENT: Final = 16
+BYTES_PER_ELEMENT: Final = 16
 """One element of the modified large values is measured for every this many bytes of commands."""
 SLACK_SHARE: Final = 64
 SLACK_SHARE_EVICTING: Final = 8
@@ -43,11 +43,11 @@ SLACK_BYTES_MIN: Final = 256 * 1024
 It is renewed only when it is off by half that slack, so most entries carry no directive. Evicting policies get more
 slack, because the next entry can choose better victims.
 """
-ROOM_BYTES_MAX: Final = 1 << 60
+MAX_HEADROOM_BYTES: Final = 1 << 60
 MINUTE_MS: Final = 60_000
 
 
-class Budget:
+class MemoryBudget:
     """A node's memory usage and limit.
 
     ``views`` returns the eventual databases. ``available`` is the base of a limit given as a percentage.
@@ -66,7 +66,7 @@ class Budget:
         self._views = views
         self._rng = rng
         self.available = available
-        self.usages: dict[int, Usage] = {}
+        self.usages: dict[int, MemoryUsage] = {}
         """Usage by database number; empty while accounting is off."""
         self.used = self.peak = self.limit = 0
         self.eventual_used = 0
@@ -75,7 +75,7 @@ class Budget:
         """Whether this node may delete keys of eventual databases now. Their service sets it."""
         self.complete = True
         """Whether :attr:`used` includes all keys."""
-        self._others = 0
+        self._peer_limit = 0
         self._freeing = 0
         """The bytes that proposed but not yet applied evictions will free."""
         self._backlog: int | None = None
@@ -85,28 +85,28 @@ class Budget:
     # ------------------------------------------------------------ settings
     def read_settings(self) -> None:
         """Load this node's settings, overridden by the cluster-wide values from CONFIG SET."""
-        settings, given = self._own, self._machine.memory.settings
+        settings, overrides = self._own, self._machine.memory.settings
         for name in CLUSTER_WIDE:
             with suppress(KeyError, ConfigError):  # ConfigError: a value that only a later version understands
-                settings = change(settings, name, given[name.encode()].decode(errors="replace"))
+                settings = change(settings, name, overrides[name.encode()].decode(errors="replace"))
         self.settings = settings
-        self.own_limit = Limit.in_bytes(settings.maxmemory, self.available)
+        self.own_limit = MemoryLimit.in_bytes(settings.maxmemory, self.available)
         self._backlog = None
-        self.heed(self._others)
-        for one in self.usages.values():
-            self._instruct(one)
+        self.set_peer_limit(self._peer_limit)
+        for usage in self.usages.values():
+            self._configure(usage)
 
-    def heed(self, others: int) -> None:
+    def set_peer_limit(self, peer_limit: int) -> None:
         """Set the lowest limit among the peers (0: none). Every member holds all the data, so the lowest
         limit applies.
         """
-        limit = min(filter(None, (self.own_limit, others)), default=0)
+        limit = min(filter(None, (self.own_limit, peer_limit)), default=0)
         if limit != self.limit:
             self._backlog = None
-        self._others, self.limit = others, limit
+        self._peer_limit, self.limit = peer_limit, limit
 
     @property
-    def counts(self) -> bool:
+    def accounting_enabled(self) -> bool:
         """Whether key sizes and accesses are tracked. If not, commands pay nothing for memory accounting."""
         return bool(self.limit) or self.evicts
 
@@ -115,22 +115,22 @@ class Budget:
         return self.settings.maxmemory_policy != "noeviction"
 
     @property
-    def warns(self) -> bool:
+    def above_warning(self) -> bool:
         """Whether usage exceeds ``memory_warning_threshold`` percent of the limit."""
         return 0 < self.limit * self.settings.memory_warning_threshold < 100 * self.used
 
-    def _instruct(self, usage: Usage) -> None:
+    def _configure(self, usage: MemoryUsage) -> None:
         ledger, settings = usage.ledger, self.settings
         ledger.by_frequency = settings.maxmemory_policy.endswith("lfu")
         ledger.log_factor, ledger.decay_ms = settings.lfu_log_factor, settings.lfu_decay_time * MINUTE_MS
 
     # ------------------------------------------------------------ accounting
-    def look(self, now_ms: int, effort: int = 0) -> None:
+    def refresh(self, now_ms: int, effort: int = 0) -> None:
         """Bring :attr:`used` up to date, and use ``now_ms`` as the time of subsequent key accesses."""
         self.eventual_used = 0
-        if not self.counts:
-            for one in self.usages.values():
-                one.database.ledger = None
+        if not self.accounting_enabled:
+            for memory_usage in self.usages.values():
+                memory_usage.database.ledger = None
             self.usages, self.used, self.complete = {}, 0, True
             return
         databases, views = self._machine.keyspace.databases, self._views()
@@ -139,13 +139,13 @@ class Budget:
         for number, plain in enumerate(databases):
             database, usage = views.get(number, plain), self.usages.get(number)
             if usage is None or usage.ledger is not database.ledger:  # after SWAPDB, FLUSHDB, a snapshot
-                moved = next((one for one in known if one.ledger is database.ledger), None)
-                usage = self.usages[number] = moved or Usage(database, self._rng.getrandbits(64))
-                self._instruct(usage)
+                moved = next((usage for usage in known if usage.ledger is database.ledger), None)
+                usage = self.usages[number] = moved or MemoryUsage(database, self._rng.getrandbits(64))
+                self._configure(usage)
             usage.ledger.now_ms = now_ms
             if database.size or usage.ledger.changed:
-                usage.count(KEYS_A_STEP)
-                usage.settle(effort)
+                usage.count(KEYS_PER_STEP)
+                usage.update_sizes(effort)
                 self.complete &= usage.complete
                 used = usage.used
                 self.used += used
@@ -163,7 +163,7 @@ class Budget:
         return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
 
     @property
-    def ahead(self) -> int:
+    def min_eviction_bytes(self) -> int:
         """The minimum number of bytes that an eviction frees."""
         return min(self.limit // AHEAD_SHARE, AHEAD_BYTES_MAX)
 
@@ -200,7 +200,7 @@ class Budget:
         return min(self._above, self._above_share(eventual=True)) if self._above > 0 else 0
 
     @property
-    def eventual_room(self) -> int:
+    def eventual_headroom(self) -> int:
         """The bytes that eventual databases may still use under a limit; negative when their writes are rejected.
 
         If they have nothing to evict, a small allowance gives the leader time to evict linearizable keys.
@@ -229,31 +229,31 @@ class Budget:
             return bool(self.excess)
         return not self.excess or self.victims().possible
 
-    def orders(
+    def directives(
         self, now_ms: int, entry_bytes: int, version: int = LATEST
     ) -> tuple[list[Group], Callable[[], None]] | None:
         """Return the groups to put first in the next entry, and a callback for when it has been applied or has failed.
 
         ``version`` is the cluster version of that entry. Return None if there are no directives.
         """
-        self.look(now_ms, entry_bytes // BYTES_AN_ELEMENT)
-        groups, victims = self._make_room() if self.complete else ([], None)
+        self.refresh(now_ms, entry_bytes // BYTES_PER_ELEMENT)
+        groups, victims = self._plan_evictions() if self.complete else ([], None)
         groups += self._renew_ceiling(version)
         return (groups, partial(self._done, victims)) if groups else None
 
-    def _make_room(self) -> tuple[list[Group], Victims | None]:
+    def _plan_evictions(self) -> tuple[list[Group], EvictionSelector | None]:
         memory, excess = self._machine.memory, self.excess
-        wanted = min(excess, BYTES_A_STEP + (0 if self._backlog is None else max(excess - self._backlog, 0)))
+        wanted = min(excess, BYTES_PER_STEP + (0 if self._backlog is None else max(excess - self._backlog, 0)))
         self._backlog = excess - wanted
         if not (wanted or memory.full):
             return [], None
         victims = self.victims()
         if wanted:
-            victims.choose(max(wanted, self.ahead))
-        groups = [evicting(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
+            victims.choose(max(wanted, self.min_eviction_bytes))
+        groups = [evict_group(n, keys, memory.revision, expiring=victims.expiring) for n, keys in victims.keys.items()]
         full = victims.freed < wanted and not (self.eventual_can_evict and self._above <= self.eventual_used)
         if full != memory.full:
-            groups.append(filling(full=full))
+            groups.append(full_group(full=full))
         self._freeing += victims.freed
         return groups, victims
 
@@ -265,20 +265,20 @@ class Budget:
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
         if not self.limit or version < V4:
-            return [] if headroom is None else [capping(memory.revision, None)]
+            return [] if headroom is None else [ceiling_group(memory.revision, None)]
         evictable = NONE if not self.evicts else EXPIRING if policy.startswith("volatile") else ANY
         slack = self.slack
-        room = min(max(self._above_share(eventual=True) - self._above, 0) + slack, ROOM_BYTES_MAX)
+        room = min(max(self._above_share(eventual=True) - self._above, 0) + slack, MAX_HEADROOM_BYTES)
         if headroom is not None and evictable == memory.evictable and 2 * abs(headroom - room) <= slack:
             return []
-        return [capping(memory.revision, self._machine.runner.growth.grown + room, evictable)]
+        return [ceiling_group(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 
-    def victims(self, *, eventual: bool = False) -> Victims:
+    def victims(self, *, eventual: bool = False) -> EvictionSelector:
         """Start a new selection of eviction victims in one kind of database."""
-        usages = {number: one for number, one in self.usages.items() if one.database.eventual == eventual}
-        return Victims(usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
+        usages = {number: usage for number, usage in self.usages.items() if usage.database.eventual == eventual}
+        return EvictionSelector(usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
 
-    def _done(self, victims: Victims | None) -> None:
+    def _done(self, victims: EvictionSelector | None) -> None:
         if victims is not None:
             self._freeing -= victims.freed
             victims.release()

@@ -18,11 +18,11 @@ def _limit_files(root: Path) -> Iterator[Path]:
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         group = PurePosixPath(name.lstrip("/"))
-        for one in (group, *group.parents):
+        for item in (group, *group.parents):
             if not controllers:
-                yield root / "sys/fs/cgroup" / one / "memory.max"
+                yield root / "sys/fs/cgroup" / item / "memory.max"
             elif "memory" in controllers.split(","):
-                yield root / "sys/fs/cgroup/memory" / one / "memory.limit_in_bytes"
+                yield root / "sys/fs/cgroup/memory" / item / "memory.limit_in_bytes"
 
 
 def _text(path: Path) -> str:

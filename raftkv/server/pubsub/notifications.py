@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.machine.events import EVICTED, EXPIRED, Events
+from raftkv.machine.events import EVICTED, EXPIRED, KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
-from raftkv.server.clients import ContainedObserver
+from raftkv.server.client_state import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
 
 _ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
@@ -19,19 +19,19 @@ class Notifications:
     def __init__(self, machine: StateMachine, pubsub: PubSub) -> None:
         self._machine = machine
         self._pubsub = pubsub
-        self._chosen = frozenset[str]()
-        self._events = ContainedObserver(Events(lambda: machine.keyspace, self._tell))
+        self._enabled = frozenset[str]()
+        self._events = ContainedObserver(KeyspaceNotifier(lambda: machine.keyspace, self._publish))
 
-    def choose(self, letters: str) -> None:
+    def configure(self, letters: str) -> None:
         """Enable the event classes given in ``notify-keyspace-events`` syntax."""
         chosen = frozenset(letters)
-        self._chosen = chosen | _ALL if "A" in chosen else chosen
-        wanted = bool(self._chosen & {"K", "E"} and self._chosen & _ALL)
+        self._enabled = chosen | _ALL if "A" in chosen else chosen
+        wanted = bool(self._enabled & {"K", "E"} and self._enabled & _ALL)
         self._machine.observe(self._events, wanted=wanted)
 
-    def _tell(self, kind: str, event: bytes, database: int, key: bytes) -> None:
-        if kind in self._chosen:
-            if "K" in self._chosen:
-                self._pubsub.published_here(b"PUBLISH", b"__keyspace@%d__:%b" % (database, key), event)
-            if "E" in self._chosen:
-                self._pubsub.published_here(b"PUBLISH", b"__keyevent@%d__:%b" % (database, event), key)
+    def _publish(self, kind: str, event: bytes, database: int, key: bytes) -> None:
+        if kind in self._enabled:
+            if "K" in self._enabled:
+                self._pubsub.publish_from_entry(b"PUBLISH", b"__keyspace@%d__:%b" % (database, key), event)
+            if "E" in self._enabled:
+                self._pubsub.publish_from_entry(b"PUBLISH", b"__keyevent@%d__:%b" % (database, event), key)

@@ -12,8 +12,8 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Final
 
-from raftkv.server.clients import Kind
-from raftkv.server.pubsub.others import Later
+from raftkv.server.client_state import SubscriptionType
+from raftkv.server.pubsub.peers import CallLater
 
 HOLD_S: Final = 5.0
 """A node that cannot catch up within this time delivers the messages out of order."""
@@ -26,18 +26,18 @@ class HeldMessages:
     """Direct messages that wait for a log entry to be applied at this node."""
 
     def __init__(
-        self, applied: Callable[[], int], deliver: Callable[[Kind, bytes, bytes], object], later: Later
+        self, applied: Callable[[], int], deliver: Callable[[SubscriptionType, bytes, bytes], object], later: CallLater
     ) -> None:
         self._applied = applied
         self._deliver = deliver
         self._later = later
-        self._heap: list[tuple[int, int, Kind, bytes, bytes]] = []
+        self._heap: list[tuple[int, int, SubscriptionType, bytes, bytes]] = []
         """Ordered by index, then by arrival. A publisher's indexes never decrease, so its order is preserved."""
         self._arrivals = count()
         self._bytes = 0
         self._has_timer = False
 
-    def deliver_after(self, index: int, kind: Kind, channel: bytes, message: bytes) -> None:
+    def deliver_after(self, index: int, kind: SubscriptionType, channel: bytes, message: bytes) -> None:
         """Deliver a message once the entry at ``index`` is applied."""
         heappush(self._heap, (index, next(self._arrivals), kind, channel, message))
         self._bytes += _OVERHEAD_BYTES + len(channel) + len(message)
@@ -64,7 +64,7 @@ class HeldMessages:
         self._has_timer = False
         # A node that catches up by snapshot skips the entries; one that is stuck must not wait once for each.
         is_stuck = self._applied() < index
-        self._release(max((one[0] for one in self._heap), default=0) if is_stuck else self._applied())
+        self._release(max((item[0] for item in self._heap), default=0) if is_stuck else self._applied())
         self._start_timer()
 
     def _release(self, index: int) -> None:

@@ -21,7 +21,7 @@ from typing import Final, Protocol, TypeAlias
 
 from raftkv.errors import RaftKVError
 from raftkv.replicator import Applied, ReadReady
-from raftkv.server.clients import Consistency
+from raftkv.server.client_state import Consistency
 
 Gate: TypeAlias = Callable[[ReadReady], None]
 """Calls its argument with (time in ms for expiry, None) once the local state may be read, or with (0, error)."""
@@ -84,7 +84,7 @@ class Gates:
     def _at_least(self, index: int, done: ReadReady) -> None:
         self._replicator.await_applied(index, lambda error: done(self._now_ms, error))
 
-    def pass_moment(self, done: Callable[[RaftKVError | None], None]) -> None:
+    def advance_log_time(self, done: Callable[[RaftKVError | None], None]) -> None:
         """Call ``done`` once an entry created after this call is applied locally. Concurrent callers share one entry.
 
         ``done`` is also called if no entry could be committed. Reading at the state machine's own time is still

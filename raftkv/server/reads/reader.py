@@ -12,11 +12,11 @@ from weakref import WeakValueDictionary
 from raftkv.commands.registry import Context
 from raftkv.errors import InternalError, RaftKVError
 from raftkv.fast.plain import Lane
-from raftkv.machine.answers import Answered
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Applied, Replicator
-from raftkv.server.clients import LINEARIZABLE, Accounting, Consistency, Singles, Ticket
+from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, UnpipelinedBatch
 from raftkv.server.reads.gates import Gates
 from raftkv.server.telemetry import containment
 
@@ -66,156 +66,161 @@ class Reader:
     ) -> None:
         self.consistency = consistency
         self._gate = gates.gate(consistency)
-        self._pass_moment = gates.pass_moment if consistency is LINEARIZABLE else _at_once
+        self._advance_log_time = gates.advance_log_time if consistency is LINEARIZABLE else _at_once
         self._machine = machine
         self._rng = rng
         self._call_soon = call_soon
         self._account = account
-        self._waiting: list[Ticket] = []
-        self._singles: list[Singles] = []
+        self._waiting: list[PendingRequest] = []
+        self._batches: list[UnpipelinedBatch] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
-        self._ahead: set[Ticket] = set()
+        self._ahead: set[PendingRequest] = set()
         """Requests whose replies would have revealed a time that the log has not reached. They are rerun once
         it has.
         """
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
-        if not (self._waiting or self._singles):
+        if not (self._waiting or self._batches):
             self._call_soon(self._flush)
-        self._waiting.append(ticket)
+        self._waiting.append(request)
 
-    def add_singles(self, singles: Singles) -> None:
+    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
         """Queue a batch of unpipelined reads."""
-        if not (self._waiting or self._singles):
+        if not (self._waiting or self._batches):
             self._call_soon(self._flush)
-        self._singles.append(singles)
+        self._batches.append(batch)
 
     def lane(self, database: int, proto: int) -> Lane:
         """Return the batching key for unpipelined reads with this database and protocol version."""
         return self._lanes.setdefault((database, proto), (database, proto, False))
 
     def _flush(self) -> None:
-        tickets, self._waiting = self._waiting, []
-        singles, self._singles = self._singles, []
+        requests, self._waiting = self._waiting, []
+        batches, self._batches = self._batches, []
         started = self._account.monotonic()
         try:
-            self._gate(lambda now_ms, error: self._ready(tickets, singles, started, now_ms, error))
+            self._gate(lambda now_ms, error: self._ready(requests, batches, started, now_ms, error))
         except Exception as error:  # noqa: BLE001 -- ends this round only
-            _abandon(tickets, singles, error)
+            _abandon(requests, batches, error)
 
     def _ready(
-        self, tickets: list[Ticket], singles: list[Singles], started: float, now_ms: int, error: RaftKVError | None
+        self,
+        requests: list[PendingRequest],
+        batches: list[UnpipelinedBatch],
+        started: float,
+        now_ms: int,
+        error: RaftKVError | None,
     ) -> None:
         if error is not None:
-            _fail(tickets, singles, error)
+            _fail(requests, batches, error)
         else:
             try:
-                context = self._machine.reading(now_ms, self._rng)
+                context = self._machine.read_context(now_ms, self._rng)
             except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
-                _abandon(tickets, singles, failure)
+                _abandon(requests, batches, failure)
                 return
-            ahead: list[Ticket] = []
-            singles_ahead: list[Singles] = []
-            for one in singles:
-                self._run_singles(context, one, singles_ahead)
-            if tickets:
-                self._run(context, tickets, ahead)
-            if ahead or singles_ahead:
-                tickets = [one for one in tickets if one not in ahead]
-                self._run_later(ahead, singles_ahead, started)
-        self._account.tickets(tickets, started)
-        for one in singles:
-            if len(one):  # empty if every read was deferred
-                self._account.singles(one, started)
+            ahead: list[PendingRequest] = []
+            batches_ahead: list[UnpipelinedBatch] = []
+            for batch in batches:
+                self._run_unpipelined(context, batch, batches_ahead)
+            if requests:
+                self._run(context, requests, ahead)
+            if ahead or batches_ahead:
+                requests = [request for request in requests if request not in ahead]
+                self._run_later(ahead, batches_ahead, started)
+        self._account.record_requests(requests, started)
+        for batch in batches:
+            if len(batch):  # empty if every read was deferred
+                self._account.record_unpipelined(batch, started)
 
-    def _run_later(self, tickets: list[Ticket], singles: list[Singles], started: float) -> None:
+    def _run_later(self, requests: list[PendingRequest], batches: list[UnpipelinedBatch], started: float) -> None:
         """Rerun reads that were ahead of the log, at the state machine's own time, once the log's time has advanced."""
 
         def passed(error: RaftKVError | None) -> None:
-            self._ahead.difference_update(tickets)
-            self._ready(tickets, singles, started, 0, error)
+            self._ahead.difference_update(requests)
+            self._ready(requests, batches, started, 0, error)
 
-        self._ahead.update(tickets)
+        self._ahead.update(requests)
         try:
-            self._pass_moment(passed)
+            self._advance_log_time(passed)
         except Exception as error:  # noqa: BLE001 -- ends these reads only
-            self._ahead.difference_update(tickets)
-            _abandon(tickets, singles, error)
+            self._ahead.difference_update(requests)
+            _abandon(requests, batches, error)
 
-    def _run(self, context: Context, tickets: list[Ticket], ahead: list[Ticket]) -> None:
+    def _run(self, context: Context, requests: list[PendingRequest], ahead: list[PendingRequest]) -> None:
         """Complete the requests, except those ahead of the log and their successors, which are added to ``ahead``."""
         machine, keyspace = self._machine, context.keyspace
-        behind = {later for one in self._ahead for later in one.later()} if self._ahead else set()
-        asked = missed = 0
-        for ticket in tickets:
-            context.db_index = ticket.database
+        behind = {later for request in self._ahead for later in request.successors()} if self._ahead else set()
+        total = missed = 0
+        for request in requests:
+            context.db_index = request.database
             try:
-                if ticket.raw is None:
-                    ticket.raw = encode_commands(ticket.commands)
-                found = machine.runner.answer_one(context, ticket, writes=False)
+                if request.raw is None:
+                    request.raw = encode_commands(request.commands)
+                found = machine.runner.run_request(context, request, writes=False)
             except Exception as error:  # noqa: BLE001 -- fails this request only
-                keyspace.met_ms = 0
-                _abandon([ticket], [], error)
+                keyspace.observed_expiry_ms = 0
+                _abandon([request], [], error)
                 continue
-            if keyspace.met_ms > machine.stamp_ms or (behind and ticket in behind):
-                keyspace.met_ms = 0
-                ahead.append(ticket)
-                behind.update(ticket.later())
+            if keyspace.observed_expiry_ms > machine.stamp_ms or (behind and request in behind):
+                keyspace.observed_expiry_ms = 0
+                ahead.append(request)
+                behind.update(request.successors())
                 continue
-            asked += ticket.count
-            if isinstance(found, Answered):
+            total += request.count
+            if isinstance(found, EncodedReplies):
                 missed += found.misses
-                ticket.answered(found)
+                request.complete_encoded(found)
             else:
                 missed += found.count(None)
-                ticket.answer(found)
+                request.complete(found)
         self._account.misses += missed
-        self._account.hits += asked - missed
+        self._account.hits += total - missed
 
-    def _run_singles(self, context: Context, singles: Singles, ahead: list[Singles]) -> None:
+    def _run_unpipelined(self, context: Context, batch: UnpipelinedBatch, ahead: list[UnpipelinedBatch]) -> None:
         """Execute a batch on the fast path as far as possible, and the remaining commands one by one."""
         machine, keyspace = self._machine, context.keyspace
         try:
-            replies, missed = singles.run(machine.runner, context)
+            replies, missed = batch.run(machine.runner, context)
         except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
             containment.handle("read", error)
             replies, missed = [], 0
-        singles.answer(replies)
+        batch.send_replies(replies)
         late = []
-        for place in range(len(replies), len(singles)):
+        for index in range(len(replies), len(batch)):
             try:
-                answered = singles.run_one(machine.runner, context, place)
+                result = batch.run_one(machine.runner, context, index)
             except Exception as error:  # noqa: BLE001 -- ends this command only
                 containment.handle("read", error)
-                keyspace.met_ms = 0
-                singles.fail_one(place, InternalError())
+                keyspace.observed_expiry_ms = 0
+                batch.fail_one(index, InternalError())
                 continue
-            if keyspace.met_ms > machine.stamp_ms:
-                keyspace.met_ms = 0
-                late.append(place)
+            if keyspace.observed_expiry_ms > machine.stamp_ms:
+                keyspace.observed_expiry_ms = 0
+                late.append(index)
                 continue
-            missed += answered.misses
-            singles.answer_one(place, answered)
+            missed += result.misses
+            batch.send_reply(index, result)
         if late:
-            ahead.append(singles.taken_out(late))
+            ahead.append(batch.split_off(late))
         self._account.misses += missed
-        self._account.hits += len(singles) - missed
+        self._account.hits += len(batch) - missed
 
 
-def _fail(tickets: list[Ticket], singles: list[Singles], error: RaftKVError) -> None:
-    for ticket in tickets:
-        ticket.fail(error)
-    for one in singles:
-        one.fail(error)
+def _fail(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: RaftKVError) -> None:
+    for request in requests:
+        request.fail(error)
+    for batch in batches:
+        batch.fail(error)
 
 
-def _abandon(tickets: list[Ticket], singles: list[Singles], error: Exception) -> None:
+def _abandon(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: Exception) -> None:
     """Fail reads with an internal error. The lists are emptied, because a gate may still call back with them."""
     containment.handle("read", error)
-    _fail(tickets, singles, InternalError())
-    tickets.clear()
-    singles.clear()
+    _fail(requests, batches, InternalError())
+    requests.clear()
+    batches.clear()
 
 
 def _at_once(done: Callable[[RaftKVError | None], None]) -> None:

@@ -6,7 +6,7 @@ from raftkv.server.telemetry.internal_errors import Where
 from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.logs import Logger, get_logger
 from raftkv.server.telemetry.process import ProcessUsage, clients_possible, human_bytes, read_process_usage
-from raftkv.server.telemetry.progress import AbandonedError, Progress, tell_progress
+from raftkv.server.telemetry.progress import AbandonedError, Progress, report_progress
 from raftkv.server.telemetry.slowlog import Slowlog, redacted
 from raftkv.server.telemetry.timing import TimedFiles
 
@@ -30,5 +30,5 @@ __all__ = [
     "human_bytes",
     "read_process_usage",
     "redacted",
-    "tell_progress",
+    "report_progress",
 ]

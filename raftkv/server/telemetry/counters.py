@@ -1,6 +1,6 @@
 """A node's counters and histograms. On the hot path they cost a plain addition.
 
-The server increments attributes of :class:`Metrics`; INFO and Prometheus (:mod:`raftkv.server.http.exposition`) read
+The server increments attributes of :class:`Metrics`; INFO and Prometheus (:mod:`raftkv.server.monitoring.prometheus`) read
 them.
 
 Threading: only the event loop thread uses this module, except for :meth:`Metrics.observe_fsync`, which the log's fsync
@@ -238,8 +238,8 @@ class Metrics:
     @property
     def commands(self) -> list[CommandStat]:
         """Every command that was called or rejected, by name."""
-        used = (one for one in self._stats.values() if one.rejected or one.calls)
-        return sorted(used, key=lambda one: one.name)
+        used = (stat for stat in self._stats.values() if stat.rejected or stat.calls)
+        return sorted(used, key=lambda stat: stat.name)
 
     def fsync_copy(self) -> Histogram:
         """Return a consistent copy of the fsync histogram."""
@@ -250,7 +250,7 @@ class Metrics:
 
     def sample(self, now: float) -> None:
         """Record the totals at ``now`` (Clock.monotonic()). Call this a few times a second for INFO's rates."""
-        self._samples.append((now, sum(one.calls for one in self._stats.values()), self.bytes_in, self.bytes_out))
+        self._samples.append((now, sum(stat.calls for stat in self._stats.values()), self.bytes_in, self.bytes_out))
 
     def statistics(self, *, expired_keys: int = 0, keyspace_hits: int = 0, keyspace_misses: int = 0) -> Statistics:
         """Return the figures for INFO. The keyspace counters are passed in; rates come from :meth:`sample`."""
@@ -259,7 +259,7 @@ class Metrics:
         ops, read, written = (((last[at] - first[at]) / span_s if span_s > 0 else 0.0) for at in (1, 2, 3))
         stats = self.commands
         return Statistics(
-            commands_processed=sum(one.calls for one in stats),
+            commands_processed=sum(stat.calls for stat in stats),
             ops_per_s=ops,
             net_input_bytes=self.bytes_in,
             net_output_bytes=self.bytes_out,
@@ -268,7 +268,7 @@ class Metrics:
             expired_keys=expired_keys,
             keyspace_hits=keyspace_hits,
             keyspace_misses=keyspace_misses,
-            commands={one.name: one.statistics() for one in stats},
+            commands={stat.name: stat.statistics() for stat in stats},
             errors=dict(sorted(self.errors.items())),
         )
 
@@ -276,9 +276,9 @@ class Metrics:
         """CONFIG RESETSTAT: zero everything in place, because callers hold references to :class:`CommandStat`
         objects.
         """
-        for one in self._stats.values():
-            one.latency.reset()
-            one.errors = one.rejected = 0
+        for stat in self._stats.values():
+            stat.latency.reset()
+            stat.errors = stat.rejected = 0
         self.errors.clear()
         self._samples.clear()
         self.bytes_in = self.bytes_out = self.commands_forwarded = self.commands_moved = 0

@@ -75,7 +75,7 @@ def _traceback_of(error: BaseException) -> str:
         link = link.__cause__ or link.__context__
     return "\nwhich led to:\n".join(
         "Traceback (most recent call last):\n"
-        + "".join(traceback.format_tb(one.__traceback__, limit=-FRAMES_MAX))
-        + type(one).__name__
-        for one in reversed(chain)
+        + "".join(traceback.format_tb(item.__traceback__, limit=-FRAMES_MAX))
+        + type(item).__name__
+        for item in reversed(chain)
     )

@@ -59,12 +59,12 @@ class LogFile:
         period_s = _PERIOD_S.get(self._rotation)
         over = period_s is not None and found.st_mtime // period_s < time.time() // period_s
         if over or found.st_size + more_bytes > self._bytes_max:
-            self._set_aside(datetime.fromtimestamp(found.st_mtime, UTC))
+            self._rotate(datetime.fromtimestamp(found.st_mtime, UTC))
 
-    def _set_aside(self, last_line: datetime) -> None:
+    def _rotate(self, last_line: datetime) -> None:
         while (target := Path(f"{self._path}.{last_line:{_STAMP}}")).exists():  # file timestamps may be coarse
             last_line += timedelta(microseconds=1)
         self._path.rename(target)
-        ours = re.compile(re.escape(self._path.name) + _STAMPED)
-        for old in sorted(one for one in self._path.parent.iterdir() if ours.fullmatch(one.name))[: -self._keep]:
+        rotated = re.compile(re.escape(self._path.name) + _STAMPED)
+        for old in sorted(path for path in self._path.parent.iterdir() if rotated.fullmatch(path.name))[: -self._keep]:
             old.unlink()

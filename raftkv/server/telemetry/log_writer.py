@@ -29,7 +29,7 @@ class LineWriter:
         """The number of lines dropped because the queue was full."""
         self.failed = 0
         """Lines whose write failed. Only the thread counts them."""
-        self.told = 0
+        self.reported = 0
         """The number of dropped lines that a notice has already reported."""
         self._descriptor = descriptor
         self._write = write
@@ -91,9 +91,9 @@ class QueueingHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             writer = self._writer
-            missing = writer.dropped - writer.told
+            missing = writer.dropped - writer.reported
             if missing and writer.put(self._line(_notice(record, missing))):
-                writer.told += missing
+                writer.reported += missing
                 missing = 0
             if missing or not writer.put(self._line(record)):  # never write past an unreported gap
                 writer.refused += 1

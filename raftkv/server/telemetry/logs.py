@@ -146,18 +146,18 @@ class _Mask:
         if value is None or isinstance(value, (bool, int)) or (isinstance(value, float) and isfinite(value)):
             return value
         if isinstance(value, Mapping):
-            return {self.text(str(key)): self.value(one) for key, one in value.items()}
+            return {self.text(str(key)): self.value(item) for key, item in value.items()}
         if isinstance(value, (list, tuple)):
-            return [self.value(one) for one in value]
+            return [self.value(item) for item in value]
         if isinstance(value, (bytes, bytearray)):
             return self.text(bytes(value).decode("utf-8", "backslashreplace"))
         return self.text(str(value))
 
 
 def _mask_for(secrets: Iterable[str]) -> _Mask:
-    plain = {one.reveal() if isinstance(one, Secret) else one for one in secrets}
+    plain = {secret.reveal() if isinstance(secret, Secret) else secret for secret in secrets}
     # Longest first: a secret that contains another one must not leave a part of itself behind.
-    worth = sorted((one for one in plain if len(one) >= MASKED_LENGTH_MIN), key=lambda one: (-len(one), one))
+    worth = sorted((item for item in plain if len(item) >= MASKED_LENGTH_MIN), key=lambda item: (-len(item), item))
     return _Mask(re.compile("|".join(map(re.escape, worth))) if worth else None)
 
 

@@ -31,7 +31,7 @@ class AbandonedError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class RecoveryStatus:
     """The progress of recovery at one point in time."""
 
     phase: Phase
@@ -71,7 +71,7 @@ class Progress:
         self.began = monotonic()
         self.seconds: dict[Phase, float] = {}
         """The duration of each completed phase."""
-        self.over = False
+        self.finished = False
         self._abandoned = False
         self._phase: tuple[Phase, float] = ("log", self.began)
         self._at = (0, 0)
@@ -85,7 +85,7 @@ class Progress:
         self._works_since = self._monotonic()
         self._phase = (phase, self._works_since)
 
-    def at(self, done: int, total: int) -> None:
+    def update(self, done: int, total: int) -> None:
         """Record progress in the phase's unit. Raises AbandonedError after :meth:`abandon`."""
         if self._abandoned:
             raise AbandonedError
@@ -96,7 +96,7 @@ class Progress:
     def end(self) -> None:
         """Mark recovery as complete: the node has caught up."""
         self._close()
-        self.over = True
+        self.finished = True
 
     def abandon(self) -> None:
         """Cancel recovery: the next :meth:`update` raises AbandonedError."""
@@ -107,33 +107,33 @@ class Progress:
         """The time since startup began."""
         return self._monotonic() - self.began
 
-    def picture(self) -> Picture:
+    def status(self) -> RecoveryStatus:
         (phase, _), (done, total) = self._phase, self._at
         elapsed_s = self._monotonic() - self._works_since
         rate = done / elapsed_s if elapsed_s >= RATE_AFTER_S else 0.0
         eta_s = max(0, total - done) / rate if rate and total else None
-        return Picture(phase, done, total, UNITS[phase], rate, eta_s)
+        return RecoveryStatus(phase, done, total, UNITS[phase], rate, eta_s)
 
     def _close(self) -> None:
         phase, began = self._phase
         self.seconds[phase] = self._monotonic() - began
 
 
-async def tell_progress(progress: Progress, log: Logger, terminal: TextIO | None) -> None:
+async def report_progress(progress: Progress, log: Logger, terminal: TextIO | None) -> None:
     """Report progress until recovery ends, on a redrawn ``terminal`` line or else periodically in the log."""
-    told_s = QUIET_S - LOG_EVERY_S
+    logged_s = QUIET_S - LOG_EVERY_S
     try:
-        while not progress.over:
+        while not progress.finished:
             await asyncio.sleep(REWRITE_S)
-            picture = progress.picture()
-            if progress.over or progress.age_s < QUIET_S or not picture.total:
+            status = progress.status()
+            if progress.finished or progress.age_s < QUIET_S or not status.total:
                 continue
             if terminal is not None:
                 # Return the cursor to the start, so that a log record overwrites the line instead of following it.
-                _write(terminal, f"raftkv: {picture}\r")
-            elif progress.age_s - told_s >= LOG_EVERY_S:
-                told_s = progress.age_s
-                log.info("recovering", **picture.as_dict())
+                _write(terminal, f"raftkv: {status}\r")
+            elif progress.age_s - logged_s >= LOG_EVERY_S:
+                logged_s = progress.age_s
+                log.info("recovering", **status.as_dict())
     finally:
         if terminal is not None:
             _write(terminal, "")

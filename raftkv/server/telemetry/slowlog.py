@@ -20,7 +20,7 @@ ARGUMENT_BYTES_MAX: Final = 128
 """Maximum bytes stored per argument. A longer one is truncated, with a note of how many bytes were omitted."""
 
 _REDACTED: Final = b"(redacted)"
-_CARRIERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
+_WRAPPERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
 """Commands that wrap another command, with the position at which the wrapped command starts."""
 _PLAIN_RULE: Final = re.compile(
     rb"(?i)[-+~%&(][^<>]*|\)|(on|off|nopass|role:\w+|(all|no|reset|clear)(pass|keys|channels|commands|selectors)?)\)?"
@@ -71,7 +71,7 @@ class Slowlog:
     def max_len(self, value: int) -> None:
         self._entries = deque(self._entries, maxlen=max(0, value))
 
-    def note(self, argv: Argv, micros: int, address: str, name: str, wall_s: int) -> None:
+    def record(self, argv: Argv, micros: int, address: str, name: str, wall_s: int) -> None:
         """Record the command if it was slow enough. ``argv`` is copied, never kept."""
         if not 0 <= self.threshold_us <= micros:
             return
@@ -94,7 +94,7 @@ class Slowlog:
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:
     """Return ``argv`` with the passwords of AUTH, ACL SETUSER, HELLO, MIGRATE and CONFIG SET redacted."""
     start = 0
-    while (more := _CARRIERS.get(tuple(map(bytes.lower, argv[start : start + 2])))) and start + more < len(argv):
+    while (more := _WRAPPERS.get(tuple(map(bytes.lower, argv[start : start + 2])))) and start + more < len(argv):
         start += more
     if start:
         return [*argv[:start], *redacted(argv[start:])]

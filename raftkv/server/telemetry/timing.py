@@ -17,8 +17,8 @@ class SlowSyncs:
     def __init__(self, bound_s: float = 0.0) -> None:
         self.bound_s = bound_s
         self.total = 0
-        self._told = 0
-        self._told_at = -WARN_EVERY_S
+        self._reported = 0
+        self._reported_at = -WARN_EVERY_S
         self._slowest_s = 0.0
 
     def observe(self, seconds: float) -> None:
@@ -27,12 +27,12 @@ class SlowSyncs:
             self._slowest_s = max(self._slowest_s, seconds)
             self.total += 1
 
-    def news(self, now: float) -> tuple[int, float] | None:
+    def take_report(self, now: float) -> tuple[int, float] | None:
         """Return (count, slowest duration) of the slow fsyncs since the last report, or None if no report is due."""
-        if self.total == self._told or now - self._told_at < WARN_EVERY_S:
+        if self.total == self._reported or now - self._reported_at < WARN_EVERY_S:
             return None
-        count, slowest = self.total - self._told, self._slowest_s
-        self._told, self._told_at, self._slowest_s = self.total, now, 0.0
+        count, slowest = self.total - self._reported, self._slowest_s
+        self._reported, self._reported_at, self._slowest_s = self.total, now, 0.0
         return count, slowest
 
 

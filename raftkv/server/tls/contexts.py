@@ -12,9 +12,9 @@ from typing import Final, Literal, TypeAlias
 
 from raftkv.config import Settings
 from raftkv.errors import ConfigError
-from raftkv.tls.files import Pem, present, trust
-from raftkv.tls.mistakes import explain
-from raftkv.tls.names import why_no_member
+from raftkv.tls.errors import explain
+from raftkv.tls.files import Pem, load_identity, trust
+from raftkv.tls.names import member_name_error
 
 Use: TypeAlias = Literal["clients", "http", "peers", "dialling", "migrate"]
 Files: TypeAlias = dict[str, Pem]
@@ -22,7 +22,7 @@ Files: TypeAlias = dict[str, Pem]
 
 _OWN: Final = ("tls_cert_file", "tls_key_file", "tls_ca_cert_file")
 _PEER: Final = ("tls_peer_cert_file", "tls_peer_key_file", "tls_peer_ca_cert_file")
-_ASKED: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
+_VERIFY_MODES: Final = {"no": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "yes": ssl.CERT_REQUIRED}
 _FLIGHTS: Final = 3
 """The maximum number of flights that each side sends in a handshake."""
 
@@ -32,7 +32,7 @@ class Contexts:
     """The SSL contexts built from one version of the TLS files."""
 
     files: Files
-    of: dict[Use, ssl.SSLContext] = field(default_factory=dict)
+    by_use: dict[Use, ssl.SSLContext] = field(default_factory=dict)
     expiry: dict[str, datetime] = field(default_factory=dict)
     """The earliest certificate expiry in each file, keyed by setting name."""
 
@@ -44,42 +44,48 @@ def read_files(settings: Settings) -> Files:
 
 def make_contexts(settings: Settings, files: Files) -> Contexts:
     """Build a context for each use that the settings enable."""
-    made = Contexts(files)
-    made.expiry.update({name: _expiry(name, pem) for name, pem in files.items() if name.endswith("cert_file")})
+    contexts = Contexts(files)
+    contexts.expiry.update({name: _expiry(name, pem) for name, pem in files.items() if name.endswith("cert_file")})
     chain, key, authorities = map(files.get, _OWN)
     if settings.tls_clients != "no":
-        made.of["clients"] = _context(chain, key, authorities, asks=_ASKED[settings.tls_auth_clients])
+        contexts.by_use["clients"] = _context(
+            chain, key, authorities, verify_mode=_VERIFY_MODES[settings.tls_auth_clients]
+        )
     if settings.tls_http != "no":
-        made.of["http"] = _context(chain, key, None, asks=ssl.CERT_NONE)
+        contexts.by_use["http"] = _context(chain, key, None, verify_mode=ssl.CERT_NONE)
     if settings.tls_migrate != "no":
-        made.of["migrate"] = _context(chain, key, authorities)
+        contexts.by_use["migrate"] = _context(chain, key, authorities)
         if authorities is None:
-            made.of["migrate"].load_default_certs()
+            contexts.by_use["migrate"].load_default_certs()
     if settings.tls_peers != "no":
         chain, key, authorities = (files.get(peer) or files[own] for peer, own in zip(_PEER, _OWN, strict=True))
-        made.of["peers"] = _context(chain, key, authorities, asks=ssl.CERT_REQUIRED)
-        made.of["dialling"] = _context(chain, key, authorities)
-        made.of["dialling"].check_hostname = False  # a member is verified by its node id, not by the address dialled
-        if why := _meet_itself(settings, made):
+        contexts.by_use["peers"] = _context(chain, key, authorities, verify_mode=ssl.CERT_REQUIRED)
+        contexts.by_use["dialling"] = _context(chain, key, authorities)
+        contexts.by_use[
+            "dialling"
+        ].check_hostname = False  # a member is verified by its node id, not by the address dialled
+        if why := _self_handshake_error(settings, contexts):
             raise ConfigError(f"no member with {authorities.origin} would accept a node with {chain.origin}: {why}")
-    return made
+    return contexts
 
 
 def _context(
-    chain: Pem | None, key: Pem | None, authorities: Pem | None, asks: ssl.VerifyMode | None = None
+    chain: Pem | None, key: Pem | None, authorities: Pem | None, verify_mode: ssl.VerifyMode | None = None
 ) -> ssl.SSLContext:
     """Build a server context with the given client verification mode, or a client context if ``verify_mode``
     is None.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if asks is None else ssl.PROTOCOL_TLS_SERVER)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if verify_mode is None else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # allows trusting an intermediate CA without trusting its root
-    if asks is not None:
-        context.verify_mode = asks
+    context.verify_flags |= (
+        ssl.VERIFY_X509_PARTIAL_CHAIN
+    )  # allows trusting an intermediate CA without trusting its root
+    if verify_mode is not None:
+        context.verify_mode = verify_mode
         context.num_tickets = 0  # a resumed session would skip certificate verification
     if chain is not None and key is not None:
-        present(context, chain, key)
+        load_identity(context, chain, key)
     if authorities is not None:
         trust(context, authorities)
     return context
@@ -94,26 +100,26 @@ def _expiry(name: str, pem: Pem) -> datetime:
         raise ConfigError(f"{pem.origin} holds a damaged certificate: {error}") from None
     now = datetime.now(UTC)
     if name.endswith("ca_cert_file"):  # a bundle may contain expired CAs
-        found = [one for one in found if one.not_valid_after_utc > now] or found
+        found = [item for item in found if item.not_valid_after_utc > now] or found
     elif (begin := found[0].not_valid_before_utc) > now:
         raise ConfigError(f"{pem.origin} is not valid before {begin}; check this machine's clock")
     if (end := found[0].not_valid_after_utc) <= now:
         raise ConfigError(f"{pem.origin} expired at {end}; renew it, or check this machine's clock")
-    return min(one.not_valid_after_utc for one in found)
+    return min(item.not_valid_after_utc for item in found)
 
 
-def _meet_itself(settings: Settings, made: Contexts) -> str:
+def _self_handshake_error(settings: Settings, contexts: Contexts) -> str:
     """Run a handshake with this node's own peer certificate, and return why it fails, or "" if it succeeds.
 
     Peer connections are long-lived, so without this check a bad certificate would show up only at the next reconnect.
     """
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    dialler = made.of["dialling"].wrap_bio(back, there)
-    acceptor = made.of["peers"].wrap_bio(there, back, server_side=True)
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialler = contexts.by_use["dialling"].wrap_bio(to_client, to_server)
+    acceptor = contexts.by_use["peers"].wrap_bio(to_server, to_client, server_side=True)
     try:
         for side in (dialler, acceptor) * _FLIGHTS:
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
     except ssl.SSLError as error:
         return explain(error)
-    return why_no_member(acceptor.getpeercert(), settings.node_id, settings.tls_peer_domain)
+    return member_name_error(acceptor.getpeercert(), settings.node_id, settings.tls_peer_domain)

@@ -15,15 +15,15 @@ from functools import partial
 from typing import Final
 
 from raftkv.config import Settings
-from raftkv.consensus.wires import TlsWires, Wires
+from raftkv.consensus.transport.connectors import Connector, TlsConnector
 from raftkv.errors import ConfigError
 from raftkv.replicator import Report
 from raftkv.server.tls.contexts import Files, Use, make_contexts, read_files
 from raftkv.tls.names import common_name
 from raftkv.tls.port import TlsPort
 
-LOOK_S: Final = 1.0
-QUIET_S: Final = 60.0
+POLL_INTERVAL_S: Final = 1.0
+LOG_INTERVAL_S: Final = 60.0
 """Handshake failures with the same port and reason are logged at most once in this interval."""
 
 
@@ -40,12 +40,12 @@ class NodeTls:
         self._settings = settings
         self._log = log
         self._monotonic = monotonic
-        self._made = make_contexts(settings, read_files(settings))
-        self._seen: Files | str = self._made.files
+        self._contexts = make_contexts(settings, read_files(settings))
+        self._seen: Files | str = self._contexts.files
         """The files read by the last poll, or the error message if they could not be read."""
         self._ports: list[TlsPort] = []
         self._quiet_until: dict[tuple[str, str], float] = {}
-        self.trouble = ""
+        self.reload_error = ""
         """Why the files now on disk were rejected, or empty if they are in use."""
         self.refusals: dict[str, int] = {}
         """The number of failed handshakes per port."""
@@ -53,11 +53,11 @@ class NodeTls:
     @property
     def expiry(self) -> dict[str, datetime]:
         """The earliest expiry of the certificates in use, keyed by the setting that names their file."""
-        return self._made.expiry
+        return self._contexts.expiry
 
     def context(self, use: Use) -> ssl.SSLContext:
         """Return the current context for a new connection. The settings must enable this use."""
-        return self._made.of[use]
+        return self._contexts.by_use[use]
 
     # ------------------------------------------------------------ ports
     def port(self, use: Use) -> TlsPort | None:
@@ -71,32 +71,32 @@ class NodeTls:
         self._ports.append(TlsPort(partial(self.context, use), partial(self._refused, use), required=mode == "yes"))
         return self._ports[-1]
 
-    def wires(self) -> Wires:
+    def wires(self) -> Connector:
         """Return the transport for peer connections, with or without TLS."""
         port = self.port("peers")
         if port is None:
-            return Wires()
-        return TlsWires(port, partial(self.context, "dialling"), self._settings.tls_peer_domain)
+            return Connector()
+        return TlsConnector(port, partial(self.context, "dialling"), self._settings.tls_peer_domain)
 
     def _refused(self, port: str, host: str, why: str) -> None:
         self.refusals[port] += 1
         now = self._monotonic()
         if self._quiet_until.get((port, why), now) <= now:
-            self._quiet_until[port, why] = now + QUIET_S
+            self._quiet_until[port, why] = now + LOG_INTERVAL_S
             self._log.warning("no TLS connection", port=port, host=host, error=why)
 
     # ------------------------------------------------------------ files
     async def watch(self) -> None:
         """Poll the files for changes until cancelled."""
         try:
-            while self._made.files:
-                await asyncio.sleep(LOOK_S)
-                await self.look()
+            while self._contexts.files:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                await self.poll()
         finally:
             for port in self._ports:
                 port.close()
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Check the files once. Rejected files are retried every time, because a certificate may have become valid."""
         before = self._seen
         try:
@@ -105,15 +105,15 @@ class NodeTls:
             self._seen = error.message
         if self._seen != before:
             return
-        trouble = self._seen if isinstance(self._seen, str) else self._use(self._seen)
-        if trouble and trouble != self.trouble:
-            self._log.warning("changed TLS files are refused, the old ones stay in use", error=trouble)
-        self.trouble = trouble
+        problem = self._seen if isinstance(self._seen, str) else self._reload(self._seen)
+        if problem and problem != self.reload_error:
+            self._log.warning("changed TLS files are refused, the old ones stay in use", error=problem)
+        self.reload_error = problem
 
-    def _use(self, files: Files) -> str:
-        if files != self._made.files:
+    def _reload(self, files: Files) -> str:
+        if files != self._contexts.files:
             try:
-                self._made = make_contexts(self._settings, files)
+                self._contexts = make_contexts(self._settings, files)
             except ConfigError as error:
                 return error.message
             self._log.info("TLS files reloaded", expires=min(self.expiry.values()).isoformat())

@@ -5,20 +5,20 @@ from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import LeaderTime
 from raftkv.server.writes.lineage import Lineage
-from raftkv.server.writes.parting import PARTS_S, Partings
+from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
 from raftkv.server.writes.proposer import Governor, Preface, Proposer, digest_group, tick_group
 from raftkv.server.writes.ticking import Ticker
 
 __all__ = [
     "CALL_MARK",
+    "DRAIN_HOLD_S",
     "EVENTUAL_MARK",
-    "PARTS_S",
     "ClusterVersion",
     "Forwarder",
     "Governor",
     "LeaderTime",
     "Lineage",
-    "Partings",
+    "MemberDrain",
     "PeerCalls",
     "Preface",
     "Proposer",

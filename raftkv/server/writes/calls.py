@@ -13,10 +13,10 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from raftkv.clock import Clock
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.replicator import Compacted
+from raftkv.util.clock import Clock
 
 CALL_MARK: Final = b"C"
 """The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
@@ -38,7 +38,7 @@ class _Message(msgspec.Struct, array_like=True):
 
     number: int
     task: Task
-    is_answer: bool
+    is_response: bool
     index: int = 0
     """For ``sync``, the committed entry that must be on disk. For ``users``, the entry that must be in effect."""
     compacted: tuple[int, int, int] | None = None
@@ -51,7 +51,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 @dataclass(slots=True)
-class _Asked:
+class _PendingCall:
     peer: str
     deadline: float
     done: CallDone
@@ -67,43 +67,43 @@ class PeerCalls:
         self._clock = clock
         self._compact = compact
         self._number = int(raft.me.boot_id[:15], 16)  # so that responses to an earlier incarnation match no call
-        self._asked: dict[int, _Asked] = {}
-        self.part: Callable[[Callable[[], None]], None] = lambda done: done()
+        self._pending: dict[int, _PendingCall] = {}
+        self.drain: Callable[[Callable[[], None]], None] = lambda done: done()
         """Prepares this node for its removal."""
         self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = lambda _index, done: done(None)
         """Calls back once the ACL change in the given entry is in effect on this node."""
 
-    def ask(self, peer: str, task: Task, index: int, done: CallDone) -> None:
+    def call(self, peer: str, task: Task, index: int, done: CallDone) -> None:
         """Request ``task`` from ``peer``. ``index`` is the entry to sync or enforce, and 0 for the other tasks."""
-        if len(self._asked) >= CALLS_MAX:
+        if len(self._pending) >= CALLS_MAX:
             done(None, BusyError(f"{CALLS_MAX} calls to other nodes are outstanding; try again"))
             return
         self._number += 1
-        call = _Message(self._number, task, is_answer=False, index=index)
+        call = _Message(self._number, task, is_response=False, index=index)
         if not (self._raft.links.both_ways(peer) and self._send(peer, call)):
             done(None, NoLeaderError(f"{peer} cannot be reached"))
             return
-        patience_s = COMPACT_S if task == "compact" else self.request_s + GRACE_S
-        self._asked[self._number] = _Asked(peer, self._clock.monotonic() + patience_s, done)
+        timeout_s = COMPACT_S if task == "compact" else self.request_s + GRACE_S
+        self._pending[self._number] = _PendingCall(peer, self._clock.monotonic() + timeout_s, done)
 
     def _send(self, peer: str, message: _Message) -> bool:
-        return self._raft.send_application(peer, CALL_MARK + _encode(message), answers=message.is_answer)
+        return self._raft.send_application(peer, CALL_MARK + _encode(message), answers=message.is_response)
 
     # ------------------------------------------------------------ events
     def on_link(self, peer: str, up: bool) -> None:
         """Fail the outstanding calls to a peer whose link broke in either direction."""
         if not up:
-            self._give_up([number for number, one in self._asked.items() if one.peer == peer], "the link broke")
+            self._fail([number for number, call in self._pending.items() if call.peer == peer], "the link broke")
 
     def sweep(self) -> None:
         """Fail the calls that have timed out."""
-        if self._asked:
+        if self._pending:
             now = self._clock.monotonic()
-            self._give_up([number for number, one in self._asked.items() if one.deadline <= now], "timed out")
+            self._fail([number for number, call in self._pending.items() if call.deadline <= now], "timed out")
 
-    def _give_up(self, numbers: list[int], why: str) -> None:
+    def _fail(self, numbers: list[int], why: str) -> None:
         for number in numbers:
-            lost = self._asked.pop(number)
+            lost = self._pending.pop(number)
             lost.done(None, NoLeaderError(f"{lost.peer} did not report the outcome: {why}"))
 
     def on_message(self, peer: str, data: bytes) -> None:
@@ -113,33 +113,33 @@ class PeerCalls:
         except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
             msg = f"call of {len(data)} bytes cannot be read ({error})"
             raise ProtocolError(msg) from error
-        if not message.is_answer:
+        if not message.is_response:
             self._serve(peer, message)
             return
-        asked = self._asked.pop(message.number, None)
-        if asked is not None:
+        pending = self._pending.pop(message.number, None)
+        if pending is not None:
             failed = None if message.error is None else ForwardedError(*message.error)
-            asked.done(None if message.compacted is None else Compacted(*message.compacted), failed)
+            pending.done(None if message.compacted is None else Compacted(*message.compacted), failed)
 
     def _serve(self, peer: str, call: _Message) -> None:
-        def answer(compacted: Compacted | None, error: RaftKVError | None) -> None:
-            said = _Message(call.number, call.task, is_answer=True)
+        def respond(compacted: Compacted | None, error: RaftKVError | None) -> None:
+            response = _Message(call.number, call.task, is_response=True)
             if compacted is not None:
-                said.compacted = (compacted.index, compacted.first_index, compacted.freed_bytes)
+                response.compacted = (compacted.index, compacted.first_index, compacted.freed_bytes)
             if error is not None:
-                said.error = (error.code, error.message, error.definite)
-            self._send(peer, said)
+                response.error = (error.code, error.message, error.definite)
+            self._send(peer, response)
 
         if call.task == "sync":
-            self._raft.await_synced(call.index, lambda error: answer(None, error))
+            self._raft.await_synced(call.index, lambda error: respond(None, error))
             return
         if call.task == "users":
-            self.enforce(call.index, lambda error: answer(None, error))
+            self.enforce(call.index, lambda error: respond(None, error))
             return
         if call.task == "part":
-            self.part(lambda: answer(None, None))
+            self.drain(lambda: respond(None, None))
             return
         try:
-            self._compact(answer)
+            self._compact(respond)
         except RaftKVError as error:
-            answer(None, error)
+            respond(None, error)

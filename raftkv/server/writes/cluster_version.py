@@ -18,16 +18,16 @@ from typing import Final, NamedTuple, TypeAlias
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.machine import StateMachine
-from raftkv.machine.vocabulary import Need
+from raftkv.machine.required_versions import VersionRequirement
 from raftkv.replicator import Applied
-from raftkv.server.clients import Ticket
+from raftkv.server.client_state import PendingRequest
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes.screening import screen
 from raftkv.versions import LATEST, V1, V3, V4
 
 UNKNOWN: Final = 0
 """In place of the version of a member that has not connected since this process started."""
-Held: TypeAlias = deque[tuple[Ticket, float]]
+Held: TypeAlias = deque[tuple[PendingRequest, float]]
 """Requests waiting to be sent to the leader, each with its deadline."""
 
 
@@ -80,7 +80,7 @@ class ClusterVersion:
         return found
 
     def _agreed(self) -> int:
-        return min(one.accepted for one in self._members())
+        return min(version.accepted for version in self._members())
 
     # ------------------------------------------------------------ the leader
     @property
@@ -137,9 +137,9 @@ class ClusterVersion:
     def _ticked(self, _result: object, _error: RaftKVError | None) -> None:
         self._raising = False
 
-    def refusal(self, need: Need) -> CommandError:
+    def refusal(self, need: VersionRequirement) -> CommandError:
         """Return the error for a request that needs a version above :attr:`current`."""
-        return _refusal(need, [one for one in self._members() if one.accepted < need.version])
+        return _refusal(need, [version for version in self._members() if version.accepted < need.version])
 
     # ------------------------------------------------------------ a follower of an older leader
     def forwardable(self, leader: str, held: Held) -> Held:
@@ -150,27 +150,29 @@ class ClusterVersion:
         """
         if self._machine.cluster_version >= V4 or self._raft.supports(leader, V4):
             return held
-        known = [one for one in self._members() if one.limit != UNKNOWN]
-        version = max(self._machine.cluster_version, min(one.limit for one in known))
+        known = [version for version in self._members() if version.limit != UNKNOWN]
+        version = max(self._machine.cluster_version, min(version.limit for version in known))
 
-        def refusal(need: Need) -> CommandError:
-            return _refusal(need, [one for one in known if one.limit < need.version])
+        def refusal(need: VersionRequirement) -> CommandError:
+            return _refusal(need, [version for version in known if version.limit < need.version])
 
-        return deque((kept, until) for ticket, until in held if (kept := screen(ticket, version, refusal)) is not None)
+        return deque(
+            (kept, until) for request, until in held if (kept := screen(request, version, refusal)) is not None
+        )
 
 
-def _refusal(need: Need, members: list[MemberVersion]) -> CommandError:
+def _refusal(need: VersionRequirement, members: list[MemberVersion]) -> CommandError:
     causes, remedies = [], []
-    for one in members:
-        if UNKNOWN < one.supported < need.version:
-            causes.append(f"{one.node_id} supports only {one.supported}")
-            remedies.append(f"Upgrade {one.node_id}.")
-        elif UNKNOWN < one.limit < need.version:
-            causes.append(f"{one.node_id} has max_cluster_version {one.limit}")
-            remedies.append(f"Raise that setting on {one.node_id}.")
+    for version in members:
+        if UNKNOWN < version.supported < need.version:
+            causes.append(f"{version.node_id} supports only {version.supported}")
+            remedies.append(f"Upgrade {version.node_id}.")
+        elif UNKNOWN < version.limit < need.version:
+            causes.append(f"{version.node_id} has max_cluster_version {version.limit}")
+            remedies.append(f"Raise that setting on {version.node_id}.")
         else:
-            causes.append(f"{one.node_id} is down and may run an older release")
-            remedies.append(f"Upgrade and start {one.node_id}, or remove it.")
+            causes.append(f"{version.node_id} is down and may run an older release")
+            remedies.append(f"Upgrade and start {version.node_id}, or remove it.")
     return CommandError(
         f"{need.feature} needs cluster version {need.version}; {', '.join(causes)}. Nothing was done. {' '.join(remedies)}"
     )

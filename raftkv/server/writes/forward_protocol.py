@@ -14,7 +14,7 @@ import msgspec
 from raftkv.errors import ForwardedError, ProtocolError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import OPEN, TXN, WATCH, encode_group, header, plain
 from raftkv.protocol.replies import NIL_ARRAY, Raw
-from raftkv.server.clients import Ticket
+from raftkv.server.client_state import PendingRequest
 
 MESSAGE_BYTES: Final = 16 * 1024 * 1024
 """The maximum size of the requests or responses that share a message. A larger one is sent alone."""
@@ -26,7 +26,7 @@ WireError: TypeAlias = tuple[str, str, bool]
 _Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Answer(msgspec.Struct, array_like=True):
+class Response(msgspec.Struct, array_like=True):
     """The outcome of one request. At most one of the optional fields is set; none for a transaction that did not run."""
 
     number: int
@@ -63,7 +63,7 @@ class Message(msgspec.Struct, array_like=True):
     protos: list[int]
     entry: bytes
     """One group per request, encoded as a log entry whose timestamp and version are ignored."""
-    answers: list[Answer]
+    responses: list[Response]
     term: int = 0
     """The leader's term as known to the sender. Requests delayed into another term must not be run."""
     batch: BatchId | None = None
@@ -86,16 +86,16 @@ def decode_message(data: bytes) -> Message:
         raise ProtocolError(msg) from error
 
 
-def requests(first: int, tickets: Sequence[Ticket], term: int, batch: BatchId | None = None) -> Message:
+def request_message(first: int, pending: Sequence[PendingRequest], term: int, batch: BatchId | None = None) -> Message:
     """Build the message that forwards the given requests, numbered from ``first``."""
     parts = [header(0)]
-    for ticket in tickets:
-        if ticket.group is not None:
-            parts.append(encode_group(ticket.group))
+    for request in pending:
+        if request.group is not None:
+            parts.append(encode_group(request.group))
         else:
-            parts += plain(ticket.database, ticket.count, [ticket.raw or b""])
-    numbers = list(range(first, first + len(tickets)))
-    return Message(numbers, [ticket.proto for ticket in tickets], b"".join(parts), [], term, batch)
+            parts += plain(request.database, request.count, [request.raw or b""])
+    numbers = list(range(first, first + len(pending)))
+    return Message(numbers, [request.proto for request in pending], b"".join(parts), [], term, batch)
 
 
 def wire_error(error: RaftKVError) -> WireError:
@@ -103,28 +103,28 @@ def wire_error(error: RaftKVError) -> WireError:
     return error.code, error.message, error.definite
 
 
-def deliver(ticket: Ticket, answer: Answer) -> bool:
+def deliver(request: PendingRequest, response: Response) -> bool:
     """Complete a request. If the response has the wrong form for it, fail the request and return False."""
-    if answer.error is not None:
-        ticket.fail(ForwardedError(*answer.error))
-    elif ticket.group is None and answer.raw is not None:
-        ticket.answer_raw(answer.raw)
-    elif not _fits(ticket, answer):
-        ticket.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+    if response.error is not None:
+        request.fail(ForwardedError(*response.error))
+    elif request.group is None and response.raw is not None:
+        request.complete_raw(response.raw)
+    elif not _fits(request, response):
+        request.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
         return False
-    elif answer.parts is not None:
-        ticket.answer([[Raw(part) for part in answer.parts]])
-    elif answer.index is not None:
-        ticket.answer([answer.index])
+    elif response.parts is not None:
+        request.complete([[Raw(part) for part in response.parts]])
+    elif response.index is not None:
+        request.complete([response.index])
     else:
-        ticket.answer([NIL_ARRAY if answer.raw is None else Raw(answer.raw)])
+        request.complete([NIL_ARRAY if response.raw is None else Raw(response.raw)])
     return True
 
 
-def _fits(ticket: Ticket, answer: Answer) -> bool:
-    group = ticket.group
+def _fits(request: PendingRequest, response: Response) -> bool:
+    group = request.group
     if group is None or group.run is not None or group.kind == OPEN:
-        return answer.raw is not None
+        return response.raw is not None
     if group.kind == TXN:
-        return answer.raw is None and answer.index is None
-    return group.kind != WATCH or answer.index is not None
+        return response.raw is None and response.index is None
+    return group.kind != WATCH or response.index is not None

@@ -9,15 +9,15 @@ from typing import Any, Final
 from raftkv.commands.registry import Argv
 from raftkv.consensus.core import Core
 from raftkv.errors import InvariantError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.answers import Answered
-from raftkv.machine.batch import FORWARDABLE, FORWARDED, PLAIN, RUN, TXN, Group, groups, stamp_of
+from raftkv.machine.batch import FORWARDABLE, FORWARDED, PLAIN, RUN, TXN, Group, groups, timestamp_of
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
+from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode, encode_many
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.protocol.sizes import exceeds
-from raftkv.server.clients import GroupTicket, Ticket, answer_group, by_group, encode_groups
-from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, Answer, BatchId, Message, Rejection, Send, wire_error
+from raftkv.server.client_state import PendingGroup, PendingRequest, by_group, complete_group, encode_groups
+from raftkv.server.writes.forward_protocol import MESSAGE_BYTES, BatchId, Message, Rejection, Response, Send, wire_error
 from raftkv.server.writes.proposer import Proposer
 from raftkv.versions import V4
 
@@ -45,7 +45,7 @@ class ForwardReceiver:
         self._proposer = proposer
         self._send = send
         self._call_soon = call_soon
-        self._answers: dict[str, list[Answer]] = {}
+        self._responses: dict[str, list[Response]] = {}
 
     def serve(self, peer: str, message: Message) -> None:
         """Propose the requests of a message. Raises ProtocolError, and proposes none, if one is malformed."""
@@ -57,36 +57,36 @@ class ForwardReceiver:
             self._refuse(peer, message, NoLeaderError("the leader is still replaying its log; nothing was done"))
             return
         try:
-            tickets = self._tickets(peer, message)
+            requests = self._parse_requests(peer, message)
         except InvariantError as error:
             self._refuse(peer, message, RaftKVError("the leader cannot read the command; nothing was done"))
             msg = f"forwarding message with {len(message.numbers)} requests: {error.message}"
             raise ProtocolError(msg) from error
         if message.batch is not None:
-            self._proposer.add(_RemoteBatch(self, peer, message.batch, tickets))
+            self._proposer.add(_RemoteBatch(self, peer, message.batch, requests))
         else:
-            for ticket in tickets:
-                self._proposer.add(ticket)
+            for request in requests:
+                self._proposer.add(request)
 
-    def _tickets(self, peer: str, message: Message) -> list[Ticket]:
+    def _parse_requests(self, peer: str, message: Message) -> list[PendingRequest]:
         numbers, protos = message.numbers, message.protos
-        stamp_of(message.entry)
+        timestamp_of(message.entry)
         found = list(groups(message.entry))
         if not (len(numbers) == len(protos) == len(found) and {*protos} <= PROTOS):
             msg = f"{len(numbers)} numbers, {len(found)} groups, and of RESP versions {protos[:10]}"
             raise InvariantError(msg)
-        tickets: list[Ticket] = []
+        requests: list[PendingRequest] = []
         for number, proto, group in zip(numbers, protos, found, strict=True):
-            commands = self._machine.examine(group)
+            commands = self._machine.validate_group(group)
             if group.kind == PLAIN and group.run is None:
-                tickets.append(_Remote(self, peer, number, proto, group, commands))
+                requests.append(_RemoteRequest(self, peer, number, proto, group, commands))
             elif message.batch is None or group.kind in FORWARDABLE:
-                done = partial(self._answer_group, peer, number, proto, group.kind if group.run is None else RUN)
-                tickets.append(_RemoteGroup(group, commands or [], proto, done))
+                done = partial(self._respond_to_group, peer, number, proto, group.kind if group.run is None else RUN)
+                requests.append(_RemoteGroup(group, commands or [], proto, done))
             else:
                 msg = f"a batch holds a group of kind {group.kind}"
                 raise InvariantError(msg)
-        return tickets
+        return requests
 
     def _refuse(self, peer: str, message: Message, error: RaftKVError) -> None:
         if message.batch is not None:
@@ -100,42 +100,42 @@ class ForwardReceiver:
         rejection = Rejection(batch.sequence, batch.attempt, wire_error(error))
         self._send(peer, Message([], [], b"", [], rejections=[rejection]))
 
-    def _answer_group(
+    def _respond_to_group(
         self, peer: str, number: int, proto: int, kind: int, result: Any, error: RaftKVError | None
     ) -> None:
         error = result if isinstance(result, RaftKVError) else error
         if error is not None:
-            answer = _failed(number, error)
+            response = _failed(number, error)
         elif kind == TXN and exceeds((result,), REPLY_BYTES_MAX):
-            answer = _failed(number, _too_large())
+            response = _failed(number, _too_large())
         elif kind == RUN:
-            answer = Answer(number, raw=result[proto - 2])
+            response = Response(number, raw=result[proto - 2])
         elif kind == TXN:
-            answer = Answer(number, parts=None if result is NIL_ARRAY else [encode(one, proto) for one in result])
+            response = Response(number, parts=None if result is NIL_ARRAY else [encode(item, proto) for item in result])
         elif isinstance(result, int):
-            answer = Answer(number, index=result)
+            response = Response(number, index=result)
         else:
-            answer = Answer(number, raw=encode(result, proto))
-        self.reply(peer, answer)
+            response = Response(number, raw=encode(result, proto))
+        self.reply(peer, response)
 
-    def reply(self, peer: str, answer: Answer) -> None:
+    def reply(self, peer: str, response: Response) -> None:
         """Queue a response. Responses from one event loop iteration are sent together."""
-        if not self._answers:
+        if not self._responses:
             self._call_soon(self._flush)
-        self._answers.setdefault(peer, []).append(answer)
+        self._responses.setdefault(peer, []).append(response)
 
     def _flush(self) -> None:
-        answers, self._answers = self._answers, {}
-        for peer, ready in answers.items():
+        responses, self._responses = self._responses, {}
+        for peer, ready in responses.items():
             start = size = 0
-            for end, answer in enumerate(ready, 1):
-                size += len(answer.raw or b"") if answer.parts is None else sum(map(len, answer.parts))
+            for end, response in enumerate(ready, 1):
+                size += len(response.raw or b"") if response.parts is None else sum(map(len, response.parts))
                 if size > MESSAGE_BYTES or end == len(ready):
                     self._send(peer, Message([], [], b"", ready[start:end]))
                     start, size = end, 0
 
 
-class _Remote(Ticket):
+class _RemoteRequest(PendingRequest):
     """Independent commands of another node's client."""
 
     __slots__ = ("_number", "_peer", "_proto", "_receiver")
@@ -159,43 +159,43 @@ class _Remote(Ticket):
         return self._proto
 
     @property
-    def room(self) -> int:
+    def max_reply_bytes(self) -> int:
         return REPLY_BYTES_MAX
 
-    def answer(self, replies: Sequence[Reply]) -> None:
+    def complete(self, replies: Sequence[Reply]) -> None:
         if exceeds(replies, REPLY_BYTES_MAX):
             self.fail(_too_large())
         else:
-            self.answer_raw(encode_many(replies, self._proto))
+            self.complete_raw(encode_many(replies, self._proto))
 
-    def answered(self, answered: Answered) -> None:
-        if answered.size > REPLY_BYTES_MAX:
+    def complete_encoded(self, result: EncodedReplies) -> None:
+        if result.size > REPLY_BYTES_MAX:
             self.fail(_too_large())
         else:
-            self.answer_raw(answered.replies)
+            self.complete_raw(result.replies)
 
-    def answer_raw(self, replies: bytes) -> None:
-        self._receiver.reply(self._peer, Answer(self._number, replies))
+    def complete_raw(self, replies: bytes) -> None:
+        self._receiver.reply(self._peer, Response(self._number, replies))
 
     def fail(self, error: RaftKVError) -> None:
         self._receiver.reply(self._peer, _failed(self._number, error))
 
 
-class _RemoteGroup(GroupTicket):
+class _RemoteGroup(PendingGroup):
     """A transaction, watch or session request of another node's client."""
 
     __slots__ = ()
 
 
-class _RemoteBatch(Ticket):
+class _RemoteBatch(PendingRequest):
     """One copy of a batch, proposed as one FORWARDED group. Implements :class:`raftkv.machine.origins.Batch`."""
 
     __slots__ = ("_batch", "_peer", "_receiver", "group", "owners")
 
-    def __init__(self, receiver: ForwardReceiver, peer: str, batch: BatchId, tickets: list[Ticket]) -> None:
-        self.owners = by_group(tickets)
+    def __init__(self, receiver: ForwardReceiver, peer: str, batch: BatchId, requests: list[PendingRequest]) -> None:
+        self.owners = by_group(requests)
         self.parsed = []
-        self.count = sum([ticket.count for ticket in tickets])
+        self.count = sum([request.count for request in requests])
         self.raw = raw = b"".join(encode_groups(self.owners))
         self.database = 0
         self.group = Group(FORWARDED, 0, self.count, raw, (), None, (batch.origin, batch.sequence, batch.previous))
@@ -203,22 +203,22 @@ class _RemoteBatch(Ticket):
         self._peer = peer
         self._batch = batch
 
-    def answer(self, replies: Sequence[Any]) -> None:
+    def complete(self, replies: Sequence[Any]) -> None:
         results = replies[0]
         if results is Skipped.OUT_OF_ORDER:
             self.fail(NoLeaderError("earlier writes of this node have not reached the leader; nothing was done"))
         elif results is not Skipped.DUPLICATE:  # the origin gets those replies by applying the first copy
-            for tickets, result in zip(self.owners, results, strict=True):
-                answer_group(tickets, result)
+            for requests, result in zip(self.owners, results, strict=True):
+                complete_group(requests, result)
 
     def fail(self, error: RaftKVError) -> None:
         if error.definite:  # otherwise the origin learns the outcome from its log, or retries with the next leader
             self._receiver.reject(self._peer, self._batch, error)
 
 
-def is_remote(ticket: Ticket) -> bool:
+def is_remote(request: PendingRequest) -> bool:
     """Return whether this is a forwarded request, which only its sender may retry."""
-    return isinstance(ticket, _Remote | _RemoteGroup | _RemoteBatch)
+    return isinstance(request, _RemoteRequest | _RemoteGroup | _RemoteBatch)
 
 
 def _too_large() -> UnknownOutcomeError:
@@ -228,5 +228,5 @@ def _too_large() -> UnknownOutcomeError:
     )
 
 
-def _failed(number: int, error: RaftKVError) -> Answer:
-    return Answer(number, error=wire_error(error))
+def _failed(number: int, error: RaftKVError) -> Response:
+    return Response(number, error=wire_error(error))

@@ -17,11 +17,11 @@ from functools import partial
 from typing import Final
 
 from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
-from raftkv.machine.answers import Answered
-from raftkv.machine.origins import Origins
+from raftkv.machine.origins import ForwardingSessions
+from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.replies import Reply
-from raftkv.server.clients import Accounting, Ticket, answer_group, by_group
-from raftkv.server.writes.forward_protocol import Answer, BatchId, Rejection, Send, deliver, requests
+from raftkv.server.client_state import Accounting, PendingRequest, by_group, complete_group
+from raftkv.server.writes.forward_protocol import BatchId, Rejection, Response, Send, deliver, request_message
 
 PENDING_MAX: Final = 16_384
 """Maximum pending batches. Further writes wait in the forwarder's queue."""
@@ -35,7 +35,7 @@ class _Batch:
 
     sequence: int
     """The number of its first request."""
-    tickets: list[Ticket]
+    requests: list[PendingRequest]
     started: float
     deadline: float
     open: int
@@ -45,27 +45,27 @@ class _Batch:
     """If equal to ``attempts``, the batch has definitely not been applied."""
 
     @property
-    def owners(self) -> list[list[Ticket]]:
-        return by_group(self.tickets)
+    def owners(self) -> list[list[PendingRequest]]:
+        return by_group(self.requests)
 
 
-class _Placeholder(Ticket):
+class _Placeholder(PendingRequest):
     """Stands in for a request that the leader has already completed, when the rest of its batch completes
     from the log.
     """
 
     __slots__ = ("encoded", "group")
 
-    def __init__(self, ticket: Ticket) -> None:
-        self.count, self.group, self.encoded = ticket.count, ticket.group, ticket.encoded
+    def __init__(self, request: PendingRequest) -> None:
+        self.count, self.group, self.encoded = request.count, request.group, request.encoded
 
-    def answer(self, replies: Sequence[Reply]) -> None:
+    def complete(self, replies: Sequence[Reply]) -> None:
         """Ignored."""
 
-    def answered(self, answered: Answered) -> None:
+    def complete_encoded(self, result: EncodedReplies) -> None:
         """Ignored."""
 
-    def answer_raw(self, replies: bytes) -> None:
+    def complete_raw(self, replies: bytes) -> None:
         """Ignored."""
 
     def fail(self, error: RaftKVError) -> None:
@@ -78,7 +78,7 @@ class ForwardSession:
     def __init__(
         self,
         origin: int,
-        origins: Origins,
+        origins: ForwardingSessions,
         send: Send,
         call_soon: Callable[[Callable[[], None]], object],
         account: Accounting,
@@ -111,13 +111,13 @@ class ForwardSession:
         return bool(self.pending) and next(reversed(self.pending)) > self._origins.last.get(self.origin, 0)
 
     # ------------------------------------------------------------ sending
-    def add(self, first: int, tickets: list[Ticket], now: float, deadline: float) -> None:
+    def add(self, first: int, requests: list[PendingRequest], now: float, deadline: float) -> None:
         """Send the requests as one batch, numbered from ``first``. Requires :meth:`route` and :attr:`has_room`."""
-        batch = _Batch(first, tickets, now, deadline, len(tickets))
+        batch = _Batch(first, requests, now, deadline, len(requests))
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
         self.pending[first] = batch
-        self._open.update(dict.fromkeys(range(first, first + len(tickets)), batch))
+        self._open.update(dict.fromkeys(range(first, first + len(requests)), batch))
 
     def route(self, leader: str, term: int) -> None:
         """Set the currently reachable leader, and send it the pending batches that it may not have."""
@@ -135,7 +135,7 @@ class ForwardSession:
     def _transmit(self, batch: _Batch, previous: int) -> bool:
         leader, term = self._route
         identity = BatchId(self.origin, batch.sequence, previous, batch.attempts + 1)
-        sent = self._send(leader, requests(batch.sequence, batch.tickets, term, identity))
+        sent = self._send(leader, request_message(batch.sequence, batch.requests, term, identity))
         batch.attempts += sent
         return sent
 
@@ -149,15 +149,15 @@ class ForwardSession:
         self._route = ("", 0)
 
     # ------------------------------------------------------------ outcomes
-    def on_answer(self, answer: Answer) -> bool:
+    def on_response(self, response: Response) -> bool:
         """Deliver the leader's response, unless its request has already completed. Return False if it is malformed."""
-        batch = self._open.pop(answer.number, None)
+        batch = self._open.pop(response.number, None)
         if batch is None:
             return True
         batch.open -= 1
         if not batch.open:
             del self.pending[batch.sequence]
-        fits = deliver(batch.tickets[answer.number - batch.sequence], answer)
+        fits = deliver(batch.requests[response.number - batch.sequence], response)
         if not batch.open:
             self._finished(batch)
         return fits
@@ -178,16 +178,16 @@ class ForwardSession:
 
     def applied(self, sequence: int, results: list[object]) -> None:
         batch = self.pending[sequence]
-        self._call_soon(partial(self._answer_from_log, batch, self._close(batch), results))
+        self._call_soon(partial(self._complete_from_log, batch, self._close(batch), results))
 
-    def _answer_from_log(self, batch: _Batch, still_open: list[Ticket], results: list[object]) -> None:
+    def _complete_from_log(self, batch: _Batch, still_open: list[PendingRequest], results: list[object]) -> None:
         wanted = set(still_open)
-        for tickets, result in zip(batch.owners, results, strict=True):
-            answer_group([one if one in wanted else _Placeholder(one) for one in tickets], result)
+        for requests, result in zip(batch.owners, results, strict=True):
+            complete_group([request if request in wanted else _Placeholder(request) for request in requests], result)
         self._finished(batch)
 
     def _finished(self, batch: _Batch) -> None:
-        self._account.tickets([ticket for ticket in batch.tickets if ticket.group is None], batch.started)
+        self._account.record_requests([request for request in batch.requests if request.group is None], batch.started)
         self._on_finished()
 
     def expire(self, now: float, refusal: RaftKVError | None, *, stranded: bool) -> None:
@@ -209,14 +209,14 @@ class ForwardSession:
                 self._fail(batch, UnknownOutcomeError(msg))
 
     def _fail(self, batch: _Batch, error: RaftKVError) -> None:
-        for ticket in self._close(batch):
-            ticket.fail(error)
+        for request in self._close(batch):
+            request.fail(error)
 
-    def _close(self, batch: _Batch) -> list[Ticket]:
+    def _close(self, batch: _Batch) -> list[PendingRequest]:
         """Remove a batch and return its incomplete requests."""
         del self.pending[batch.sequence]
-        numbered = enumerate(batch.tickets, batch.sequence)
-        return [ticket for number, ticket in numbered if self._open.pop(number, None) is not None]
+        numbered = enumerate(batch.requests, batch.sequence)
+        return [request for number, request in numbered if self._open.pop(number, None) is not None]
 
 
 def no_leader_in_time() -> NoLeaderError:

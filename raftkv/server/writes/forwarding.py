@@ -17,28 +17,28 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftkv.clock import Clock
-from raftkv.consensus.messages import ENTRY_BYTES_MAX
 from raftkv.consensus.node import RaftNode
+from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import FORWARDABLE
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.clients import Accounting, Ticket
+from raftkv.server.client_state import Accounting, PendingRequest
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import Held
 from raftkv.server.writes.forward_protocol import (
     GRACE_S,
-    Answer,
     Message,
+    Response,
     decode_message,
     deliver,
     encode_message,
-    requests,
+    request_message,
 )
 from raftkv.server.writes.forward_receiver import ForwardReceiver, is_remote
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, too_large
+from raftkv.util.clock import Clock
 from raftkv.versions import V4
 
 HELD_MAX: Final = 100_000
@@ -53,7 +53,7 @@ BATCH_BYTES: Final = 64 * 1024
 class _Sent:
     """A request that was sent without a session."""
 
-    ticket: Ticket
+    request: PendingRequest
     peer: str
     started: float
     deadline: float
@@ -87,8 +87,8 @@ class Forwarder:
         origin = int(raft.me.boot_id[:NUMBER_DIGITS], 16)
         self._number = origin + 1
         """The number of the next request. It starts at random, so responses to an earlier incarnation match nothing."""
-        self._outbox: list[Ticket] = []
-        self._returned: list[Ticket] = []
+        self._outbox: list[PendingRequest] = []
+        self._returned: list[PendingRequest] = []
         """Requests that the local proposer has returned in this event loop iteration."""
         self._held: Held = deque()
         self._sent: dict[int, _Sent] = {}
@@ -98,23 +98,23 @@ class Forwarder:
         """Rejects the requests that a leader of an older release must not receive."""
 
     # ------------------------------------------------------------ queueing
-    def submit(self, ticket: Ticket) -> None:
+    def submit(self, request: PendingRequest) -> None:
         """Send a write to the leader, whichever node that is."""
         if not (self._outbox or self._returned):
             if self._raft.is_leader and not (self._held or self._session.pending):
-                self._proposer.add(ticket)
+                self._proposer.add(request)
                 return
             self._call_soon(self._flush)
-        self._outbox.append(ticket)
+        self._outbox.append(request)
 
-    def take_back(self, tickets: Sequence[Ticket]) -> None:
+    def take_back(self, requests: Sequence[PendingRequest]) -> None:
         """Retry requests that were definitely not applied because this node is not the leader."""
         was_scheduled = bool(self._outbox or self._returned)
-        for ticket in (*tickets, *self._proposer.take_back()):  # those still queued there must not overtake them
-            if is_remote(ticket):
-                ticket.fail(NoLeaderError("this node does not lead; nothing was done"))  # its origin node retries
+        for request in (*requests, *self._proposer.take_back()):  # those still queued there must not overtake them
+            if is_remote(request):
+                request.fail(NoLeaderError("this node does not lead; nothing was done"))  # its origin node retries
             else:
-                self._returned.append(ticket)
+                self._returned.append(request)
         if self._returned and not was_scheduled:
             self._call_soon(self._flush)
 
@@ -123,39 +123,39 @@ class Forwarder:
         if self._returned:
             self._requeue(self._returned, until)
             self._returned = []
-        tickets, self._outbox = self._outbox, []
-        for ticket in tickets:
-            if ticket.raw is None:
-                ticket.raw = encode_commands(ticket.commands)
-            if len(ticket.raw) > ENTRY_BYTES_MAX:
-                ticket.fail(too_large(len(ticket.raw)))
+        requests, self._outbox = self._outbox, []
+        for request in requests:
+            if request.raw is None:
+                request.raw = encode_commands(request.commands)
+            if len(request.raw) > ENTRY_BYTES_MAX:
+                request.fail(too_large(len(request.raw)))
             elif len(self._held) >= HELD_MAX:
-                ticket.fail(_too_many_held())
+                request.fail(_too_many_held())
             else:
-                self._held.append((ticket, until))
+                self._held.append((request, until))
         self.retry()
 
-    def _requeue(self, tickets: Sequence[Ticket], until: float) -> None:
+    def _requeue(self, requests: Sequence[PendingRequest], until: float) -> None:
         """Queue rejected requests again, preserving the order of each connection.
 
         A request fails instead if a later one from its connection is in flight or done, since a retry would reorder
         them.
         """
-        waiting = {*tickets, *self._outbox, *self._returned, *(held for held, _ in self._held)}
-        kept: list[tuple[Ticket, float]] = []
-        failed: list[tuple[Ticket, RaftKVError]] = []
-        for ticket in tickets:
+        waiting = {*requests, *self._outbox, *self._returned, *(held for held, _ in self._held)}
+        kept: list[tuple[PendingRequest, float]] = []
+        failed: list[tuple[PendingRequest, RaftKVError]] = []
+        for request in requests:
             if len(self._held) + len(kept) >= HELD_MAX:
-                failed.append((ticket, _too_many_held()))
-            elif waiting.issuperset(ticket.later()):
-                kept.append((ticket, until))
+                failed.append((request, _too_many_held()))
+            elif waiting.issuperset(request.successors()):
+                kept.append((request, until))
             else:
                 error = NoLeaderError("the leader changed, and later commands of this connection came first")
-                failed.append((ticket, error))
+                failed.append((request, error))
         # Rejections arrive in any order. On each connection, the earlier request is the one with more successors.
-        self._held = deque(sorted((*kept, *self._held), key=lambda one: -sum(1 for _ in one[0].later())))
-        for ticket, failure in failed:
-            ticket.fail(failure)
+        self._held = deque(sorted((*kept, *self._held), key=lambda item: -sum(1 for _ in item[0].successors())))
+        for request, failure in failed:
+            request.fail(failure)
 
     # ------------------------------------------------------------ sending
     def retry(self) -> None:
@@ -165,8 +165,8 @@ class Forwarder:
         refusal = self._raft.refusal()
         if refusal is not None:  # this node expects no leader, so its clients should try another node
             held, self._held = self._held, deque()
-            for ticket, _ in held:
-                ticket.fail(refusal)
+            for request, _ in held:
+                request.fail(refusal)
             return
         leader = self._reachable_leader()
         if not leader:
@@ -175,12 +175,12 @@ class Forwarder:
         if leader == self._raft.me.node_id:
             if not self._session.has_unapplied:
                 held, self._held = self._held, deque()
-                for ticket, _ in held:
-                    self._proposer.add(ticket)
+                for request, _ in held:
+                    self._proposer.add(request)
         elif self._raft.replica.pending:
             # Entries from this node's time as leader are undecided. Their requests may be returned, and must go first.
-            behind = [one for one in self._held if not one[0].is_first]
-            self._held = deque(one for one in self._held if one[0].is_first)
+            behind = [item for item in self._held if not item[0].is_first]
+            self._held = deque(item for item in self._held if item[0].is_first)
             self._forward(leader)
             self._held.extend(behind)
         else:
@@ -203,33 +203,33 @@ class Forwarder:
         while self._held and self._session.has_room:
             in_session = has_session and _is_forwardable(self._held[0][0])
             batch, commands = self._take(has_session=has_session)
-            tickets = [ticket for ticket, _ in batch]
+            tickets = [request for request, _ in batch]
             if in_session:
                 self._session.add(self._number, tickets, now, deadline)
-            elif self._send(leader, requests(self._number, tickets, self._raft.replica.core.term)):
-                for number, (ticket, until) in enumerate(batch, self._number):
-                    self._sent[number] = _Sent(ticket, leader, now, deadline, until)
+            elif self._send(leader, request_message(self._number, tickets, self._raft.replica.core.term)):
+                for number, (request, until) in enumerate(batch, self._number):
+                    self._sent[number] = _Sent(request, leader, now, deadline, until)
             else:
                 self._held.extendleft(reversed(batch))
                 return
             self._number += len(tickets)
             self._metrics.commands_forwarded += commands
 
-    def _take(self, *, has_session: bool) -> tuple[list[tuple[Ticket, float]], int]:
+    def _take(self, *, has_session: bool) -> tuple[list[tuple[PendingRequest, float]], int]:
         """Take the next batch from the queue and count its commands. A request that a session cannot carry
         goes alone.
         """
         held = self._held
-        batch: list[tuple[Ticket, float]] = []
+        batch: list[tuple[PendingRequest, float]] = []
         size = commands = 0
         while held and commands < ENTRY_COMMANDS_MAX:
-            ticket = held[0][0]
-            size += len(ticket.raw or b"")
-            alone = has_session and ticket.group is not None and not _is_forwardable(ticket)
+            request = held[0][0]
+            size += len(request.raw or b"")
+            alone = has_session and request.group is not None and not _is_forwardable(request)
             if batch and (alone or size > BATCH_BYTES):
                 break
             batch.append(held.popleft())
-            commands += ticket.count
+            commands += request.count
             if alone:
                 break
         return batch, commands
@@ -237,7 +237,7 @@ class Forwarder:
     def _send(self, peer: str, message: Message) -> bool:
         data = encode_message(message)
         if peer == self._raft.me.node_id:  # it was elected while batches of its session were pending
-            self._call_soon(partial(self.on_parcel, peer, data))
+            self._call_soon(partial(self.on_message, peer, data))
             return True
         return self._raft.send_application(peer, data, answers=not message.numbers)
 
@@ -252,9 +252,9 @@ class Forwarder:
             self.retry()
             return
         self._session.link_broke(peer)
-        for number in [number for number, one in self._sent.items() if one.peer == peer]:
+        for number in [number for number, sent in self._sent.items() if sent.peer == peer]:
             lost = self._sent.pop(number)
-            lost.ticket.fail(UnknownOutcomeError("the link to the leader broke; the command may have been applied"))
+            lost.request.fail(UnknownOutcomeError("the link to the leader broke; the command may have been applied"))
 
     def sweep(self) -> None:
         """Fail the writes that have timed out, and look for a leader for the others."""
@@ -263,11 +263,11 @@ class Forwarder:
         if self._session.pending:
             stranded = bool(raft.replica.core.halted) and not self._reachable_leader()
             self._session.expire(now, raft.refusal(), stranded=stranded)
-        late = [ticket for ticket, until in self._held if until <= now]
+        late = [request for request, until in self._held if until <= now]
         if late:
-            self._held = deque(one for one in self._held if one[1] > now)
-            for ticket in late:
-                ticket.fail(no_leader_in_time())
+            self._held = deque(item for item in self._held if item[1] > now)
+            for request in late:
+                request.fail(no_leader_in_time())
         self.retry()
 
     def _expire_sent(self, now: float) -> None:
@@ -275,14 +275,14 @@ class Forwarder:
         reachable.
         """
         leader = self._raft.leader_id
-        gone = {one.peer for one in self._sent.values() if leader not in {"", one.peer}}
-        silent = {peer for peer in gone if not self._raft.hears(peer)}
-        for number in [number for number, one in self._sent.items() if one.deadline <= now or one.peer in silent]:
+        gone = {sent.peer for sent in self._sent.values() if leader not in {"", sent.peer}}
+        silent = {peer for peer in gone if not self._raft.is_alive(peer)}
+        for number in [number for number, sent in self._sent.items() if sent.deadline <= now or sent.peer in silent]:
             late = self._sent.pop(number)
             why = "was replaced and is silent" if late.peer in silent else "did not answer in time"
-            late.ticket.fail(UnknownOutcomeError(f"the leader {why}; the command may be applied"))
+            late.request.fail(UnknownOutcomeError(f"the leader {why}; the command may be applied"))
 
-    def on_parcel(self, peer: str, data: bytes) -> None:
+    def on_message(self, peer: str, data: bytes) -> None:
         """Handle a forwarding message from ``peer``.
 
         Raises ProtocolError if it is malformed, in which case none of its requests is proposed.
@@ -290,34 +290,34 @@ class Forwarder:
         message = decode_message(data)
         for rejection in message.rejections:
             self._session.on_rejection(rejection)
-        if message.answers:
-            self._on_answers(message.answers)
+        if message.responses:
+            self._on_responses(message.responses)
         if message.numbers:
             self._receiver.serve(peer, message)
 
-    def _on_answers(self, answers: Sequence[Answer]) -> None:
+    def _on_responses(self, responses: Sequence[Response]) -> None:
         refused: list[_Sent] = []
-        misfits: list[int] = []
-        for answer in answers:
-            sent = self._sent.pop(answer.number, None)
+        mismatched: list[int] = []
+        for response in responses:
+            sent = self._sent.pop(response.number, None)
             if sent is None:
-                if not self._session.on_answer(answer):
-                    misfits.append(answer.number)
-            elif answer.error is not None and answer.error[2] and answer.error[0] == NoLeaderError.code:
+                if not self._session.on_response(response):
+                    mismatched.append(response.number)
+            elif response.error is not None and response.error[2] and response.error[0] == NoLeaderError.code:
                 refused.append(sent)
-            elif not deliver(sent.ticket, answer):
-                misfits.append(answer.number)
-            elif sent.ticket.group is None:
-                self._account.tickets([sent.ticket], sent.started)
+            elif not deliver(sent.request, response):
+                mismatched.append(response.number)
+            elif sent.request.group is None:
+                self._account.record_requests([sent.request], sent.started)
         if refused:
-            self._requeue([sent.ticket for sent in refused], refused[0].until)
-        if misfits:
-            msg = f"forwarding message answers requests {misfits} in a form that does not belong to them"
+            self._requeue([sent.request for sent in refused], refused[0].until)
+        if mismatched:
+            msg = f"forwarding message answers requests {mismatched} in a form that does not belong to them"
             raise ProtocolError(msg)
 
 
-def _is_forwardable(ticket: Ticket) -> bool:
-    return ticket.group is None or ticket.group.kind in FORWARDABLE
+def _is_forwardable(request: PendingRequest) -> bool:
+    return request.group is None or request.group.kind in FORWARDABLE
 
 
 def _too_many_held() -> BusyError:

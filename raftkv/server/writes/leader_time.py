@@ -14,19 +14,19 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.clock import Clock
 from raftkv.errors import RaftKVError
 from raftkv.replicator import ReadReady
+from raftkv.util.clock import Clock
 
 SLEW: Final = 0.01
 """The fraction by which time runs faster or slower than the monotonic clock until it matches the wall clock."""
 JUMP_MS: Final = 10_000
 """If the wall clock is further ahead than this, time jumps to it: the machine was suspended, or its clock was unset."""
-ASK_S: Final = 1.0
+SAMPLE_INTERVAL_S: Final = 1.0
 
 
 class LeaderTime:
-    """The :class:`raftkv.clock.Clock` that the leader uses to timestamp entries and reads."""
+    """The :class:`raftkv.util.clock.Clock` that the leader uses to timestamp entries and reads."""
 
     def __init__(self, clock: Clock, newest_stamp_ms: Callable[[], int]) -> None:
         """``newest_stamp_ms`` returns the last applied timestamp, a lower bound for this clock."""
@@ -35,15 +35,15 @@ class LeaderTime:
         self._now_ms = float(clock.wall_ms())
         self._since = clock.monotonic()
         """The monotonic time that corresponds to ``_now_ms``."""
-        self._heard_at = self._ask_at = self._since
+        self._sampled_at = self._next_sample_at = self._since
         self._led_at = -math.inf
-        self._doubt_ms = math.inf
+        self._uncertainty_ms = math.inf
         """The most by which the last sample lagged the leader's time when it was received."""
 
     @property
     def is_known(self) -> bool:
         """Whether a leader's time has been sampled since startup. If not, this node would start from its wall clock."""
-        return self._doubt_ms < math.inf
+        return self._uncertainty_ms < math.inf
 
     def monotonic(self) -> float:
         return self._clock.monotonic()
@@ -62,25 +62,25 @@ class LeaderTime:
 
     def follow(self, read_barrier: Callable[[ReadReady], None]) -> None:
         """Sample the leader's time if a sample is due. Call this frequently while another node leads."""
-        asked = self._clock.monotonic()
-        if asked < self._ask_at:
+        requested_at = self._clock.monotonic()
+        if requested_at < self._next_sample_at:
             return
-        self._ask_at = asked + ASK_S
+        self._next_sample_at = requested_at + SAMPLE_INTERVAL_S
 
-        def answered(leader_ms: int, error: RaftKVError | None) -> None:
-            if error is None and self._led_at < asked:  # otherwise the sample may be this node's own time
-                self._heard(leader_ms, asked)
+        def on_sample(leader_ms: int, error: RaftKVError | None) -> None:
+            if error is None and self._led_at < requested_at:  # otherwise the sample may be this node's own time
+                self._adopt_sample(leader_ms, requested_at)
 
-        read_barrier(answered)
+        read_barrier(on_sample)
 
-    def _heard(self, leader_ms: int, asked: float) -> None:
+    def _adopt_sample(self, leader_ms: int, requested_at: float) -> None:
         """Adopt a sample unless its round trip makes it less precise than the previous one.
 
         The sample was taken at some point since ``requested_at``. It is treated as current, so keys may expire slightly
         late but never early.
         """
         now = self._clock.monotonic()
-        doubt_ms = 1000 * (now - asked)
-        if doubt_ms <= self._doubt_ms + 1000 * SLEW * (now - self._heard_at):
-            self._now_ms, self._doubt_ms = float(leader_ms), doubt_ms
-            self._since = self._heard_at = now
+        uncertainty_ms = 1000 * (now - requested_at)
+        if uncertainty_ms <= self._uncertainty_ms + 1000 * SLEW * (now - self._sampled_at):
+            self._now_ms, self._uncertainty_ms = float(leader_ms), uncertainty_ms
+            self._since = self._sampled_at = now

@@ -10,17 +10,17 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeAlias
 
-from raftkv.clock import Clock
-from raftkv.consensus.messages import ENTRY_BYTES_MAX
+from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
 from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
-from raftkv.server.clients import Accounting, GroupTicket, Ticket, answer_group, by_group, encode_groups
+from raftkv.server.client_state import Accounting, PendingGroup, PendingRequest, by_group, complete_group, encode_groups
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import ClusterVersion
 from raftkv.server.writes.screening import screen, unscreened
+from raftkv.util.clock import Clock
 from raftkv.versions import LATEST, V1
 
 ENTRIES_IN_FLIGHT: Final = 1
@@ -65,7 +65,7 @@ class Proposer:
         *,
         entry_bytes_max: int,
         pending_bytes_max: int,
-        refused: Callable[[list[Ticket]], None],
+        refused: Callable[[list[PendingRequest]], None],
         account: Accounting,
     ) -> None:
         """``refused`` receives the requests that were definitely not proposed because this node is not the leader."""
@@ -78,7 +78,7 @@ class Proposer:
         self._pending_bytes_max = pending_bytes_max
         self._refused = refused
         self._account = account
-        self._waiting: deque[Ticket] = deque()
+        self._waiting: deque[PendingRequest] = deque()
         self._waiting_bytes = self._waiting_commands = 0
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
@@ -86,20 +86,20 @@ class Proposer:
         self.versions: ClusterVersion | None = None
         """Without it, entries carry the latest version and no request is refused."""
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, request: PendingRequest) -> None:
         """Queue a request. It fails with a definite error if it is too large or the queue is full."""
-        if ticket.raw is None:
-            ticket.raw = encode_commands(ticket.commands)
-        size = len(ticket.raw)
+        if request.raw is None:
+            request.raw = encode_commands(request.commands)
+        size = len(request.raw)
         if size > ENTRY_BYTES_MAX:
-            ticket.fail(too_large(size))
+            request.fail(too_large(size))
             return
         if self._waiting_bytes + size > self._pending_bytes_max and self._waiting:
-            ticket.fail(self._busy(size))
+            request.fail(self._busy(size))
             return
-        self._waiting.append(ticket)
+        self._waiting.append(request)
         self._waiting_bytes += size
-        self._waiting_commands += ticket.count
+        self._waiting_commands += request.count
         if not self._scheduled and self._in_flight < FULL_ENTRIES_IN_FLIGHT:
             self._scheduled = True
             self._call_soon(self._flush)
@@ -125,44 +125,44 @@ class Proposer:
             )
         ):
             before = self._waiting_bytes
-            tickets = self._take()
+            requests = self._take()
             size = before - self._waiting_bytes
-            if tickets := self._allowed(tickets):
-                self._propose(tickets, None if self.governor is None else self.governor.preface(size))
+            if requests := self._allowed(requests):
+                self._propose(requests, None if self.governor is None else self.governor.preface(size))
 
     def _settled(self, error: RaftKVError | None) -> None:
         if error is not None and error.code == "CLUSTERDOWN":
             self._refused(self.take_back())
         elif error is not None:
-            for ticket in self.take_back():
-                ticket.fail(error)
+            for request in self.take_back():
+                request.fail(error)
         self._call_soon(self._flush)
 
-    def _allowed(self, tickets: list[Ticket]) -> list[Ticket]:
+    def _allowed(self, requests: list[PendingRequest]) -> list[PendingRequest]:
         """Refuse what needs a higher cluster version, and return the rest."""
         versions = self.versions
         if versions is None or (version := versions.current) == LATEST:
-            return tickets
-        return [kept for ticket in tickets if (kept := screen(ticket, version, versions.refusal)) is not None]
+            return requests
+        return [kept for request in requests if (kept := screen(request, version, versions.refusal)) is not None]
 
     @property
     def _full(self) -> bool:
         return self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max
 
-    def _take(self) -> list[Ticket]:
+    def _take(self) -> list[PendingRequest]:
         """Take as many requests as fit into one entry, and at least one."""
         waiting = self._waiting
-        taken: list[Ticket] = []
+        taken: list[PendingRequest] = []
         commands = size = 0
         while waiting:
-            ticket = waiting[0]
-            raw_size = len(ticket.raw or b"")
+            request = waiting[0]
+            raw_size = len(request.raw or b"")
             if taken and (size + raw_size > self._entry_bytes_max or commands >= ENTRY_COMMANDS_MAX):
                 break
             taken.append(waiting.popleft())
             size += raw_size
-            commands += ticket.count
-            if ticket.group is not None and ticket.group.kind == ALARM:
+            commands += request.count
+            if request.group is not None and request.group.kind == ALARM:
                 break  # a later script in this entry would see the alarm only on nodes that have a change observer
         self._waiting_bytes -= size
         self._waiting_commands -= commands
@@ -177,44 +177,44 @@ class Proposer:
         """The header of an entry that is proposed now, under the cluster version or under ``least`` if that is higher."""
         return header(self._clock.wall_ms(), max(least, LATEST if self.versions is None else self.versions.stamp()))
 
-    def _propose(self, tickets: list[Ticket], preface: Preface | None) -> None:
+    def _propose(self, requests: list[PendingRequest], preface: Preface | None) -> None:
         if preface is not None:
             (first, *others), done = preface
-            tickets = [_Own(first, done), *map(_Own, others), *tickets]
-        owners = by_group(tickets)
+            requests = [_PrefaceRequest(first, done), *map(_PrefaceRequest, others), *requests]
+        owners = by_group(requests)
         entry = b"".join([self.header(), *encode_groups(owners)])
         self._machine.prepare(entry, owners)
-        self._metrics.observe_batch(sum([ticket.count for ticket in tickets]), len(entry))
+        self._metrics.observe_batch(sum([request.count for request in requests]), len(entry))
         self._in_flight += 1
         self._in_flight_bytes += len(entry)
-        self._replicator.propose(entry, _Answer(self, owners, entry, self._account.monotonic()))
+        self._replicator.propose(entry, _EntryCallback(self, owners, entry, self._account.monotonic()))
 
     def applied(
-        self, owners: list[list[Ticket]], entry: bytes, started: float, results: Any, error: RaftKVError | None
+        self, owners: list[list[PendingRequest]], entry: bytes, started: float, results: Any, error: RaftKVError | None
     ) -> None:
         """Handle the outcome of ``entry``: complete its requests in order, then propose the waiting ones."""
         self._machine.forget(entry)
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)
         if error is None:
-            for tickets, result in zip(owners, results, strict=True):
-                answer_group(tickets, result)
-                if tickets[0].group is None:
-                    self._account.tickets(tickets, started)
+            for requests, result in zip(owners, results, strict=True):
+                complete_group(requests, result)
+                if requests[0].group is None:
+                    self._account.record_requests(requests, started)
         else:
-            tickets = [ticket for group in owners for ticket in group]
+            requests = [request for group in owners for request in group]
             if error.definite and error.code == "CLUSTERDOWN":
-                while isinstance(tickets[0], _Own):
-                    tickets.pop(0).fail(error)
-                self._refused([unscreened(ticket) for ticket in tickets])
+                while isinstance(requests[0], _PrefaceRequest):
+                    requests.pop(0).fail(error)
+                self._refused([unscreened(request) for request in requests])
             else:
-                for ticket in tickets:
-                    ticket.fail(error)
+                for request in requests:
+                    request.fail(error)
         if self._waiting and not self._scheduled:
             self._scheduled = True
             self._call_soon(self._flush)
 
-    def take_back(self) -> list[Ticket]:
+    def take_back(self) -> list[PendingRequest]:
         """Remove and return all requests not yet proposed, because this node is no longer the leader."""
         waiting = list(self._waiting)
         self._waiting.clear()
@@ -222,7 +222,7 @@ class Proposer:
         return waiting
 
 
-class _Own(GroupTicket):
+class _PrefaceRequest(PendingGroup):
     """A request for one group of a preface."""
 
     __slots__ = ()
@@ -231,12 +231,12 @@ class _Own(GroupTicket):
         super().__init__(group, [], 2, lambda _result, _error: done())
 
 
-class _Answer:
+class _EntryCallback:
     """The callback of one entry (an object with slots is cheaper than a closure)."""
 
     __slots__ = ("_entry", "_owners", "_proposer", "_started")
 
-    def __init__(self, proposer: Proposer, owners: list[list[Ticket]], entry: bytes, started: float) -> None:
+    def __init__(self, proposer: Proposer, owners: list[list[PendingRequest]], entry: bytes, started: float) -> None:
         self._proposer = proposer
         self._owners = owners
         self._entry = entry

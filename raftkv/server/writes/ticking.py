@@ -8,7 +8,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
-from raftkv.server.clients import GroupTicket, Ticket
+from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.writes.leader_time import LeaderTime
 from raftkv.server.writes.proposer import tick_group
 
@@ -17,7 +17,7 @@ class Ticker:
     """Proposes tick entries. ``submit`` sends a write to the leader, from any node."""
 
     def __init__(
-        self, raft: RaftNode, machine: StateMachine, time: LeaderTime, submit: Callable[[Ticket], None]
+        self, raft: RaftNode, machine: StateMachine, time: LeaderTime, submit: Callable[[PendingRequest], None]
     ) -> None:
         self._raft = raft
         self._machine = machine
@@ -27,7 +27,7 @@ class Ticker:
 
     def tick(self, done: Applied) -> None:
         """Advance the log's time to now. ``done`` receives the entry's index."""
-        self._submit(GroupTicket(tick_group(), [], 2, done))
+        self._submit(PendingGroup(tick_group(), [], 2, done))
 
     def step(self) -> None:
         """On the leader, expire the keys that are due; on a follower, sample the leader's time. Called periodically."""

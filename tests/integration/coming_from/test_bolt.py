@@ -18,14 +18,14 @@ from raftkv.cli.app import app
 from raftkv.client import AsyncBoltClient, BoltClient, RaftKV
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.tls.authority import Authority
-from tests.certified import node_files
+from tests.certificates import node_files
 from tests.forks import FORKS
 from tests.ports import free_layout
 
 ADMIN = {"username": "admin", "password": "open sesame"}
 
 
-def lets_in(port):
+def accepts_admin(port):
     with suppress(RaftKVError), BoltClient(port=port, db="shared", **ADMIN) as client:
         return client.execute("CGET", "nothing") == 0
     return False
@@ -42,7 +42,7 @@ def nodes(tmp_path_factory):
     )  # fmt: skip
     cluster.start_all()
     try:
-        wait_until(lambda: cluster.assert_alive() or all(map(lets_in, cluster.ports)), "every node serves admin")
+        wait_until(lambda: cluster.assert_alive() or all(map(accepts_admin, cluster.ports)), "every node serves admin")
         yield cluster
     finally:
         cluster.kill(*cluster.running)
@@ -50,9 +50,9 @@ def nodes(tmp_path_factory):
 
 @pytest.fixture
 def client(nodes):
-    with BoltClient(host="127.0.0.1", port=nodes.ports[0], **ADMIN) as made:
-        made.flushdb()
-        yield made
+    with BoltClient(host="127.0.0.1", port=nodes.ports[0], **ADMIN) as client:
+        client.flushdb()
+        yield client
 
 
 @pytest.fixture
@@ -118,7 +118,10 @@ def test_a_leaderboard_that_makes_keys_of_members(client):
             client.put(f"score:{player}", "0")
             client.sadd("players", player)
         client.incrby(f"score:{player}", points)
-    assert {one: int(client.get(f"score:{one}")) for one in client.smembers("players")} == {"red": 125, "blue": 85}
+    assert {smember: int(client.get(f"score:{smember}")) for smember in client.smembers("players")} == {
+        "red": 125,
+        "blue": 85,
+    }
 
 
 def test_connect_raises_on_a_wrong_password(nodes):
@@ -137,7 +140,7 @@ def test_cluster_stats_and_status(nodes):
     assert [after[name] - before[name] for name in ("total_puts", "total_gets", "keys_total")] == [1, 1, 1]
     assert after["active_connections"] >= 1
     assert status["role"] == "leader"
-    assert sorted(one["node_id"] for one in [status, *status["peers"]]) == ["n1", "n2", "n3"]
+    assert sorted(item["node_id"] for item in [status, *status["peers"]]) == ["n1", "n2", "n3"]
 
 
 def test_async_client(nodes):

@@ -59,7 +59,7 @@ def test_a_rate_limit_and_a_queue_of_tasks(db):
     db.lpush("pending", *(json.dumps({"task": number}) for number in range(3)))
     while task := db.rpop("pending"):
         db.lpush("done", task)
-    assert [json.loads(one)["task"] for one in db.lrange("done", 0, -1)] == [2, 1, 0]
+    assert [json.loads(item)["task"] for item in db.lrange("done", 0, -1)] == [2, 1, 0]
 
 
 def test_errors(db):
@@ -130,7 +130,7 @@ def test_redis_py(port):
 def test_dual_writes_during_a_migration(port, tmp_path):
     with redis_server(tmp_path) as former, redis.Redis(port=former) as old, redis.Redis(port=port) as new:
         old.set("early", b"\xff1")
-        assert [one.set("late", "2") for one in (old, new)] == [True, True]
+        assert [item.set("late", "2") for item in (old, new)] == [True, True]
         assert new.get("early") is None
         new.set("early", old.get("early"))
         assert new.mget("early", "late") == old.mget("early", "late") == [b"\xff1", b"2"]

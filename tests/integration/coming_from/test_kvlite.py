@@ -7,11 +7,11 @@ import json
 import pytest
 import redis
 
-from raftkv.cli.resp import ErrorText
+from raftkv.admin.resp import ErrorText
 from raftkv.client import RaftKV
 
 
-def typed(connection, line: str):
+def send_inline(connection, line: str):
     connection.send(line.encode() + b"\n")
     return connection.read()
 
@@ -24,9 +24,9 @@ def fields(reply) -> dict:
 def nc(shared_cluster):
     for place in range(3):
         with shared_cluster.connect(place) as connection:
-            connection.ask("CONFIG", "RESETSTAT")
+            connection.request("CONFIG", "RESETSTAT")
     with shared_cluster.connect(shared_cluster.follower()) as connection:
-        yield lambda line: typed(connection, line)
+        yield lambda line: send_inline(connection, line)
 
 
 def test_the_quick_start_and_the_operations_on_keys(nc):
@@ -69,7 +69,7 @@ def test_analytics_count_each_access_once_on_any_node_and_path(shared_cluster, n
     found = fields(nc("ANALYZE popular_key"))
     assert [found[name] for name in ("reads", "writes", "uses_at_least", "uses_at_most")] == [9, 8, 17, 17]
     assert (found["observed"], len(found["nodes"]), found["nodes_missing"]) == (b"every command", 3, [])
-    hot = [(one["key"], one["uses"]) for one in map(fields, fields(nc("HOTKEYS 10"))["keys"])]
+    hot = [(item["key"], item["uses"]) for item in map(fields, fields(nc("HOTKEYS 10"))["keys"])]
     assert hot[:3] == [(b"popular_key", 17), (b"cache_key", 3), (b"queue", 3)]
     assert len(fields(nc("HOTKEYS 1"))["keys"]) == 1
     assert "from 1 to 1000" in nc("HOTKEYS 0")
@@ -85,7 +85,8 @@ def test_analytics_count_each_access_once_on_any_node_and_path(shared_cluster, n
 def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_until):
     cluster = make_cluster(start=False)
     cluster.start_patched(
-        0, "from raftkv.server.analytics import survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1"
+        0,
+        "from raftkv.server.analytics import collector as survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1",
     )
     cluster.start(1)
     cluster.start(2)
@@ -96,7 +97,7 @@ def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_unt
         for _ in range(500):
             burst.get("viral")
         burst.execute()
-        found = {(one["kind"], one["key"]) for one in map(fields, fields(asked.ask("ANOMALIES"))["anomalies"])}
+        found = {(item["kind"], item["key"]) for item in map(fields, fields(asked.ask("ANOMALIES"))["anomalies"])}
         assert found == {(b"key-burst", b"viral"), (b"read-spike", None)}
         cluster.kill(0)
         assert len(fields(asked.ask("HOTKEYS"))["nodes_missing"]) == 1
@@ -108,22 +109,22 @@ def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_unt
 def test_the_flags_and_variables_have_counterparts(make_cluster):
     """kvlite's --host, --port and --wal-path map to --listen and --data, which every test cluster already uses."""
     cluster = make_cluster(1, start=False, fsync="always", analytics="yes")
-    cluster.variables = {0: {"RAFTKV_MAXCLIENTS": "500"}}
+    cluster.extra_env = {0: {"RAFTKV_MAXCLIENTS": "500"}}
     cluster.start_all()
     cluster.wait_ready()
     with cluster.connect(0) as connection:
-        assert typed(connection, "CONFIG GET maxclients") == [b"maxclients", b"500"]
-        assert typed(connection, "CONFIG SET analytics no") == "OK"
-        assert "CONFIG SET analytics yes" in typed(connection, "HOTKEYS 10")
+        assert send_inline(connection, "CONFIG GET maxclients") == [b"maxclients", b"500"]
+        assert send_inline(connection, "CONFIG SET analytics no") == "OK"
+        assert "CONFIG SET analytics yes" in send_inline(connection, "HOTKEYS 10")
 
 
 def test_a_restricted_user_sees_analytics_only_for_its_own_keys(make_cluster):
     with make_cluster(1).connect(0) as connection:
         for line in ("ACL SETUSER app on nopass ~app:* +@all", "AUTH app any", "EVAL return 1 app:1"):
-            assert not isinstance(typed(connection, line), ErrorText)
-        assert fields(typed(connection, "ANALYZE app:1"))["uses"] == 1
+            assert not isinstance(send_inline(connection, line), ErrorText)
+        assert fields(send_inline(connection, "ANALYZE app:1"))["uses"] == 1
         for line in ("HOTKEYS", "ANOMALIES", "ANALYZE other", "SUGGEST-TTL other"):
-            assert typed(connection, line).startswith("NOPERM")
+            assert send_inline(connection, line).startswith("NOPERM")
 
 
 def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(make_cluster, wait_until):
@@ -133,16 +134,16 @@ def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(m
             one, other = here.ask("COMMAND", "INFO", ours, theirs)
             one[2].remove("noscript")  # scripts in old logs did not know these names
             assert (one[1:7], one[8]) == (other[1:7], other[8])
-        listener.ask("PSUBSCRIBE", "__keyevent@0__:*")
+        listener.request("PSUBSCRIBE", "__keyevent@0__:*")
         for line in ("SET flushed 1", "CLEAR", "SET name 1", "DELETE name"):
-            typed(here, line)
+            send_inline(here, line)
         assert listener.read()[2:] == [b"__keyevent@0__:del", b"name"]
         for connection in (here, there):
-            connection.ask("SELECT", 1)
+            connection.request("SELECT", 1)
         for lines, keys in (
             (["MSET a 1 b 2"], [b"a", b"b"]), (["DELETE a"], [b"b"]), (["MULTI", "SET c 1", "CLEAR", "SET d 1", "EXEC"], [b"d"]),
         ):  # fmt: skip
             for line in lines:
-                typed(here, line)
+                send_inline(here, line)
             wait_until(lambda keys=keys: sorted(there.ask("KEYS", "*")) == keys, str(lines))
         assert fields(there.ask("ANALYZE", "a"))["writes"] == 2

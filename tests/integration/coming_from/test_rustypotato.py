@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from chaos.cluster import wait_until
-from raftkv.cli import probe
+from raftkv.admin import probe
 from tests.forks import FORKS
 from tests.ports import free_layout
 

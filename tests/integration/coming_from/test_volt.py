@@ -14,7 +14,7 @@ import requests
 
 from chaos.cluster import wait_until
 from raftkv.client import RaftKV
-from tests.integration.test_dev import Dev
+from tests.integration.cli.test_dev import Dev
 from tests.ports import free_fixed_layout, free_ports
 
 USER = {"id": 1, "name": "John Doe", "email": "john@example.com", "active": True}
@@ -29,7 +29,7 @@ def started(tmp_path_factory):
     dev = Dev(wait_until, data, first, "--nodes", "1", "--api-port", str(port))
     try:
         dev.wait_ready()
-        assert dev.said(f"curl http://127.0.0.1:{port}/kv/")
+        assert dev.reason(f"curl http://127.0.0.1:{port}/kv/")
         yield dev.members[0], f"http://localhost:{port}"
     finally:
         assert dev.stop() == 0

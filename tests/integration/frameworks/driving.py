@@ -25,30 +25,30 @@ from typing import Any, Final
 from chaos.cluster import Cluster, wait_until
 from tests.integration.frameworks.installing import PROGRAMS
 
-ANSWER_WITHIN_S: Final = 120
+REPLY_TIMEOUT_S: Final = 120
 PAUSE_AFTER_ERROR_S: Final = 0.05
 BATCH: Final = 20
 """Minimum number of acknowledgements before a failover, and again after it."""
 LOG_CHARACTERS_SHOWN: Final = 6000
 
 
-class Site:
+class AppHost:
     """Simulates an application host: processes that share a directory and a connection mode."""
 
-    def __init__(self, cluster: Cluster, door: str, directory: Path, **variables: str) -> None:
-        self.cluster, self.door, self.directory = cluster, door, directory
+    def __init__(self, cluster: Cluster, mode: str, directory: Path, **variables: str) -> None:
+        self.cluster, self.mode, self.directory = cluster, mode, directory
         self.leader = cluster.leader()
-        followers = [place for place in cluster.running if place != self.leader]
+        followers = [index for index in cluster.running if index != self.leader]
         # A client that knows all nodes tries the leader first, which is the node that will be killed.
-        places = followers[:1] if door == "follower" else [self.leader, *followers]
-        ports = ",".join(str(cluster.ports[place]) for place in places)
-        self._env = os.environ | {"DOOR": door, "PORTS": ports, "PYTHONPATH": str(PROGRAMS)} | variables
+        indices = followers[:1] if mode == "follower" else [self.leader, *followers]
+        ports = ",".join(str(cluster.ports[index]) for index in indices)
+        self._env = os.environ | {"DOOR": mode, "PORTS": ports, "PYTHONPATH": str(PROGRAMS)} | variables
         self._processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self, *words: str | Path, **streams: Any) -> subprocess.Popen[bytes]:
+    def start(self, *args: str | Path, **streams: Any) -> subprocess.Popen[bytes]:
         with self._log(len(self._processes)).open("wb") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log} | streams
-            process = subprocess.Popen(words, cwd=self.directory, env=self._env, bufsize=0, process_group=0, **streams)
+            process = subprocess.Popen(args, cwd=self.directory, env=self._env, bufsize=0, process_group=0, **streams)
         self._processes.append(process)
         return process
 
@@ -75,15 +75,15 @@ class Site:
 class Program:
     """A running program from programs/, with the puts it has acknowledged."""
 
-    def __init__(self, site: Site, *words: str | Path) -> None:
-        self._process = site.start(*words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def __init__(self, site: AppHost, *args: str | Path) -> None:
+        self._process = site.start(*args, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._numbers = count(1)
         self.acknowledged: list[int] = []
         self.errors: list[str] = []
 
     def ask(self, verb: str, number: int) -> str:
         self._process.stdin.write(f"{verb} {number}\n".encode())
-        assert select.select([self._process.stdout], [], [], ANSWER_WITHIN_S)[0], f"no answer to {verb} {number}"
+        assert select.select([self._process.stdout], [], [], REPLY_TIMEOUT_S)[0], f"no answer to {verb} {number}"
         line = self._process.stdout.readline()
         assert line, f"the program ended at {verb} {number}"
         return line.decode().strip()
@@ -91,14 +91,14 @@ class Program:
     def put(self) -> bool:
         """Put the next number, and return whether it was acknowledged."""
         number = next(self._numbers)
-        answer = self.ask("put", number)
-        if answer == "ok":
+        reply = self.ask("put", number)
+        if reply == "ok":
             self.acknowledged.append(number)
         else:
-            assert answer.startswith("error "), answer
-            self.errors.append(answer)
-            print(f"put {number}: {answer}")
-        return answer == "ok"
+            assert reply.startswith("error "), reply
+            self.errors.append(reply)
+            print(f"put {number}: {reply}")
+        return reply == "ok"
 
     def put_batch(self) -> None:
         """Put until :data:`BATCH` more puts are acknowledged."""
@@ -117,7 +117,7 @@ class Program:
 
         def wait_for_batch() -> None:
             wanted = len(self.acknowledged) + BATCH
-            wait_until(lambda: work.done() or len(self.acknowledged) >= wanted, "acknowledgements", ANSWER_WITHIN_S)
+            wait_until(lambda: work.done() or len(self.acknowledged) >= wanted, "acknowledgements", REPLY_TIMEOUT_S)
 
         with ThreadPoolExecutor(1) as thread:
             work = thread.submit(go_on)

@@ -19,14 +19,14 @@ BUILD: Final = ROOT / "build" / "frameworks"
 WITHIN_S: Final = 1800
 
 
-def _run(*words: str | Path) -> None:
+def _run(*args: str | Path) -> None:
     env = os.environ | {"PYTHON": sys.executable}
-    done = subprocess.run(["nice", *words], env=env, capture_output=True, text=True, timeout=WITHIN_S, check=False)
-    assert done.returncode == 0, f"{words}:\n{done.stdout}{done.stderr}"
+    done = subprocess.run(["nice", *args], env=env, capture_output=True, text=True, timeout=WITHIN_S, check=False)
+    assert done.returncode == 0, f"{args}:\n{done.stdout}{done.stderr}"
 
 
 @contextmanager
-def _alone() -> Iterator[None]:
+def _install_lock() -> Iterator[None]:
     """Hold a file lock, so that only one pytest-xdist worker installs at a time."""
     BUILD.mkdir(parents=True, exist_ok=True)
     with (BUILD / "lock").open("w") as lock:
@@ -38,7 +38,7 @@ def environment(major: int) -> Path:
     """Return the ``bin`` directory of a virtualenv with that major version of redis-py and its pinned frameworks."""
     pins, home = PINS / f"redis-{major}.txt", BUILD / f"redis-{major}"
     stamp = home / pins.name
-    with _alone():
+    with _install_lock():
         if not stamp.exists() or stamp.read_bytes() != pins.read_bytes():
             _run(sys.executable, "-m", "venv", "--clear", "--without-pip", home)
             _run(sys.executable, "-m", "pip", "--python", home / "bin" / "python", "install", "--no-deps", "-r", pins)
@@ -48,7 +48,7 @@ def environment(major: int) -> Path:
 
 @cache
 def debian_packages() -> None:
-    with _alone():
+    with _install_lock():
         _run(ROOT / "tests" / "setup" / "system-packages.sh", "--frameworks")
 
 
@@ -59,7 +59,7 @@ def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
     if path.suffix == ".py":
         return environment(major) / "python", path
     debian_packages()
-    with _alone():
+    with _install_lock():
         if path.suffix == ".c":
             _run("gcc", "-Wall", "-Werror", "-o", BUILD / path.stem, path, "-lhiredis")
             return (BUILD / path.stem,)

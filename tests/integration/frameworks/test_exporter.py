@@ -9,7 +9,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from chaos.cluster import wait_until
-from tests.integration.frameworks.driving import Site
+from tests.integration.frameworks.driving import AppHost
 from tests.integration.frameworks.installing import debian_packages
 from tests.ports import free_ports
 
@@ -26,9 +26,9 @@ def _scrape(port: int, target: str):
         except ConnectionRefusedError:
             return None
         families = text_string_to_metric_families(connection.getresponse().read().decode())
-    samples = [one for family in families for one in family.samples]
+    samples = [sample for family in families for sample in family.samples]
     return lambda name, /, **labels: [
-        one.value for one in samples if one.name == f"redis_{name}" and labels.items() <= one.labels.items()
+        sample.value for sample in samples if sample.name == f"redis_{name}" and labels.items() <= sample.labels.items()
     ]
 
 
@@ -57,11 +57,11 @@ def test_before_and_after_a_failover(make_cluster, tmp_path):
     debian_packages()
     cluster = make_cluster()
     with cluster.connect(0) as connection:
-        connection.ask("RPUSH", "list", 1, 2, 3)
-        connection.ask("XADD", "stream", "*", "field", "value")
-        connection.ask("XGROUP", "CREATE", "stream", "group", 0)
+        connection.request("RPUSH", "list", 1, 2, 3)
+        connection.request("XADD", "stream", "*", "field", "value")
+        connection.request("XGROUP", "CREATE", "stream", "group", 0)
     [port] = free_ports(1)
-    with closing(Site(cluster, "follower", tmp_path)) as site:
+    with closing(AppHost(cluster, "follower", tmp_path)) as site:
         exporter = site.start(
             "prometheus-redis-exporter", "-redis.addr=", f"-web.listen-address=127.0.0.1:{port}", *OPTIONS
         )

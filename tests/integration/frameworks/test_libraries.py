@@ -6,13 +6,13 @@ from contextlib import closing
 
 import pytest
 
-from tests.integration.frameworks.driving import Program, Site
+from tests.integration.frameworks.driving import AppHost, Program
 from tests.integration.frameworks.installing import command
 
 pytestmark = pytest.mark.soak
 
-ALL_DOORS = ("follower", "sentinel", "cluster")
-DOORS = {
+ALL_MODES = ("follower", "sentinel", "cluster")
+MODES = {
     "with_django.py": ("follower", "sentinel"),
     "with_flask.py": ("follower", "sentinel"),
     "with_walrus.py": ("follower", "sentinel"),
@@ -20,14 +20,14 @@ DOORS = {
     "with_hiredis.c": ("follower",),
     "with_go_redis.go": ("follower", "sentinel"),
     "with_node.js": ("follower",),
-    "with_ruby.rb": ALL_DOORS,
+    "with_ruby.rb": ALL_MODES,
     "with_php.php": ("follower", "cluster"),
     "rust/with_redis_rs.rs": ("follower", "cluster"),
-    "rust/with_fred.rs": ALL_DOORS,
+    "rust/with_fred.rs": ALL_MODES,
 }
 
 
-def _survives_a_failover(site: Site, program: Program) -> None:
+def _survives_a_failover(site: AppHost, program: Program) -> None:
     assert program.ask("tour", 1) == "ok"
     with program.putting() as wait_for_batch:
         wait_for_batch()
@@ -40,19 +40,19 @@ def _survives_a_failover(site: Site, program: Program) -> None:
     site.cluster.wait_converged()
 
 
-@pytest.mark.parametrize(("source", "door"), [(source, door) for source, doors in DOORS.items() for door in doors])
+@pytest.mark.parametrize(("source", "door"), [(source, door) for source, doors in MODES.items() for door in doors])
 def test_library(make_cluster, tmp_path, source, door):
     words = command(source)
-    with closing(Site(make_cluster(), door, tmp_path)) as site:
+    with closing(AppHost(make_cluster(), door, tmp_path)) as site:
         _survives_a_failover(site, Program(site, *words))
 
 
 @pytest.mark.parametrize("protocol", ["2", "3"], ids=["RESP2", "RESP3"])
-@pytest.mark.parametrize("door", ALL_DOORS)
+@pytest.mark.parametrize("door", ALL_MODES)
 @pytest.mark.parametrize("major", [5, 6, 7, 8])
 def test_redis_py(make_cluster, tmp_path, major, door, protocol):
     words = command("with_redis_py.py", major)
-    with closing(Site(make_cluster(), door, tmp_path, PROTOCOL=protocol)) as site:
+    with closing(AppHost(make_cluster(), door, tmp_path, PROTOCOL=protocol)) as site:
         _survives_a_failover(site, Program(site, *words))
 
 
@@ -61,5 +61,5 @@ def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
     addresses.
     """
     words = command("rust/with_redis_rs.rs")
-    with closing(Site(make_cluster(), "sentinel", tmp_path)) as site:
+    with closing(AppHost(make_cluster(), "sentinel", tmp_path)) as site:
         assert "does not point to a sentinel node" in Program(site, *words).ask("put", 1)

@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from chaos.cluster import wait_until
-from tests.integration.frameworks.driving import Program, Site
+from tests.integration.frameworks.driving import AppHost, Program
 from tests.integration.frameworks.installing import command, environment
 
 pytestmark = pytest.mark.soak
@@ -49,7 +49,7 @@ FRAMEWORKS = {
 class Queue:
     """A producer, and workers that are restarted when they exit, as a service manager would restart them."""
 
-    def __init__(self, site: Site, name: str) -> None:
+    def __init__(self, site: AppHost, name: str) -> None:
         self.site, self.framework = site, FRAMEWORKS[name]
         self.hold = site.directory / "hold"
         """A file that blocks all jobs from finishing while it exists."""
@@ -64,7 +64,7 @@ class Queue:
     def start_clock(self) -> None:
         self._start(self.framework.clock)
 
-    def noted(self, what: str) -> set[int]:
+    def markers(self, what: str) -> set[int]:
         """Return the numbers of the marker files of kind ``what``, which jobs write independently of the store."""
         return {int(path.suffix[1:]) for path in self.site.directory.glob(f"{what}.*")}
 
@@ -84,7 +84,7 @@ class Queue:
         """Submit jobs until every worker is busy and more jobs are queued."""
         self.hold.touch()
         self.producer.put_batch()
-        self.wait(lambda: len(self.noted("begun") - self.noted("done")) >= WORKERS, "every worker has a job")
+        self.wait(lambda: len(self.markers("begun") - self.markers("done")) >= WORKERS, "every worker has a job")
 
     def wait_for_results(self, jobs: list[int], but: int = 0) -> None:
         missing = list(jobs)
@@ -93,7 +93,7 @@ class Queue:
             missing[:] = self.producer.missing(missing)
             return len(missing) <= but
 
-        self.wait(lambda: len(set(jobs) - self.noted("done")) <= but, "the acknowledged jobs have run")
+        self.wait(lambda: len(set(jobs) - self.markers("done")) <= but, "the acknowledged jobs have run")
         self.wait(found, "their results are there")
 
     def assert_all_works(self, tour: int) -> None:
@@ -113,13 +113,13 @@ def name(request):
 
 @pytest.fixture(params=["follower", "sentinel"])
 def queue(request, name, make_cluster, tmp_path):
-    with closing(Site(make_cluster(), request.param, tmp_path)) as site:
+    with closing(AppHost(make_cluster(), request.param, tmp_path)) as site:
         made = Queue(site, name)
         try:
             made.assert_all_works(tour=1)
             assert (made.producer.errors, made.restarts) == ([], 0)
             yield made
-            if site.door == "follower":
+            if site.mode == "follower":
                 assert (made.producer.errors, made.restarts) == ([], 0), "the failover was noticed"
         finally:
             made.hold.unlink(missing_ok=True)  # RQ runs a job in a process group of its own
@@ -158,18 +158,18 @@ def test_while_jobs_are_taken_and_results_stored(queue):
         wait_for_batch()
     with queue.site.cluster.connect(queue.site.cluster.leader()) as connection:
         for lock in RQ_LOCKS:
-            connection.ask("EXPIRE", lock, 5)
-    drops = 0 if queue.site.door == "follower" else queue.framework.drops
+            connection.request("EXPIRE", lock, 5)
+    drops = 0 if queue.site.mode == "follower" else queue.framework.drops
     queue.wait_for_results(queue.producer.acknowledged, but=drops * WORKERS)
     queue.assert_all_works(tour=2)
     missing = queue.producer.missing(queue.producer.acknowledged)
-    print(f"jobs without a result: {missing}, of which never ran: {sorted(set(missing) - queue.noted('done'))}")
+    print(f"jobs without a result: {missing}, of which never ran: {sorted(set(missing) - queue.markers('done'))}")
 
 
 @pytest.mark.parametrize("name", ["celery"], indirect=True)
 def test_celery_beat_continues(queue):
     queue.start_clock()
-    queue.wait(lambda: queue.noted("tick"), "a periodic job has run")
+    queue.wait(lambda: queue.markers("tick"), "a periodic job has run")
     queue.site.fail_over()
-    wanted = len(queue.noted("tick")) + 20  # more than can have been waiting
-    queue.wait(lambda: len(queue.noted("tick")) >= wanted, "periodic jobs run again")
+    wanted = len(queue.markers("tick")) + 20  # more than can have been waiting
+    queue.wait(lambda: len(queue.markers("tick")) >= wanted, "periodic jobs run again")

@@ -22,7 +22,7 @@ def test_start_up(shared_cluster, who):
         known, of_a_module = client.execute_command("COMMAND INFO", "get", "ts.get")
         assert (known[:2], of_a_module) == (["get", 2], None)
         assert client.config_get("databases") == {"databases": "16"}
-        assert ("redisinsight-common", "ioredis") in {(one["name"], one["lib-name"]) for one in client.client_list()}
+        assert ("redisinsight-common", "ioredis") in {(item["name"], item["lib-name"]) for item in client.client_list()}
         assert client.dbsize() == 1
         assert client.memory_usage("k", samples=0) >= 1000
         assert isinstance(client.slowlog_get(), list)

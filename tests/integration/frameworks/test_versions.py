@@ -32,7 +32,7 @@ def test_python_package_versions():
 def test_crate_versions():
     crates = tomllib.loads((PROGRAMS / "rust" / "Cargo.lock").read_text())["package"]
     assert _documented("crates.io") == {
-        (one["name"], one["version"]) for one in crates if one["name"] in {"redis", "fred"}
+        (crate["name"], crate["version"]) for crate in crates if crate["name"] in {"redis", "fred"}
     }
 
 

@@ -33,10 +33,12 @@ def tick():
 
 
 def tour(number):
-    assert chord(total.s([number, one]) for one in range(3))(total.s()).get(timeout=WITHIN_S) == 3 * number + 3
+    assert chord(total.s([number, item]) for item in range(3))(total.s()).get(timeout=WITHIN_S) == 3 * number + 3
     assert total.apply_async([[number]], countdown=0.2).get(timeout=WITHIN_S) == number
     assert isinstance(total.delay(None).get(timeout=WITHIN_S, propagate=False), TypeError)
-    with app.connection_for_write() as connection:  # a pooled connection may point to a dead node, and ping does not retry
+    with (
+        app.connection_for_write() as connection
+    ):  # a pooled connection may point to a dead node, and ping does not retry
         assert len(app.control.ping(timeout=WITHIN_S, limit=2, connection=connection)) == 2
 
 

@@ -20,8 +20,8 @@ class Note(walrus.Model):
 
 def tour(number):
     notes = [Note.create(rank=rank, text=text) for rank, text in enumerate(["red apple", "green apple", "red wine"])]
-    assert [one.rank for one in Note.query(Note.rank >= 1, order_by=Note.rank.desc())] == [2, 1]
-    assert [one.rank for one in Note.query(Note.text.search("red AND apple"))] == [0]
+    assert [item.rank for item in Note.query(Note.rank >= 1, order_by=Note.rank.desc())] == [2, 1]
+    assert [item.rank for item in Note.query(Note.text.search("red AND apple"))] == [0]
     for note in notes:
         note.delete()
     array = db.Array(f"array:{number}")

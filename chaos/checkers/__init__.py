@@ -1,0 +1,1 @@
+"""Checkers that decide whether a history is valid."""

@@ -1,0 +1,184 @@
+"""Values for the placeholders in a command's syntax: ordinary ones, and boundary values.
+
+A placeholder without an entry here gets :data:`ANY`, so a new command is fuzzed without any change to this file. It
+needs an entry only if the command never succeeds without one, which a test checks.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, TypeAlias
+
+Values: TypeAlias = tuple[bytes, ...]
+
+START_MS: Final = 1_700_000_000_000
+"""The start time of every case."""
+_I64: Final = 2**63 - 1
+_U64: Final = 2**64 - 1
+
+
+class Pool(NamedTuple):
+    """The ordinary and boundary values for a placeholder."""
+
+    ordinary: Values
+    boundary: Values
+
+
+def _split(text: str, separator: str | None = None) -> Values:
+    return tuple(word.encode() for word in text.split(separator))
+
+
+def _numbers(*numbers: int) -> Values:
+    return tuple(b"%d" % number for number in numbers)
+
+
+# ------------------------------------------------------------------ keys
+KEYS_BY_GROUP: Final[dict[str, Values]] = {
+    "string": _split("string string int int int float sketch"),
+    "bitmap": _split("string bits bits sketch"),
+    "hyperloglog": _split("sketch sketch {t}sketch"),
+    "list": _split("list list {t}list"),
+    "set": _split("set set {t}set"),
+    "hash": _split("hash hash {t}hash"),
+    "sorted-set": _split("zset zset lex geo"),
+    "geo": _split("geo geo geo zset"),
+    "stream": _split("stream stream stream {t}stream"),
+    "json": _split("json json j2 {t}json"),
+    "eventual": _split("int counter"),
+}
+"""The keys that usually hold each group's type. Those with a hash tag share a slot."""
+KEYS: Final = (*dict.fromkeys(key for keys in KEYS_BY_GROUP.values() for key in keys), b"", b"\xff\x00{")
+KEY_NAMES: Final = frozenset(
+    ["key", "key1", "key2", "source", "destination", "destkey", "sourcekey", "newkey", "src", "dst"]
+)
+
+# ------------------------------------------------------------------ boundary values
+INTEGERS: Final = _numbers(
+    *(0, -1, 100, -100, 127, 128, 255, 256, 1000, 4095, 4096, 65536, 2**31 - 1, -(2**31) - 1, 2**32, 2**53 + 1),
+    *(
+        10**18 - 1,
+        1 - 10**18,
+        _I64,
+        _I64,
+        _I64,
+        _I64 - 1,
+        _I64 + 1,
+        -_I64,
+        -_I64 - 1,
+        -_I64 - 2,
+        _U64,
+        _U64 + 1,
+        10**40,
+    ),
+    *(_I64 // 1000, _I64 // 1000 + 1, _I64 - START_MS, _I64 - START_MS - 10**6, (_I64 - START_MS) // 1000 - 1000),
+)
+FLOATS: Final = (
+    *_split("-0 -0.0 .5 5. 1e2 1e17 1e308 -1e308 1e400 1e-400 1e5000 12e4567 1e-99999999999 5e-324 1.1e4932 0.1"),
+    *_split("1.7976931348623157e308 -1.7976931348623157e308 inf -inf +inf Infinity nan -nan 0x1p3 0x.8p-70 0x1p99999"),
+    b"0." + b"3" * 40,
+    *INTEGERS[-16:-4],
+)
+NEARLY_NUMBERS: Final = (
+    *_split("+1 007 1_000 1,5 0x10 0b1 . - --1 1e e1 INF nan(1) 0xp1 1.0x \u0661 \u00b2 (1 ( ((1 (inf (-inf (nan (1_0"),
+    *(b" 1", b"1 ", b"1\n", b"\t1", b"1\x00", b"\x001", b"( 1", b"(0x1p3", b"-" + b"1" * 19),
+    *(b"9" * 5000, b"0." + b"0" * 4500 + b"1", b"1e-" + b"0" * 5000, b"0x" + b"f" * 5000),
+)
+TEXTS: Final = (
+    *_split("%s%n%d { } {} * ? [ [^ [a- \\ [a (a ( + - \U0001f600"),
+    *(b"", b"\x00", b"\xff\xfe", b"\xed\xa0\x80", b"a\r\nb", b"[\xff-\x01]", b"[\xff\xff\xff", b"(\x00", b"f" * 40),
+    *(b"*" * 60 + b"b", b"*a" * 60, b"?" * 300, b"[a-z]" * 100, b"y" * 70, b"y" * 513, b"ab" * 2100, b"[" * 5000),
+)
+ANY: Final = (*KEYS, *_numbers(0, 1, 2, 3, 7, -3) * 3, *INTEGERS, *FLOATS, *NEARLY_NUMBERS, *TEXTS)
+COSTLY: Final = (
+    *(b"-70000", b"9" * 100_000, b"\x80" * 65536, b"a*" * 3000, b"w" * 70_000),
+    *(unit * ((1 << 20) // len(unit)) for unit in (b"v", b"\xff", b"1", b"*", b"?", b"[a", b"inf")),
+)
+"""Arguments that take milliseconds to process, and so are generated rarely."""
+
+# ------------------------------------------------------------------ by placeholder
+_ELEMENT: Final = Pool(_split("a b c d 0 1 2 -7 2.5"), (*TEXTS, *INTEGERS, *FLOATS))
+_COUNT: Final = Pool(_numbers(0, 1, 1, 1, 2, 2, 3, 10), INTEGERS)
+_INDEX: Final = Pool(_numbers(0, 0, 1, 2, 5, -1, -1, -2), INTEGERS)
+_FLOAT: Final = Pool(_split("0 1 1 2 3 -1 2.5 0.1"), FLOATS)
+_SCORE_OR_LEX: Final = Pool(_split("-inf +inf -inf +inf 0 1 2 (1 -1 - + - + [a [c (b"), (*FLOATS, *NEARLY_NUMBERS))
+_DISTANCE: Final = Pool(_split("1 200 5000"), FLOATS)
+_DATABASE: Final = Pool(_numbers(0, 1), _numbers(15, 16, -1, 2**32, _I64))
+_ID_EDGES: Final = _split(
+    f"0-0 0-1 0-* {_U64} {_U64}-{_U64} {_U64}-{_U64 - 1} {_U64}-* {_U64 + 1} {_I64}-{_I64} {_I64 + 1}-0 {_I64 + 9}-* "
+    f"5-{_U64} {START_MS + 10**6}-{_U64} {START_MS + 10**6}-{_I64 + 1} (0-0 ({_U64}-{_U64} -07 1- -1 1-1-1 $ > + -"
+)
+_ID: Final = Pool(_split(f"0 0 1-1 1-1 2-0 3-0 4-* {START_MS}-0 {START_MS + 10**6}-*"), _ID_EDGES)
+_PATH: Final = Pool(
+    _split("$ $ . $.n $.n $.a $.a $.s $.o $.b $.a[0] $.a[*] $..n $.* $.o.n .a .n .s .o $.new"),
+    (
+        *_split("$..* $..[0] $.a[-1] $.a[::-1] $.a[1:3] $.a[0,0,1] $.a[::0] $['n','n'] $.. $[ a.b $.\u00e9 $..a..*"),
+        *_split(
+            f"$.a[{_I64}] $.a[{-_I64}:{_I64}:{_I64}] $.a[{10**40}] $['\\ud800'] $.a[?@>1] $..[?@.n==1] $[?@<1e999]"
+        ),
+        *_split(
+            "$[?length(@)>1] $..[?match(@,'a.*')] $[?search(@,'(')] $[?count(@.*)==1] $..[?!@.n] $[?value(@..n)==1]"
+        ),
+        *(b"$" + b".a" * 200, b"$[?" + b"(" * 90 + b"@" + b")" * 90 + b"]", b"$.\xff", b"$[?@==" + b"9" * 400 + b"]"),
+    ),
+)
+_JSON: Final = Pool(
+    _split(
+        '1 2 -3 2.5 "x" "x" true null [] [1,2] {} {"n":2} {"n":null} {"n":1,"a":[1,"a"],"s":"t","b":true,"o":{"n":3}}'
+    ),
+    (
+        *_numbers(_I64, -_I64 - 1, -_I64 - 2, _U64, _U64 + 1, 2**53 + 1, 10**400),
+        *_split(
+            '-0 -0.0 1.0 1e308 -1e308 1e999 5e-324 NaN Infinity "\\ud800" "\\u0000" "\u00e9" {"":1} {"n":1,"n":2} [1,'
+        ),
+        *(b"[" * depth + b"]" * depth for depth in (126, 128, 129, 5000)),
+        *(b'{"n":' * 127 + b"1" + b"}" * 127, b'{"n":3,"a":[null],"s":"%b"}' % (b"x" * 1100), b'"\xff"'),
+    ),
+)
+_QUERY: Final = Pool(
+    _split("@.n==1 @.n>=1 @.n<3 @.o.n>0 @.s=='t' @.n>0&&@.n<=2 @.n==1||@.b==true"),
+    (*_split(f"@.n==null @.n>{_U64} @.n<1e999 @.n>'a' !@.n @.a[*]==1 @.n==@.o.n 1==1 @.s=='\\ud800'"), *_PATH.boundary),
+)
+_BY_NAMES: Final = {
+    "value element member member1 member2 field pivot indent newline space caller": _ELEMENT,
+    "count limit len num-matches min-match-len threshold entries-read entries-added frequency": _COUNT,
+    "start stop end index offset rank increment decrement": _INDEX,
+    "score weight": _FLOAT,
+    "min max": _SCORE_OR_LEX,
+    "radius width height": _DISTANCE,
+    "db destination-db index1 index2": _DATABASE,
+    "id last-id max-deleted-id": _ID,
+    "seconds": Pool(_numbers(1, 2, 100), INTEGERS),
+    "milliseconds ms": Pool(_numbers(1, 50, 1500, 100_000), INTEGERS),
+    "ttl min-idle-time": Pool(_numbers(0, 0, 0, 50), INTEGERS),
+    "unix-time-seconds": Pool(_numbers(START_MS // 1000 + 5, START_MS // 1000 + 1000), INTEGERS),
+    "unix-time-milliseconds": Pool(_numbers(START_MS + 5000, START_MS + 10**6), INTEGERS),
+    "timeout": Pool(_split("0 0.05 1"), (*FLOATS, *INTEGERS)),
+    "longitude": Pool(_split("13.36 15.08 0"), (*_split("180 -180 180.0001"), *FLOATS)),
+    "latitude": Pool(_split("38.11 37.5 0"), (*_split("85.05112878 -85.05112878 90"), *FLOATS)),
+    "slot": Pool(_numbers(0, 15891, 16383), (b"16384", *INTEGERS)),  # 15891 is that of {t}
+    "bit": Pool(_numbers(0, 1), INTEGERS),
+    "encoding": Pool(_split("u8 i8 u1 i5 i64 u63"), _split("u64 i65 i0 u i1 I16 x8")),
+    "cursor": Pool(_numbers(0, 0, 1, 9000), INTEGERS),
+    "pattern library-name-pattern": Pool(_split("* * s* ? [a-c]* # nosort hash->* {t}*"), TEXTS),
+    "type": Pool(_split("string list zset stream ReJSON-RL"), TEXTS),
+    "group": Pool(_split("g g g h"), TEXTS),
+    "consumer": Pool(_split("c d"), TEXTS),
+    "path": _PATH,
+    "query": _QUERY,
+    "collection": Pool(_split("c c d"), TEXTS),
+    "prefix last": Pool((b"j", b"j", b"", b"{t}"), TEXTS),
+    "rules": Pool(_split("~* +@all;~s* ~kept +@all -@dangerous;%R~* +@read\n~json +@json", ";"), (b"no rule", *TEXTS)),
+}
+POOLS: Final[dict[str, Pool]] = {
+    **{name: pool for names, pool in _BY_NAMES.items() for name in names.split()},
+    "json value": _JSON,
+    "stream start": Pool(_split("- - 0 (1-1 2"), _ID_EDGES),
+    "stream end": Pool(_split("+ + 3 (3-0"), _ID_EDGES),
+    "stream threshold": Pool(_numbers(0, 1, 2, 3, 50, 120), (*INTEGERS, *_ID_EDGES)),
+    "bitmap value": Pool(_numbers(0, 1), INTEGERS),
+    "bitmap offset": Pool(_split("0 1 7 8 100 135 #1"), (*INTEGERS, b"#%d" % _I64, b"#-1")),
+    "XREADGROUP id": Pool(_split("> > > 0"), _ID_EDGES),
+    "XREAD id": Pool(_split("$ $ 0 1-1"), _ID_EDGES),
+    **dict.fromkeys(("INCRBYFLOAT increment", "HINCRBYFLOAT increment", "ZINCRBY increment"), _FLOAT),
+    **dict.fromkeys(("JSON.NUMINCRBY value", "JSON.NUMMULTBY value"), Pool(_FLOAT.ordinary, _JSON.boundary[:13])),
+}
+"""The pools by placeholder name. A name that is qualified by a command or a group takes precedence."""

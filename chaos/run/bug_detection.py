@@ -1,0 +1,105 @@
+"""Runs clusters with injected bugs until a checker detects each bug, and reports how many runs that took."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from chaos.run.injected_bugs import INJECTED_BUGS, InjectedBug
+from chaos.run.nemeses import select_nemeses
+from chaos.run.runner import Plan, Run
+from chaos.run.targets import LocalCluster
+from chaos.workloads import WORKLOADS
+from raftkv.errors import ConfigError
+
+NODES: Final = 3
+WRITES: Final = 100
+"""The number of writes to wait for before and after each fault."""
+BUGGY_TIMEOUT_S: Final = 20.0
+"""The recovery timeout with an injected bug. It is short, because such a cluster may never recover."""
+HEALTHY_TIMEOUT_S: Final = 60.0
+"""The recovery timeout without an injected bug."""
+
+
+class Detection(NamedTuple):
+    """The result of testing one injected bug."""
+
+    name: str
+    runs: int
+    """The number of runs that were made."""
+    reason: str
+    """The violation that the expected checker reported, or an empty string if the bug was not detected."""
+
+
+def detect_all(name: str, runs: Path) -> bool:
+    """Test all injected bugs, or only ``name``, print a table, and return whether all were detected.
+
+    Raise ConfigError for an unknown name.
+    """
+    if name and name not in INJECTED_BUGS:
+        raise ConfigError(f"there is no bug {name!r}; there are: {', '.join(INJECTED_BUGS)}")
+    names = [name] if name else list(INJECTED_BUGS)
+    print(row("bug", "workload", "nemesis", "runs", "anomaly"))
+    missed = 0
+    for item in names:
+        bug = INJECTED_BUGS[item]
+        detection = detect(item, runs)
+        missed += not detection.reason
+        found = f"{detection.runs} of {bug.runs}"
+        print(
+            row(item, bug.workload, bug.nemesis, found, detection.reason or f"NOT DETECTED; see {runs / item}"),
+            flush=True,
+        )
+    print(f"{len(names) - missed} of {len(names)} were caught")
+    return not missed
+
+
+def row(*cells: str) -> str:
+    """Format a row of the table."""
+    widths = (24, 15, 19, 7, 0)
+    return "".join(cell.ljust(width) for cell, width in zip(cells, widths, strict=True)).rstrip()
+
+
+def detect(name: str, runs: Path) -> Detection:
+    """Run a bug's scenario until the expected checker reports it or the runs are used up.
+
+    If the bug is not detected, the last run is kept for inspection.
+    """
+    bug = INJECTED_BUGS[name]
+    patch = f"from chaos.run.injected_bugs import inject\n\ninject({name!r})"
+    directory = runs / name
+    for number in range(1, bug.runs + 1):
+        shutil.rmtree(directory, ignore_errors=True)
+        found = run_scenario(bug, number, directory, patch)
+        reasons = [f"{item['key']}: {item['reason']}" for item in found["violations"] if item["check"] == bug.model]
+        if reasons:
+            shutil.rmtree(directory)
+            return Detection(name, number, reasons[0])
+    return Detection(name, bug.runs, "")
+
+
+def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") -> dict[str, Any]:
+    """Run a bug's scenario once and return the results. Without ``patch``, the run should be valid."""
+    nemeses, timeout_s = select_nemeses(bug.nemesis), BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S
+    rng = Random(seed)  # noqa: S311 -- reproducible, no secret
+    target = LocalCluster(
+        directory / "nodes", NODES, frozenset(nemesis.needs for nemesis in nemeses), rng, patch=patch, timeout_s=timeout_s,
+        **dict(bug.settings),
+    )  # fmt: skip
+    try:
+        plan = Plan(
+            [WORKLOADS[bug.workload]], nemeses, bug.seconds, bug.clients, seed, directory, "raftkv chaos plants",
+            converged_within_s=timeout_s, writes_between=WRITES,
+        )  # fmt: skip
+        Run(plan, target, _discard_progress).execute()
+    finally:
+        target.close()
+    found: dict[str, Any] = json.loads((directory / "results.json").read_text(encoding="utf-8"))
+    return found
+
+
+def _discard_progress(_text: str) -> None:
+    """Discard progress messages, so that only the table is printed."""

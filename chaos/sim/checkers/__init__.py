@@ -1,0 +1,1 @@
+"""Checks of Raft's invariants and of the clients' history."""

@@ -1,0 +1,1 @@
+"""The simulated cluster: nodes, network, storage and virtual time."""

@@ -1,0 +1,33 @@
+"""Runs the fast command path on half of the simulated nodes, so that digests compare it with the general path."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.machine.batch import PLAIN, Group
+from raftkv.machine.machine import GroupResult, StateMachine
+from raftkv.protocol.decoder import ReplyParser, ResponseError
+
+REPLY_BYTES_MAX: Final = 1 << 30
+
+
+class FastPathMachine(StateMachine):
+    """Runs plain groups from their bytes, through :mod:`raftkv.fast` where possible. Other groups use the
+    base class.
+    """
+
+    def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
+        if group.kind != PLAIN or group.run is not None:
+            return super()._apply_group(context, group, commands, ordinal)
+        context.db_index = group.database
+        answered = self.runner.run_encoded(context, group.data, group.commands, 3, REPLY_BYTES_MAX)
+        errors = (error for _, error in answered.errors)
+        replies = ReplyParser().feed(answered.replies)
+        return [next(errors) if isinstance(reply, ResponseError) else reply for reply in replies]
+
+
+def machine_of(node_id: str, digest_interval: int) -> StateMachine:
+    """Return a fast-path state machine for odd-numbered nodes, and the general one for the rest."""
+    kind = FastPathMachine if int(node_id[1:]) % 2 else StateMachine
+    return kind(digest_interval=digest_interval)

@@ -1,0 +1,115 @@
+"""Runs the production read path and leader timekeeping on a simulated node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
+
+from chaos.sim.cluster.node import Done, Node
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import encode_group
+from raftkv.protocol.replies import Reply
+from raftkv.replicator import Applied, Replicator
+from raftkv.server.client_state import Accounting, Consistency, PendingRequest
+from raftkv.server.reads import Readers
+from raftkv.server.writes import LeaderTime, tick_group
+
+FORWARD_S: Final = 0.001
+"""The delay for forwarding a request to the leader, and between retries."""
+
+
+class _Read(PendingRequest):
+    """A single read command from a client."""
+
+    __slots__ = ("_done",)
+
+    def __init__(self, command: list[bytes], done: Done) -> None:
+        super().__init__([command], None, 0)
+        self._done = done
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        self._done(replies[0], None)
+
+    def fail(self, error: RaftKVError) -> None:
+        self._done(None, error)
+
+
+class _NullAccounting:
+    """A stub for the server's accounting."""
+
+    hits = misses = 0
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self.monotonic = monotonic
+
+    def record_requests(self, _requests: object, _started: float) -> None:
+        """Ignore completed requests."""
+
+    alone = record_requests
+
+
+class ReadPath:
+    """The readers and leader time of one node incarnation. They use the node's clock, with the profile's skew."""
+
+    def __init__(self, member: Node) -> None:
+        self._member = member
+        self.time = LeaderTime(member, lambda: member.machine.stamp_ms)
+        self._deferred: list[Callable[[], None]] = []
+        self.readers = Readers(
+            cast("Replicator", member), member.machine, member.rng, self._deferred.append,
+            cast("Accounting", _NullAccounting(member.monotonic)), self._propose_tick,
+        )  # fmt: skip
+        self._ticking = False
+
+    def read(self, command: list[bytes], done: Done, consistency: Consistency) -> None:
+        """Run a client's read, starting its barrier immediately."""
+        self.readers.of(consistency).add(_Read(command, done))
+        while self._deferred:
+            self._deferred.pop()()
+
+    def keep_time(self) -> None:
+        """Run the server's periodic expiry work: followers sync their time, and the leader proposes ticks."""
+        member = self._member
+        due_ms = member.machine.next_expiry_ms
+        if not member.replica.core.is_leader:
+            # A real server also syncs once at startup. Do so only in profiles that need it, to keep script output
+            # clean.
+            matters = member.profile.expiring or member.profile.waiting
+            if due_ms is not None or (matters and not self.time.is_known):
+                self.time.follow(member.read_barrier)
+        elif due_ms is not None and due_ms <= self.time.wall_ms() and not self._ticking:
+            self._ticking = True
+            self._propose_tick(self._ticked)
+
+    def _ticked(self, _index: object, _error: RaftKVError | None) -> None:
+        self._ticking = False
+
+    def _propose_tick(self, done: Applied) -> None:
+        """Propose a tick entry, which only advances time, on the leader. Like the forwarder, retry until
+        there is one.
+        """
+        member = self._member
+        incarnation, until = member.incarnation, member.monotonic() + member.timing.request_s
+        waiting = [done]
+
+        def end(index: Any, error: RaftKVError | None) -> None:
+            while waiting:
+                waiting.pop()(index, error)
+
+        member.later(member.timing.request_s, end, None, None)  # a crashed leader never replies
+
+        def send() -> None:
+            leader = member.others.get(member.replica.core.engine.leader_id)
+            if leader is None or not leader.up:
+                leader = member
+            member.scheduler.after(FORWARD_S, leader.propose, encode_group(tick_group()), on_reply)
+
+        def on_reply(index: Any, error: RaftKVError | None) -> None:
+            if member.incarnation != incarnation:
+                return
+            if error is not None and error.definite and member.monotonic() < until:
+                member.later(FORWARD_S, send)
+            else:
+                member.later(0.0, end, index, error)
+
+        send()

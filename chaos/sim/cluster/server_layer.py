@@ -1,0 +1,163 @@
+"""Runs the production server components for write forwarding, blocking commands and pub/sub on a simulated node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from chaos.sim.cluster.forwarding import Forwarding
+from chaos.sim.cluster.network import Network
+from chaos.sim.cluster.node import Node
+from raftkv.consensus.transport.messages import Application, Message
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import Group, commands_in, encode_group, header
+from raftkv.machine.blocked_clients import OVER
+from raftkv.replicator import Applied
+from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
+from raftkv.server.client_state import PendingGroup
+from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub
+from raftkv.server.writes import tick_group
+from raftkv.versions import LATEST, V3
+
+STEP_S: Final = 0.1
+
+
+class ServerLayer:
+    """The server layer of one node incarnation. Implements LeadershipView, and the links that pub/sub uses."""
+
+    def __init__(self, member: Node, network: Network, send: Callable[[str, Message], bool]) -> None:
+        self._member = member
+        self._incarnation = member.incarnation
+        self._network = network
+        self._send = send
+        self._inbound: dict[str, int] = {}
+        """The epoch of each peer's inbound connection."""
+        self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
+        self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
+        member.machine.publish = self.pubsub.publish_from_entry
+        member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
+        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.entry_messages.clear()
+        tick = partial(self._order, tick_group(), _ignore_result)
+        self.waiters = BlockedClients(
+            _origin_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
+        )
+        self.teller = member.machine.blocked.listener = ReplyDispatcher(
+            self.waiters, member.machine, self, self._propose, lambda work: member.later(0.0, work)
+        )
+
+    def start(self) -> None:
+        """Start the periodic step. The replica must already exist."""
+        self._member.later(STEP_S, self._step)
+
+    def _step(self) -> None:
+        self._member.later(STEP_S, self._step)
+        self.forwarder.sweep()
+        self.waiters.step(self.term)
+        self.teller.step()
+
+    @property
+    def is_alive(self) -> bool:
+        return self._member.up and self._member.incarnation == self._incarnation
+
+    # ------------------------------------------------------------ as a server's links
+    def accept(self, peer: str) -> None:
+        """Accept a connection from ``peer``, replacing its previous one."""
+        if self._inbound.pop(peer, None) is not None:
+            self.on_link(peer, up=False)
+        self._inbound[peer] = self._network.links[peer, self._member.id].epoch
+        self.on_link(peer, up=True)
+
+    def on_message(self, peer: str, epoch: int, data: bytes) -> None:
+        if epoch != self._inbound.get(peer):
+            return
+        if data.startswith(CHANNELS_MARK):
+            self.pubsub.peers.on_message(peer, data)
+        elif data.startswith(BLOCKING_MARK):
+            self.teller.on_message(data)
+        else:
+            self.forwarder.on_message(peer, data)
+
+    def supports(self, peer: str, _version: int) -> bool:
+        return peer in self._inbound and self._network.links[self._member.id, peer].up
+
+    def send_application(self, peer: str, data: bytes) -> bool:
+        return self.send(peer, data)
+
+    def on_link(self, peer: str, *, up: bool) -> None:
+        """Handle a connection to or from ``peer`` opening or closing."""
+        self.forwarder.on_link(peer, up)
+        self.pubsub.peers.on_link(peer, up)
+        if up:
+            if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
+                origin = _origin_of(self._member.others[peer])
+                self._member.connected_origins[origin] = self._incarnation
+                self.teller.track_origin(origin)
+            self.teller.resend_deliveries(peer)
+        if peer == self._member.replica.leader_id:
+            self.waiters.resubmit_all()
+
+    # ------------------------------------------------------------ as a server's forwarder
+    def _order(self, group: Group, done: Applied) -> None:
+        self.forwarder.submit(PendingGroup(group, [], 2, done))
+
+    def _is_connected(self, other: Node) -> bool:
+        me = self._member.id
+        return other.id == me or (self._network.reaches(me, other.id) and self._network.reaches(other.id, me))
+
+    def _propose(self, group: Group, done: Applied) -> None:
+        member = self._member
+        name, origin, *_ = commands_in(group)[0]
+        if name == OVER and not any(
+            node.connected_origins.get(origin) == node.incarnation and self._is_connected(node)
+            for node in member.others.values()
+        ):
+            member.unwitnessed += [
+                command.reply[0] for command in member.machine.blocked.by_origin[origin].values() if command.reply
+            ]
+        entry = header(member.machine.stamp_ms, LATEST) + encode_group(group)
+        member.later(0.0, member.replica.propose, entry, done)
+
+    # ------------------------------------------------------------ LeadershipView
+    @property
+    def term(self) -> int:
+        return self._member.replica.core.term
+
+    @property
+    def is_leader(self) -> bool:
+        return self._member.replica.core.is_leader
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self.is_from_current_term(self._member.replica.core.applied)
+
+    def is_from_current_term(self, index: int) -> bool:
+        return self._member.log.term_at(index) == self.term
+
+    def origin_state(self, origin: bytes) -> OriginState:
+        member = self._member
+        node, _, incarnation = origin.decode().rpartition("/")
+        other = member.others[node]
+        is_alive = other.up and str(other.incarnation) == incarnation
+        if other is member:
+            return "reachable" if is_alive else "ended"
+        if not self._is_connected(other):
+            return "silent"
+        if is_alive:
+            return "reachable" if member.replica.replication.is_alive(node) else "silent"
+        return "ended" if self._network.is_quiet(member.id, node) else "silent"
+
+    def send(self, node: str, data: bytes) -> bool:
+        return self._send(node, Application(data))
+
+    def send_all(self, data: bytes) -> None:
+        for node in self._member.replica.core.other_members:
+            self.send(node, data)
+
+
+def _origin_of(member: Node) -> bytes:
+    return f"{member.id}/{member.incarnation}".encode()
+
+
+def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
+    return None

@@ -1,0 +1,87 @@
+"""The production log and snapshot store of a simulated node, with I/O that takes virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+from chaos.sim.cluster.node import Node
+from persistence.errors import LogFailedError
+from persistence.snapshots import SnapshotMeta, SnapshotStore
+from persistence.wal import Log
+
+
+class TimedLog(Log):
+    """The production log, with events instead of the group-commit thread, and syncs that take virtual time."""
+
+    member: Node
+    _round_running = False
+    _round_wanted = False
+
+    def request_sync(self) -> None:
+        if self._round_running:
+            self._round_wanted = True
+            return
+        self._round_running = True
+        self.member.later(0.00002, self._begin)
+
+    request_fsync = request_sync
+    """In the simulation, every round fsyncs."""
+
+    def sync(self) -> None:
+        self.member.charge(self.member.fsync_s())
+        super().sync()
+
+    def _begin(self) -> None:
+        self._round_wanted = False
+        with suppress(LogFailedError):  # the next tick finds it in ``failed``
+            if self.begin_sync():
+                self.member.later(self.member.fsync_s(), self._finish)
+                return
+        self._ended()  # an empty round also reports, because a direct sync may have made everything durable
+
+    def _finish(self) -> None:
+        with suppress(LogFailedError):
+            self.finish_sync()
+        self._ended()
+
+    def _ended(self) -> None:
+        self._round_running = False
+        self.member.replica.on_durable()
+        if self._round_wanted and self.buffered_count:  # otherwise the report above satisfied the request
+            self.request_sync()
+
+
+class DelayedWriter:
+    """Replaces the forked child: captures the state at the start, and writes it a little later."""
+
+    def __init__(self, member: Node, store: SnapshotStore) -> None:
+        self._member = member
+        self._store = store
+        self._finished: bool | None = None
+        self.running = False
+        self.failure: OSError | None = None
+
+    def start(self, index: int, term: int, extra: bytes, chunks: Callable[[], Iterable[bytes]]) -> None:
+        content = list(chunks())
+        self.running, self._finished = True, None
+        self._member.later(self._member.snapshot_s(), self._write, SnapshotMeta(index, term, extra), content)
+
+    def _write(self, meta: SnapshotMeta, content: list[bytes]) -> None:
+        try:
+            file = self._store.begin(meta, level=1)
+            for chunk in content:
+                file.write(chunk)
+            file.commit()
+            self._finished = True
+            self._member.snapshots += 1
+        except OSError as error:
+            self.failure = error
+            self._store.discard(meta)
+            self._finished = False
+
+    def poll(self) -> bool | None:
+        finished = self._finished
+        if finished is not None:
+            self.running = False
+        return finished

@@ -1,0 +1,1 @@
+"""The search over seeds: plans, coverage, shrinking and the report."""

@@ -1,0 +1,122 @@
+"""A deliberately buggy command, and the fault that sends it.
+
+``SIM.BUG key when how attempts member ...`` sets two keys. On the named members it fails before, between or after the
+two writes (``when``), in the first ``attempts`` attempts (0: always). The command exists only during a simulation.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Any, Final
+from unittest import mock
+
+from chaos.disk import Killed
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.sim_cluster import SimCluster
+from chaos.sim.faults.basic import InjectedFault
+from chaos.sim.workloads.clients import resp
+from raftkv.commands.registry import TABLE, Argv, Context
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, TXN, Group, encode_group
+from raftkv.machine.quarantine import clear_group
+from raftkv.protocol.replies import Reply
+
+NAME: Final = b"SIM.BUG"
+WHEN: Final = ("before", "during", "after")
+HOW: Final = ("exception", "memory", "kill")
+RESTART_S: Final = 0.2
+
+
+@contextmanager
+def buggy_command() -> Iterator[None]:
+    """Add SIM.BUG to the command table."""
+    attempts: Counter[tuple[str, bytes]] = Counter()
+
+    def run(context: Context, argv: Argv) -> Reply:
+        member, (_, key, when, how, limit, *victims) = SimMember.running, argv
+        assert member is not None
+        attempts[member.id, key] += 1
+        fails = member.id.encode() in victims and (not int(limit) or attempts[member.id, key] <= int(limit))
+        for moment, suffix in zip(WHEN, (b":1", b":2", None), strict=True):
+            if fails and when == moment.encode():
+                raise _failure(member, how.decode())
+            if suffix is not None:
+                context.db.set(key + suffix, b"1")
+        return 1
+
+    try:
+        with mock.patch.dict(TABLE, {NAME: replace(TABLE[b"APPEND"], name=NAME.decode(), function=run, arity=-5)}):
+            yield
+    finally:
+        SimMember.running = None  # otherwise this reference keeps the whole run in memory
+
+
+def _failure(member: SimMember, how: str) -> BaseException:
+    if how == "kill":
+        member.world.scheduler.after(0.0, member.world.plan_restart, member, RESTART_S)
+        return Killed()
+    return MemoryError() if how == "memory" else ValueError("injected bug")
+
+
+@dataclass
+class BuggyRequest:
+    """SIM.BUG between two INCRs, as a pipeline or as a transaction."""
+
+    key: bytes
+    when: str
+    how: str
+    victims: Sequence[str]
+    attempts: int = 0
+    atomic: bool = False
+    outcome: list[Any] = field(default_factory=list)
+    """Receives the replies or the error."""
+
+    def send(self, leader: SimMember) -> None:
+        args = (self.when, self.how, str(self.attempts), *self.victims)
+        bug = resp(NAME, self.key, *(word.encode() for word in args))
+        data = resp(b"INCR", self.key + b":first") + bug + resp(b"INCR", self.key + b":last")
+        group = encode_group(Group(TXN if self.atomic else PLAIN, 0, 3, data))
+        leader.propose(group, lambda result, error: self.outcome.append(error or result))
+
+    def check(self, member: SimMember) -> None:
+        """Check that the state of ``member`` matches the reply and contains no partial command or transaction."""
+        keys = [self.key + suffix for suffix in (b":first", b":1", b":2", b":last")]
+        found = member.query([b"MGET", *keys], member.machine.stamp_ms)
+        whole, nothing, skipped = [b"1"] * 4, [None] * 4, [b"1", None, None, b"1"]
+        outcome = self.outcome[0] if self.outcome else None
+        allowed: list[Any]
+        if isinstance(outcome, list):
+            allowed = [skipped] if isinstance(outcome[1], RaftKVError) else [whole]
+        elif outcome is not None and outcome.definite:
+            allowed = [nothing]
+        else:
+            allowed = [whole, nothing] if self.atomic else [whole, nothing, skipped]
+        if found not in allowed:
+            raise Violation("failed apply", f"{self} left {found} on {member.id}")
+
+
+def bad_command(world: SimCluster, rng: Random) -> InjectedFault | None:
+    """Send a command that fails on one replica, on several or on all."""
+    leader = world.leader()
+    if leader is None:
+        return None
+    everywhere = rng.random() < 0.5
+    victims = world.ids if everywhere else rng.sample(world.ids, rng.randrange(1, len(world.ids)))
+    request = BuggyRequest(
+        b"bug%d" % len(world.final_checks),
+        rng.choice(WHEN),
+        rng.choices(HOW, (3, 1, 1))[0],
+        victims,
+        attempts=rng.choice((0, 0, 0, 1, 2)),
+        atomic=rng.random() < 0.3,
+    )
+    if rng.random() < 0.8:  # otherwise the third abort would quarantine the command for the rest of the run
+        leader.propose(encode_group(clear_group()), lambda _result, _error: None)
+    request.send(leader)
+    world.final_checks.append(request.check)
+    return InjectedFault(f"{request.how} {request.when} the write on {', '.join(victims)}", tuple(victims))

@@ -1,0 +1,358 @@
+"""Switches that disable individual consensus guards, to prove that the simulator can detect the resulting bugs.
+
+Each switch replaces methods or properties with their unguarded versions. :data:`GUARDS` describes what each guard
+prevents. For each, ``tests/simulation`` has a profile and seeds with which the simulator finds the violation.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from unittest import mock
+
+from chaos.sim.cluster.network import Network
+from chaos.sim.cluster.storage import TimedLog
+from persistence.directory import DataDirectory
+from persistence.incoming import IncomingSnapshot
+from raftkv.consensus.appends import AppendGuard
+from raftkv.consensus.core import Core
+from raftkv.consensus.durability import DurabilityGuard
+from raftkv.consensus.election import ElectionGuard
+from raftkv.consensus.heartbeat import HeartbeatThread
+from raftkv.consensus.journal import JournalAdapter
+from raftkv.consensus.membership.configuration import Configuration, Readmit
+from raftkv.consensus.membership.manager import Membership
+from raftkv.consensus.reads.lease import Lease
+from raftkv.consensus.reads.read_index import ReadIndex
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshots.receiver import SnapshotReceiver
+from raftkv.consensus.stall import StallGuard
+from raftkv.consensus.transport.messages import AppendEntries, AppendReply, PreVote, PreVoteGranted, Vote
+from raftkv.machine.batch import SessionRequest
+from raftkv.machine.sessions import Session, Sessions
+from raftkv.server.reads import Gates
+from raftkv.server.writes import LeaderTime
+from raftkv.store.keyspace import Keyspace
+
+Replacement = tuple[type, str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class GuardSwitch:
+    """The failure that a guard prevents, and the patches that disable the guard."""
+
+    stops: str
+    replacements: tuple[Replacement, ...]
+
+
+# -- durability
+def _set_term_unsynced(self: JournalAdapter, term: int, voted_for: str | None) -> None:
+    self.log.set_hard_state(term, voted_for)
+
+
+def _reply_at_once(self: DurabilityGuard, peer: str, message: AppendReply) -> bool:
+    return self._core.wire.send(peer, message)
+
+
+def _count_acks_of_any_term(self: DurabilityGuard) -> None:
+    self._term = self._core.term
+    _on_durable(self)
+
+
+def _count_own_copy_at_once(self: DurabilityGuard, peer: str) -> None:
+    with mock.patch.object(type(self._core.log), "durable_index", property(lambda log: log.last_index)):
+        _update_match_index(self, peer)
+
+
+# -- log and replies
+_on_durable = DurabilityGuard.on_durable
+_update_match_index = DurabilityGuard._update_match_index
+_on_reply = Replication.on_reply
+_on_vote = ElectionGuard.on_vote
+
+
+def _accept_every_reply(self: Replication, peer: str, message: AppendReply) -> None:
+    _on_reply(self, peer, replace(message, term=self._core.term))
+
+
+def _truncate_always(self: AppendGuard, peer: str, message: AppendEntries) -> None:
+    entries = list(message.entries)
+    self._to_engine(peer, message, message.prev_index, message.prev_term, entries, message.commit)
+
+
+def _acknowledge_unclipped(self: AppendGuard, peer: str, message: AppendEntries, verified: int) -> None:
+    self.follow(peer, message.term, message.commit)
+    self.send(peer, verified + 1, reset=False, success=True)
+
+
+def _keep_acknowledged(self: DurabilityGuard, peer: str, match_index: int) -> None:
+    self._term = self._core.term
+    self._acked[peer] = max(match_index, self._acked.get(peer, 0))
+    self._update_match_index(peer)
+
+
+# -- elections
+def _campaign_at_once(self: ElectionGuard) -> None:
+    self._campaign()
+
+
+def _count_every_vote(self: ElectionGuard, peer: str, message: Vote) -> None:
+    self._votes = set()
+    _on_vote(self, peer, message)
+
+
+def _no_term_notice(_self: ElectionGuard, _peer: str, _message: object) -> None:
+    return None
+
+
+def _grant_always(self: ElectionGuard, peer: str, message: PreVote) -> None:
+    self._core.wire.send(peer, PreVoteGranted(message.term))
+
+
+# -- snapshots and reads
+def _confirm_at_once(self: ReadIndex, number: int, waiting: Any) -> None:
+    with mock.patch.object(Core, "is_majority", return_value=True):
+        _confirm(self, number, waiting)
+
+
+_confirm = ReadIndex._confirm
+_start_round = ReadIndex._start_round
+
+
+def _start_without_own_entry(self: ReadIndex) -> None:
+    core = self._core
+    with mock.patch.object(type(core.log), "term_at", return_value=core.term):
+        _start_round(self)
+
+
+def _trust_own_clock(self: LeaderTime, _leader_ms: int, _asked: float) -> None:
+    self._uncertainty_ms = 0.0
+
+
+_boot_guard = ElectionGuard.__init__
+
+
+def _forget_the_leader(self: ElectionGuard, core: Core) -> None:
+    _boot_guard(self, core)
+    self._contact = -1e9
+
+
+def _run_again(self: Sessions, run: SessionRequest, now_ms: int) -> None:
+    self.by_id.setdefault(run.session, Session(1 << 40, now_ms))
+
+
+# -- membership
+_use = Core.use_configuration
+
+
+def _vote_always(self: Core, configuration: Configuration) -> bool:
+    changed = _use(self, configuration)
+    self.is_voter = True
+    return changed
+
+
+def _accept_earlier_incarnation(self: Replication, peer: str, message: AppendReply) -> None:
+    if peer in self.progress:
+        self.progress[peer].joined_sequence = 0
+    _on_reply(self, peer, message)
+
+
+# -- readmission
+_readmitted = Configuration._readmitted
+_set_aside = DataDirectory.set_aside
+
+
+def _a_voter_at_once(self: Configuration, change: Readmit) -> Configuration:
+    changed = _readmitted(self, change)
+    members = (replace(member, voter=True, promote=False) if member.promote else member for member in changed.members)
+    return replace(changed, members=tuple(members))
+
+
+def _under_the_old_id(self: DataDirectory, new_disk_id: str, notes: bytes) -> str:
+    before = self.identity
+    path = _set_aside(self, new_disk_id, notes)
+    self._set_identity(before._replace(log_id=""))
+    return path
+
+
+GUARDS: Final[dict[str, GuardSwitch]] = {
+    "fsync": GuardSwitch(
+        "entries acknowledged from memory are lost in a power cut",
+        (
+            (TimedLog, "durable_sequence", property(lambda log: log.sequence)),
+            (TimedLog, "durable_index", property(lambda log: log.last_index)),
+            (TimedLog, "sync", lambda _log: None),
+        ),
+    ),
+    "follower-durability": GuardSwitch(
+        "a follower acknowledges entries that are not durable", ((DurabilityGuard, "reply", _reply_at_once),)
+    ),
+    "leader-durability": GuardSwitch(
+        "a leader counts its own copy of an entry before it is on its disk",
+        ((DurabilityGuard, "_update_match_index", _count_own_copy_at_once),),
+    ),
+    "alone-first-entry": GuardSwitch(
+        "a sole voter commits its first entry from memory",
+        ((DurabilityGuard, "on_elected", lambda _self: None),),
+    ),
+    "vote-sync": GuardSwitch(
+        "a vote is forgotten and cast again", ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),)
+    ),
+    "acknowledged-term": GuardSwitch(
+        "acknowledgements from the leader's earlier term count once its log is durable",
+        (
+            (DurabilityGuard, "on_durable", _count_acks_of_any_term),
+            (DurabilityGuard, "on_acknowledged", _keep_acknowledged),
+        ),
+    ),
+    "stale-replies": GuardSwitch(
+        "an acknowledgement from an earlier term counts in the current one",
+        ((Replication, "on_reply", _accept_every_reply),),
+    ),
+    "truncation": GuardSwitch(
+        "a late append truncates entries that match and were acknowledged",
+        ((AppendGuard, "_compare", _truncate_always),),
+    ),
+    "commit-clip": GuardSwitch(
+        "a tail that was never compared with the leader's is committed",
+        ((AppendGuard, "_acknowledge", _acknowledge_unclipped),),
+    ),
+    "lanes": GuardSwitch(
+        "heartbeats wait behind a large entry for so long that the leader is deposed",
+        ((Network, "_urgent", staticmethod(lambda _message: False)),),
+    ),
+    "pre-vote": GuardSwitch(
+        "a node that was cut off comes back with a higher term and deposes the leader",
+        (
+            (ElectionGuard, "_start_pre_vote", _campaign_at_once),
+            (ElectionGuard, "has_leader_contact", property(lambda _: False)),
+        ),
+    ),
+    "stickiness": GuardSwitch(
+        "a node that has lost contact with the leader deposes it",
+        (
+            (ElectionGuard, "on_pre_vote", _grant_always),
+            (ElectionGuard, "has_leader_contact", property(lambda _: False)),
+        ),
+    ),
+    "vote-count": GuardSwitch(
+        "a repeated message counts as a second vote", ((ElectionGuard, "on_vote", _count_every_vote),)
+    ),
+    "term-notice": GuardSwitch(
+        "a node with a higher term cannot rejoin", ((ElectionGuard, "on_term_notice", _no_term_notice),)
+    ),
+    "snapshot-newer": GuardSwitch(
+        "an older snapshot replaces acknowledged entries",
+        ((SnapshotReceiver, "_is_needed", lambda _self, _index, _term: True),),
+    ),
+    "snapshot-durable": GuardSwitch(
+        "a snapshot replaces log and state before its file is on the disk",
+        ((IncomingSnapshot, "sync", lambda _self: None),),
+    ),
+    "read-majority": GuardSwitch("a deposed leader answers reads", ((ReadIndex, "_confirm", _confirm_at_once),)),
+    "read-own-entry": GuardSwitch(
+        "a new leader reads before it knows what is committed", ((ReadIndex, "_start_round", _start_without_own_entry),)
+    ),
+    "read-bound": GuardSwitch(
+        "a node that is cut off keeps serving bounded reads",
+        ((Gates, "_bounded", lambda self, _bound_s, done: self._local(done)),),
+    ),
+    "read-token": GuardSwitch(
+        "a node that is behind does not wait for what a token covers",
+        ((Gates, "_at_least", lambda self, _index, done: done(self._now_ms, None)),),
+    ),
+    "expiry-log": GuardSwitch(
+        "a read sees a key as expired by the local clock, and a write in flight brings the key back",
+        ((Keyspace, "observe_expiry", lambda _self, _at_ms: None),),
+    ),
+    "expiry-time": GuardSwitch(
+        "each leader uses its own wall clock, so keys expire early or late by the clock skew",
+        ((LeaderTime, "_adopt_sample", _trust_own_clock),),
+    ),
+    "lease-margin": GuardSwitch(
+        "a leader with a slow clock serves reads after its voters may vote again",
+        ((Lease, "length_s", property(lambda self: self._core.timing.election_min_s)),),
+    ),
+    "lease-transfer": GuardSwitch(
+        "a leader that transferred leadership serves reads while its successor writes",
+        ((Lease, "revoke_for_term", lambda _self: None),),
+    ),
+    "lease-restart": GuardSwitch(
+        "a voter that restarted helps to elect another leader during a lease",
+        ((ElectionGuard, "__init__", _forget_the_leader),),
+    ),
+    "member-own-entry": GuardSwitch(
+        "a new leader changes the voters before it knows which change was the last",
+        ((Membership, "_has_committed_in_term", True),),
+    ),
+    "member-rollback": GuardSwitch(
+        "a node uses a configuration that was truncated", ((Membership, "on_truncated", lambda _self, _index: None),)
+    ),
+    "member-one-change": GuardSwitch(
+        "a second change of the voters begins before the first is committed", ((Membership, "busy", False),)
+    ),
+    "member-snapshot": GuardSwitch(
+        "a snapshot hands out a configuration that may never be committed",
+        ((Membership, "for_snapshot", Membership.latest),),
+    ),
+    "member-leader": GuardSwitch(
+        "a leader removes itself, and counts itself all the same",
+        ((Membership, "_check_leader", lambda _self, _removed: None),),
+    ),
+    "member-disk": GuardSwitch(
+        "a node that lost its disk is accepted as the same member",
+        ((Membership, "admit", lambda *_: ""),),
+    ),
+    "member-reply": GuardSwitch(
+        "an acknowledgement from a member's earlier incarnation hides entries that the new one lacks",
+        ((Replication, "on_reply", _accept_earlier_incarnation),),
+    ),
+    "member-vote": GuardSwitch(
+        "a non-member or a learner campaigns and counts itself", ((Core, "use_configuration", _vote_always),)
+    ),
+    "repair-learner": GuardSwitch(
+        "a node whose disk was damaged is a voter again at once",
+        ((Configuration, "_readmitted", _a_voter_at_once),),
+    ),
+    "repair-disk": GuardSwitch(
+        "a node whose disk was damaged restarts empty under its old disk id",
+        ((DataDirectory, "set_aside", _under_the_old_id),),
+    ),
+    "lost-log": GuardSwitch(
+        "a node whose log was removed, or replaced by an older one, does not report the loss",
+        ((DataDirectory, "lost_log", ""),),
+    ),
+    "repair-strangers": GuardSwitch(
+        "links to a damaged node outlive a configuration by which it would not be admitted",
+        ((Membership, "_recheck_peers", lambda _self: None),),
+    ),
+    "repair-own": GuardSwitch(
+        "a node whose disk was damaged votes under a replayed configuration that names its earlier incarnation",
+        ((Core, "is_own_disk", lambda _self, _disk: True),),
+    ),
+    "repair-standing": GuardSwitch(
+        "a node whose disk was damaged is admitted because of an uncommitted configuration in which it has no vote",
+        ((Membership, "voter_configuration_index", Membership.index),),
+    ),
+    "stall": GuardSwitch(
+        "a leader with a stalled disk remains the leader, and nothing is committed",
+        ((StallGuard, "tick", lambda _self: None),),
+    ),
+    "pulse": GuardSwitch(
+        "a node that is running a long command is considered dead",
+        ((HeartbeatThread, "beat", lambda _self, _worked_s, _send: None),),
+    ),
+    "sessions": GuardSwitch("a write that is repeated is applied again", ((Sessions, "find", _run_again),)),
+}
+
+
+@contextmanager
+def switched_off(names: Iterable[str]) -> Iterator[None]:
+    """Disable the named guards inside the ``with`` block."""
+    with ExitStack() as stack:
+        for name in names:
+            for owner, attribute, replacement in GUARDS[name].replacements:
+                stack.enter_context(mock.patch.object(owner, attribute, replacement))
+        yield

@@ -1,0 +1,11 @@
+"""The table of everything the nemesis can do to a cluster: faults and operator actions."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from chaos.sim.faults.apply_failures import bad_command
+from chaos.sim.faults.basic import BASIC_FAULTS, Fault
+from chaos.sim.faults.membership import CHANGES
+
+FAULTS: Final[dict[str, Fault]] = {**BASIC_FAULTS, **CHANGES, "bad_command": bad_command}

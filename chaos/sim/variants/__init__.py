@@ -1,0 +1,1 @@
+"""Simulations with a cluster of their own: eventual databases, diverged replicas and unmodified pysyncobj."""

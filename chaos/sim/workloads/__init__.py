@@ -1,0 +1,1 @@
+"""Simulated clients, and the guarantees that each kind checks."""

@@ -1,0 +1,233 @@
+"""The blocking workload: no list element may be lost or delivered twice while nodes fail.
+
+Producers push numbered elements to a list, and consumers wait for them with BLPOP and BRPOP on any node. A consumer
+sometimes disconnects, and reconnects elsewhere when its node crashes. At the end, each acknowledged element must have
+been delivered once or still be in the list, and the list must be empty if any client is blocked. No timeout may fire
+early, or later than the request timeout allows. Some pushes are scripts that push a decoy and overwrite it, which no
+consumer may see.
+
+Caveats. A node notifies its peers as it delivers an element. If it is partitioned and crashes before they are notified,
+the element is delivered again. If a node crashes together with every peer connected to it, the fate of its undelivered
+elements is unknown, and they are not requeued.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final
+
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.sim_cluster import SimCluster
+from chaos.sim.workloads.clients import resp
+from chaos.sim.workloads.expiry import SequentialClient
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.server.blocking import BlockedRequest, EncodedReply
+
+KEY: Final = b"jobs"
+TIMEOUTS_MS: Final = (0, 0, 5, 100, 300)
+POLL_S: Final = 0.05
+"""The interval at which a consumer checks whether its node has crashed."""
+DISCONNECT_RATES: Final = (0.0, 0.0, 0.2)
+"""The probability of disconnecting at each check and after each reply. One is picked per command."""
+SLACK_S: Final = 0.1
+"""The tolerance for timeouts."""
+CALM_S: Final = 2.0
+"""This long after the faults end, a timeout may no longer be delayed by a missing leader."""
+PUSHES: Final = (
+    (b"RPUSH",),
+    (b"EVAL", b"redis.call('RPUSH', KEYS[1], 'decoy') return redis.call('LSET', KEYS[1], -1, ARGV[1])", b"1"),
+)
+CONSUMERS_PER_PRODUCER: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The delivery of an element to a consumer."""
+
+    consumer: str
+    member: SimMember
+    incarnation: int
+    was_connected: bool
+    """Whether the delivering node could reach all its peers."""
+
+    def may_be_redelivered(self) -> bool:
+        """Return whether the node crashed before its peers could learn of the delivery."""
+        return not self.was_connected and self.member.incarnation != self.incarnation
+
+
+@dataclass(slots=True)
+class JobQueueChecker:
+    """Tracks which elements were pushed and delivered."""
+
+    consumers: int
+    pushed: dict[bytes, bool] = field(default_factory=dict)
+    """For each element, whether its push was acknowledged."""
+    delivered: dict[bytes, Delivery] = field(default_factory=dict)
+    connections: int = 0
+
+    def record_delivery(self, element: bytes, delivery: Delivery) -> None:
+        before = self.delivered.get(element)
+        if before is not None and not before.may_be_redelivered():
+            first, second = f"{before.consumer} at {before.member.id}", f"{delivery.consumer} at {delivery.member.id}"
+            raise Violation("given twice", f"{element.decode()} went to {first} and to {second}")
+        if element not in self.pushed:
+            raise Violation("invented", f"{delivery.consumer} got {element.decode()}")
+        self.delivered[element] = delivery
+
+    def final_check(self, member: SimMember) -> None:
+        """Check the final state of ``member`` against the pushes and deliveries."""
+        found: Any = member.query([b"LRANGE", KEY, b"0", b"-1"], member.machine.stamp_ms)
+        if found and len(member.machine.blocked):
+            raise Violation("not given", f"{found[:3]} are there, and {len(member.machine.blocked)} clients wait")
+        if self.consumers != len(member.machine.blocked):
+            raise Violation(
+                "forgotten", f"{self.consumers} clients wait, the state knows {len(member.machine.blocked)}"
+            )
+        for element in found:
+            if element in self.delivered and not self.delivered[element].may_be_redelivered():
+                raise Violation(
+                    "given twice", f"{element.decode()} was given to {self.delivered[element].consumer}, and is there"
+                )
+        excused = {
+            word for member in member.others.values() for answer in member.unwitnessed for word in answer.split()
+        }
+        known = {*self.delivered, *found, *excused}
+        lost = [item for item, is_sure in self.pushed.items() if is_sure and item not in known]
+        if lost:
+            raise Violation(
+                "lost element", f"{[item.decode() for item in lost[:5]]} were acknowledged and given to nobody"
+            )
+
+
+class Producer(SequentialClient):
+    """Pushes numbered elements, one at a time."""
+
+    def __init__(self, world: SimCluster, name: str, jobs: JobQueueChecker) -> None:
+        super().__init__(world, name)
+        self.jobs = jobs
+        self._count = 0
+
+    def next(self) -> None:
+        self._count += 1
+        element = f"{self.name}-{self._count}".encode()
+        self.jobs.pushed[element] = False
+        self._push(element)
+
+    def _push(self, element: bytes) -> None:
+        asked = self.member()
+        leader = asked and self.world.members.get(asked.replica.core.engine.leader_id)
+        if leader is None or not leader.up:
+            self._try_again(element)
+            return
+        self.busy = True
+
+        def on_reply(_result: Any, error: RaftKVError | None) -> None:
+            self.busy = False
+            if error is not None and error.definite:
+                self._try_again(element)
+                return
+            self.jobs.pushed[element] = error is None
+            if error is None:
+                self.world.history.acknowledged += 1
+                self.world.history.last_acknowledged_s = self.world.scheduler.now
+            self.pause(self.world.profile.think_s)
+
+        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*self.rng.choice(PUSHES), KEY, element))), on_reply)
+
+    def _try_again(self, element: bytes) -> None:
+        if not self.world.draining:
+            self.world.scheduler.after(0.005 + 0.01 * self.rng.random(), self._push, element)
+
+
+class Consumer(SequentialClient):
+    """Blocks for one element after another, and never stops."""
+
+    def __init__(self, world: SimCluster, name: str, jobs: JobQueueChecker) -> None:
+        super().__init__(world, name)
+        self.jobs = jobs
+        self._connection: tuple[SimMember, int, int] | None = None
+        """The current connection: node, node incarnation and connection id."""
+        self._request: BlockedRequest | None = None
+        self._since = self._disconnect_rate = 0.0
+
+    def next(self) -> None:
+        self.busy = True
+        if self._connection is None or self._connection[0].incarnation != self._connection[1]:
+            member = self.member()
+            if member is None:
+                self.world.scheduler.after(0.02, self.next)
+                return
+            self.jobs.connections += 1
+            self._connection = (member, member.incarnation, self.jobs.connections)
+        member, incarnation, number = self._connection
+        self._since, self._disconnect_rate = self.world.scheduler.now, self.rng.choice(DISCONNECT_RATES)
+        timeout_ms = 0 if self.world.draining else self.rng.choice(TIMEOUTS_MS)
+        argv = [self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (timeout_ms / 1000)]
+        self._request = request = BlockedRequest(
+            argv, 0, timeout_ms, partial(self._done, member, incarnation, timeout_ms), _nothing
+        )
+        member.call(member.server.waiters.block, number, request)
+        self.world.scheduler.after(POLL_S, self._poll, request)
+
+    def _done(
+        self,
+        member: SimMember,
+        incarnation: int,
+        timeout_ms: int,
+        reply: EncodedReply | None,
+        _error: RaftKVError | None,
+    ) -> bool:
+        world = self.world
+        if reply is not None and reply[0].startswith(b"*2"):
+            is_connected = all(world.network.reaches(member.id, other) for other in world.ids if other != member.id)
+            self.jobs.record_delivery(
+                reply[0].split(b"\r\n")[4], Delivery(self.name, member, incarnation, is_connected)
+            )
+        elif reply is not None:
+            waited_s = world.scheduler.now - self._since
+            if not timeout_ms or (waited_s < timeout_ms / 1000 - SLACK_S and world.clock_reset_s < self._since):
+                raise Violation("early timeout", f"{self.name} at {member.id}: {timeout_ms} ms in {waited_s:.3f} s")
+        self._request, self.busy = None, True
+        if self.rng.random() < self._disconnect_rate:
+            world.scheduler.after(0.0, self._leave)
+        else:
+            world.scheduler.after(0.04 * self.rng.random(), self.next)
+        return True
+
+    def _poll(self, request: BlockedRequest) -> None:
+        """Check for a crashed node or an overdue timeout, and sometimes disconnect."""
+        world, now = self.world, self.world.scheduler.now
+        if request is not self._request or self._connection is None:
+            return
+        member, incarnation, _ = self._connection
+        if member.incarnation != incarnation or (not world.draining and self.rng.random() < self._disconnect_rate):
+            self._leave()
+            return
+        late_s = now - self._since - request.timeout_ms / 1000
+        is_calm = self._since > world.healed_s + CALM_S
+        if request.timeout_ms and late_s > SLACK_S + (0.0 if is_calm else world.timing.request_s):
+            raise Violation("late timeout", f"{self.name} at {member.id} waits {late_s:.3f} s after its time")
+        self.busy = bool(request.timeout_ms)
+        world.scheduler.after(POLL_S, self._poll, request)
+
+    def _leave(self) -> None:
+        assert self._connection is not None
+        member, incarnation, number = self._connection
+        if member.incarnation == incarnation:
+            member.call(member.server.waiters.release, number)
+        self._connection = self._request = None
+        self.next()
+
+
+def _nothing() -> None:
+    return None
+
+
+def blocking_workload(world: SimCluster, producers: int) -> tuple[JobQueueChecker, list[SequentialClient]]:
+    """Return the tracker and the clients: the given number of producers, and several consumers for each."""
+    jobs = JobQueueChecker(CONSUMERS_PER_PRODUCER * producers)
+    found: list[SequentialClient] = [Producer(world, f"pusher-{number}", jobs) for number in range(producers)]
+    return jobs, found + [Consumer(world, f"taker-{number}", jobs) for number in range(jobs.consumers)]

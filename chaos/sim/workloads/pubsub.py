@@ -1,0 +1,230 @@
+"""The pub/sub workload: each publisher's messages must arrive in order and at most once.
+
+Once a subscription is confirmed, every message must arrive unless the two nodes were partitioned around that time,
+regardless of which node leads. At the end, all nodes must agree on the subscriber counts. Messages published by scripts
+are checked for order, and for delivery once the faults have ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, cast
+
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.server_layer import ServerLayer
+from chaos.sim.cluster.sim_cluster import SimCluster
+from chaos.sim.workloads.clients import resp
+from chaos.sim.workloads.expiry import SequentialClient
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client, SubscriptionType
+
+NAME: Final = b"news"
+NAMES: Final[dict[SubscriptionType, bytes]] = {CHANNEL: NAME, PATTERN: b"n*", SHARD: NAME}
+SCRIPT: Final = b"local said = 'script ' .. redis.call('INCR', 'said') redis.call('PUBLISH', 'news', said) return said"
+DELIVERY_S: Final = 0.1
+"""The time within which a message arrives and connected nodes learn each other's subscriptions."""
+CONFIRM_TIMEOUT_S: Final = 1.0
+"""The time limit for confirming a subscription (docs/messages.md)."""
+CAUGHT_UP_S: Final = 1.0
+"""A node that has been connected for this long applies entries instead of receiving a snapshot."""
+LIFETIMES_S: Final = (0.002, 0.3, 3.0)
+"""Mean subscription lifetimes. The shortest makes some subscriptions end before they are confirmed."""
+LISTENERS_PER_PUBLISHER: Final = 3
+
+
+@dataclass(slots=True, eq=False)
+class Subscription:
+    """One connection's subscription and the messages that it has received."""
+
+    member: SimMember
+    server: ServerLayer
+    kind: SubscriptionType
+    is_confirmed: bool = False
+    received: set[bytes] = field(default_factory=set)
+    newest: dict[bytes, int] = field(default_factory=dict)
+    """The highest message number received from each sender."""
+
+    def receive(self, data: bytes) -> None:
+        pushes: Any = ReplyParser().feed(data)
+        for *_, message in pushes:
+            sender, number = message.split()
+            if int(number) <= self.newest.get(sender, 0):
+                kind = "message twice" if message in self.received else "message order"
+                raise Violation(kind, f"{message.decode()} came after {self.newest[sender]} at {self.member.id}")
+            self.newest[sender] = int(number)
+            self.received.add(message)
+
+
+class PubSubWorkload:
+    """Tracks all open subscriptions and checks message delivery."""
+
+    def __init__(self, world: SimCluster) -> None:
+        self.world = world
+        self.subscriptions: list[Subscription] = []
+        self.connections = 0
+        self.publishers = [Publisher(world, f"publisher-{number}", self) for number in range(world.profile.publishers)]
+
+    def clients(self) -> list[SequentialClient]:
+        """Return the publishers and several listeners per publisher."""
+        numbers = range(LISTENERS_PER_PUBLISHER * len(self.publishers))
+        return [*self.publishers, *(Listener(self.world, f"listener-{number}", self) for number in numbers)]
+
+    def audience(self, kind: SubscriptionType) -> list[Subscription]:
+        """Return the subscriptions that must receive a message of this kind that is published now."""
+        return [
+            subscription
+            for subscription in self.subscriptions
+            if subscription.is_confirmed and (subscription.kind == SHARD) == (kind == SHARD)
+        ]
+
+    def expect(self, message: bytes, source: str, audience: list[Subscription], since: float) -> None:
+        """Check that ``audience`` got the message, excusing closed subscriptions and partitions after ``since``."""
+        for subscription in audience:
+            misses = (
+                message not in subscription.received
+                and subscription in self.subscriptions
+                and subscription.server.is_alive
+            )
+            if misses and self.world.network.was_connected(source, subscription.member.id, since):
+                raise Violation(
+                    "message lost", f"{message.decode()} of {source} did not arrive at {subscription.member.id}"
+                )
+
+    def final_check(self) -> None:
+        """Check at the end of the run that every node reports the correct subscriber counts."""
+        if not self.publishers:
+            return
+        self.world.scheduler.run_until(self.world.scheduler.now + DELIVERY_S)
+        for kind, name in NAMES.items():
+            listen = sum(
+                subscription.kind == kind and subscription.server.is_alive for subscription in self.subscriptions
+            )
+            counts = [self.world.members[item].server.pubsub.count(kind, name) for item in self.world.ids]
+            if set(counts) != {listen}:
+                raise Violation("subscribers", f"{listen} listen to {name.decode()}, and the nodes count {counts}")
+
+
+class Publisher(SequentialClient):
+    """Publishes through random nodes. Its connection to each node counts as a separate sender."""
+
+    def __init__(self, world: SimCluster, name: str, channels: PubSubWorkload) -> None:
+        super().__init__(world, name)
+        self.channels = channels
+        self._count = 0
+
+    def next(self) -> None:
+        leader = self.world.leader()
+        if leader is not None and self.rng.random() < 0.1:
+            done = partial(self._ran, leader.id, self.channels.audience(CHANNEL), self.world.scheduler.now)
+            leader.propose(encode_group(Group(PLAIN, 0, 1, resp(b"EVAL", SCRIPT, b"0"))), done)
+        self.publish()
+        self.pause(0.05)
+
+    def publish(self) -> None:
+        """Publish a burst of messages through one node."""
+        member, scheduler = self.member(), self.world.scheduler
+        if member is None:
+            return
+        for kind in (CHANNEL, SHARD, CHANNEL):
+            self._count += 1
+            message = f"{self.name}@{member.id}/{member.incarnation} {self._count}".encode()
+            audience = self.channels.audience(kind)
+            scheduler.after(DELIVERY_S, self.channels.expect, message, member.id, audience, scheduler.now - DELIVERY_S)
+            member.server.pubsub.publish(kind, NAME, message)
+
+    def _ran(
+        self, leader: str, audience: list[Subscription], at: float, result: Any, error: RaftKVError | None
+    ) -> None:
+        if error is None and not self.world.storming:
+            self.world.scheduler.after(DELIVERY_S, self.channels.expect, result[0], leader, audience, at - CAUGHT_UP_S)
+
+
+class Listener(SequentialClient):
+    """Repeatedly subscribes on a random node for a random time."""
+
+    def __init__(self, world: SimCluster, name: str, channels: PubSubWorkload) -> None:
+        super().__init__(world, name)
+        self.channels = channels
+
+    def next(self) -> None:
+        member, channels = self.member(), self.channels
+        if member is None:
+            self.pause(0.02)
+            return
+        subscription = Subscription(member, member.server, self.rng.choice(list(NAMES)))
+        channels.subscriptions.append(subscription)
+        channels.connections += 1
+        client = Client(
+            id=channels.connections, address="", local_address="", created=0, close=lambda: None, write=subscription.receive,
+            push=subscription.receive, proto=3,
+        )  # fmt: skip
+        reply = subscription.server.pubsub.subscribe(client, subscription.kind, [NAMES[subscription.kind]], wait=True)
+        task = _Task(member, reply, partial(self._confirmed, subscription))
+        stay_s = self.rng.choice(LIFETIMES_S) * self.rng.expovariate(1.0)
+        self.world.scheduler.after(stay_s, self._leave, subscription, client, task)
+        member.later(CONFIRM_TIMEOUT_S + DELIVERY_S, self._must_be_confirmed, subscription)
+
+    def _confirmed(self, one: Subscription) -> None:
+        one.is_confirmed = True
+        self.channels.publishers[0].publish()  # test the delivery guarantee from its first instant
+
+    def _must_be_confirmed(self, one: Subscription) -> None:
+        if not one.is_confirmed and one in self.channels.subscriptions:
+            raise Violation(
+                "no answer", f"{self.name} has subscribed at {one.member.id}, and got no confirmation in time"
+            )
+
+    def _leave(self, one: Subscription, client: Client, task: _Task) -> None:
+        if self.world.draining:
+            return
+        self.channels.subscriptions.remove(one)
+        if one.server.is_alive:
+            task.cancel()
+            one.server.pubsub.forget(client)
+        self.pause(0.02)
+
+
+class _Task:
+    """Runs a coroutine in virtual time, implementing just enough of an event loop for its futures."""
+
+    def __init__(self, member: SimMember, reply: object, done: Callable[[], None]) -> None:
+        self._member = member
+        self._done = done
+        self._work = reply if isinstance(reply, Coroutine) else None
+        if self._work is None:
+            done()
+        self._step()
+
+    def cancel(self) -> None:
+        work, self._work = self._work, None
+        if work is not None:
+            with suppress(asyncio.CancelledError):
+                work.throw(asyncio.CancelledError())
+
+    def _step(self, _future: object = None) -> None:
+        if self._work is None:
+            return
+        asyncio._set_running_loop(cast("asyncio.AbstractEventLoop", self))
+        try:
+            self._work.send(None).add_done_callback(self._step)
+        except StopIteration:
+            self._work = None
+            self._done()
+        finally:
+            asyncio._set_running_loop(None)
+
+    def create_future(self) -> asyncio.Future[None]:
+        return asyncio.Future()
+
+    def call_soon(self, work: Callable[..., None], *args: object, **_context: object) -> None:
+        self._member.later(0.0, work, *args)
+
+    def get_debug(self) -> bool:
+        return False

@@ -1,0 +1,185 @@
+"""Checks whether a user may run a command, based on the command's name, keys and channels.
+
+Every entry point into a node calls :meth:`Rights.refusal`. :attr:`Rights.permit` gives the same result for common
+commands, in a form that :mod:`raftkv.fast` can check without allocating objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cached_property, lru_cache
+from typing import Final, Literal, NamedTuple
+
+from raftkv.access.users import EVERYTHING, READ, WRITE, Selector
+from raftkv.commands.glob import Matcher, compile_glob, is_literal
+from raftkv.commands.key_specs import key_flags_for_call, key_spec_flags
+from raftkv.commands.registry import Argv, Command, all_commands
+from raftkv.commands.sorting import reads_other_keys
+from raftkv.fast.plain import Permit
+
+ALWAYS_ALLOWED: Final = frozenset(
+    {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
+)
+"""Commands that every user may run. They only control how other commands run, and those commands are checked."""
+UNRESTRICTED_ONLY: Final = frozenset({"RAFT.AS"})
+"""Commands reserved for unrestricted users, because the caller chooses the permissions they run with."""
+READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON.FIND", "JSON.INDEX"})
+"""Commands that reveal keys not named in their arguments, and so need read access to all keys."""
+_REDIS_NAMES: Final = {b"clear": b"flushdb", b"delete": b"del", b"mdel": b"del"}
+"""Maps raftkv's command aliases to their Redis names, so that rules written for Redis cover the aliases too."""
+_CHANNELS: Final = {
+    "PUBLISH": slice(1, 2), "SPUBLISH": slice(1, 2),
+    "SUBSCRIBE": slice(1, None), "SSUBSCRIBE": slice(1, None), "PSUBSCRIBE": slice(1, None),
+}  # fmt: skip
+_CHANGES: Final = frozenset({"insert", "update", "delete"})
+_CHECK_ORDER: Final = {"command": 0, "key": 1, "channel": 2}
+
+
+class Refusal(NamedTuple):
+    """The reason an ACL check denied a command."""
+
+    reason: Literal["command", "key", "channel"]
+    name: bytes
+    """The name of the denied command, key or channel."""
+
+
+class Rights:
+    """The permissions of a restricted user."""
+
+    def __init__(self, selectors: tuple[Selector, ...]) -> None:
+        self.selectors = selectors
+        self._checkers = [_SelectorChecker(selector) for selector in selectors]
+
+    def refusal(self, command: Command, argv: Argv) -> Refusal | None:
+        """Return None if the command is allowed, or else the refusal of the selector that came closest to allowing it.
+
+        The caller must already have checked the arity of ``argv``.
+        """
+        if "no_auth" in command.flags or command.full_name in ALWAYS_ALLOWED:
+            return None
+        found = []
+        for checker in self._checkers:
+            refusal = checker.refusal(command, argv)
+            if refusal is None:
+                return None
+            found.append(refusal)
+        return max(
+            found,
+            key=lambda refusal: (_CHECK_ORDER[refusal.reason], argv.index(refusal.name) if refusal.name in argv else 0),
+        )
+
+    def may_subscribe(self, channel: bytes, *, pattern: bool) -> bool:
+        """Return whether the user may stay subscribed to a channel or pattern."""
+        return any(checker.has_channel(channel, pattern=pattern) for checker in self._checkers)
+
+    @cached_property
+    def permit(self) -> Permit:
+        """The commands and key prefixes that are always allowed. Anything else must go through :meth:`refusal`."""
+        found: Permit = {}
+        for command in all_commands():
+            first, last, step = command.keys
+            checker = next((checker for checker in self._checkers if checker.arguments(command) is None), None)
+            regular = first == 1 and last in {1, -1} and command.key_finder is None
+            if checker is not None and (regular or command.name == "PING"):
+                needed = _required_access([word for use in key_spec_flags(command) for word in use])
+                found[command.name.encode()] = (step if last < 0 else 0, checker.prefixes(needed))
+        return found
+
+
+@lru_cache(maxsize=1024)
+def rights_of(selectors: tuple[Selector, ...]) -> Rights | None:
+    """Return the permissions for these selectors, or None if the user is unrestricted."""
+    return None if EVERYTHING in selectors else Rights(selectors)
+
+
+class _SelectorChecker:
+    """Checks commands against a single ACL selector."""
+
+    def __init__(self, selector: Selector) -> None:
+        self._selector = selector
+        self._keys = [(_matcher(pattern), uses) for pattern, uses in selector.keys]
+        self._channels = [_matcher(pattern) for pattern in selector.channels]
+        self._arguments: dict[str, set[bytes] | None] = {name: set() for name in UNRESTRICTED_ONLY}
+
+    def refusal(self, command: Command, argv: Argv) -> Refusal | None:
+        arguments = self.arguments(command)
+        if arguments is not None and (len(argv) < 2 or argv[1].lower() not in arguments):
+            return Refusal("command", command.wire_name.encode())
+        for key, needed in _keys(command, argv):
+            if not any(uses & needed == needed and matches(key) for matches, uses in self._keys):
+                return Refusal("key", key)
+        for prefix in _prefixes(command, argv):
+            if not prefix.startswith(self.prefixes(READ)):
+                return Refusal("key", prefix + b"*")
+        for channel in argv[_CHANNELS.get(command.full_name, slice(0))]:
+            if not self.has_channel(channel, pattern=command.name == "PSUBSCRIBE"):
+                return Refusal("channel", channel)
+        return None
+
+    def arguments(self, command: Command) -> set[bytes] | None:
+        """Return the first arguments that the command is allowed with (``+select|0``), or None if any are allowed."""
+        if command.full_name not in self._arguments:
+            name = command.wire_name.encode()
+            names = {
+                b"@all",
+                name,
+                name.partition(b"|")[0],
+                *(b"@" + category.encode() for category in command.categories()),
+            }
+            names.add(_REDIS_NAMES.get(name, name))
+            found: set[bytes] | None = set()
+            for rule in self._selector.commands:
+                if rule[1:] in names:
+                    found = None if rule.startswith(b"+") else set()
+                elif found is not None and rule.startswith(b"+%b|" % name):
+                    found.add(rule.partition(b"|")[2])
+            self._arguments[command.full_name] = found
+        return self._arguments[command.full_name]
+
+    def prefixes(self, needed: int) -> tuple[bytes, ...]:
+        """Return the key prefixes for which the selector grants the ``needed`` access."""
+        fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
+        return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
+
+    def has_channel(self, channel: bytes, *, pattern: bool) -> bool:
+        """Return whether the selector allows the channel. A pattern must match one of the selector's patterns
+        literally.
+        """
+        if pattern:
+            return channel in self._selector.channels or b"*" in self._selector.channels
+        return any(matches(channel) for matches in self._channels)
+
+
+def _is_prefix(pattern: bytes) -> bool:
+    return pattern.endswith(b"*") and is_literal(pattern[:-1])
+
+
+def _matcher(pattern: bytes) -> Matcher:
+    prefix = pattern[:-1]
+    return (lambda text: text.startswith(prefix)) if _is_prefix(pattern) else compile_glob(pattern)
+
+
+def _required_access(use: list[str]) -> int:
+    return READ * ("access" in use) | WRITE * (not _CHANGES.isdisjoint(use))
+
+
+def _keys(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
+    """Yield each key that the command names, with the access (READ, WRITE) that it needs."""
+    keys = command.keys_of(argv)
+    for key, use in zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True):
+        if "not_key" not in use:
+            yield key, _required_access(use)
+    if command.name == "RAFT.WATCH":
+        yield from ((key, READ) for key in _option_values(b"KEY", argv))
+
+
+def _prefixes(command: Command, argv: Argv) -> list[bytes]:
+    """Return the key prefixes under which the command may read any key."""
+    if command.name == "RAFT.WATCH":
+        return _option_values(b"PREFIX", argv)
+    sorts = command.name in {"SORT", "SORT_RO"} and reads_other_keys(argv)
+    return [b""] if sorts or (command.parent or command.name) in READ_ANY_KEY else []
+
+
+def _option_values(option: bytes, argv: Argv) -> list[bytes]:
+    return [value for word, value in zip(argv[1::2], argv[2::2], strict=False) if word.upper() == option]

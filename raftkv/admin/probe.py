@@ -1,0 +1,85 @@
+"""Probes nodes for their status, the current leader and readiness. Used by ``raftkv dev``, tests and benchmarks."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import time
+from collections.abc import Sequence
+from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from typing import Final
+
+from raftkv.admin.connection import Connection, as_fields
+from raftkv.admin.resp import ErrorText
+from raftkv.admin.topology import LOOPBACK
+from raftkv.errors import RaftKVError
+
+Address = tuple[str, int]
+REQUEST_TIMEOUT_S: Final = 1.0
+POLL_S: Final = 0.05
+"""Polling interval while waiting for a leader."""
+PROBE_KEY: Final = "raftkv:probe"
+"""A key that is only ever read: a successful linearizable GET of any key proves that a leader is serving."""
+
+
+def status(
+    address: Address, *fields: str, password: str = "", user: str = "", timeout_s: float = REQUEST_TIMEOUT_S
+) -> dict[str, str] | None:
+    """Return a node's RAFT.STATUS (only ``fields``, if given) as strings, or None if the request fails."""
+    try:
+        with Connection(*address, timeout_s=timeout_s) as connection:
+            connection.handshake(password=password, user=user)
+            return as_fields(connection.call("RAFT.STATUS", *fields))
+    except (OSError, RaftKVError, ValueError):
+        return None
+
+
+def serves(address: Address, *, password: str = "", user: str = "", timeout_s: float = REQUEST_TIMEOUT_S) -> bool:
+    """Return whether a node can serve a linearizable read."""
+    try:
+        with Connection(*address, timeout_s=timeout_s) as connection:
+            connection.handshake(password=password, user=user)
+            return not isinstance(connection.call("GET", PROBE_KEY), ErrorText)
+    except (OSError, RaftKVError):
+        return False
+
+
+def leader(addresses: Sequence[Address], *, password: str = "", user: str = "") -> int | None:
+    """Return the index in ``addresses`` of the node that claims leadership in the highest term, or None."""
+    best: tuple[int, int] | None = None
+    for index, address in enumerate(addresses):
+        found = status(address, password=password, user=user)
+        if found is not None and found.get("role") == "leader":
+            best = max(best or (-1, -1), (int(found.get("term", "0")), index))
+    return None if best is None else best[1]
+
+
+def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str = "", within_s: float = 30.0) -> int:
+    """Wait for a leader that serves a linearizable read, and return its index. Raises TimeoutError after
+    ``within_s``.
+    """
+    deadline = time.monotonic() + within_s
+    while True:
+        index = leader(addresses, password=password, user=user)
+        if index is not None and serves(addresses[index], password=password, user=user):
+            return index
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"no leader served within {within_s:g} s")
+        time.sleep(POLL_S)
+
+
+def role_if_ready(http_port: int, *, tls: bool) -> str | None:
+    """Return the role of a local node if it is ready, otherwise None. ``/ready`` needs no password, so none is sent."""
+    connection = HTTPConnection(LOOPBACK, http_port, timeout=REQUEST_TIMEOUT_S)
+    if tls:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # its certificate may have any name
+        connection = HTTPSConnection(LOOPBACK, http_port, timeout=REQUEST_TIMEOUT_S, context=context)
+    try:
+        with closing(connection):
+            connection.request("GET", "/ready")
+            response = connection.getresponse()
+            return str(json.load(response)["role"]) if response.status == 200 else None
+    except (OSError, HTTPException, ValueError):
+        return None

@@ -1,0 +1,1 @@
+"""Subcommands that inspect and administer a running cluster."""

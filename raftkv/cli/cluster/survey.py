@@ -1,0 +1,130 @@
+"""Queries the state of all cluster members, in parallel and with a deadline. All requests are read-only."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.resp import ErrorText
+from raftkv.cli.cluster.health import UNAVAILABLE, Health, Report, assess, best_view
+from raftkv.client.conversion import info, report
+from raftkv.errors import RaftKVError
+from raftkv.util.setting_types import split_address
+
+PROBE_S: Final = 2.0
+"""Timeout for probing one member. It exceeds ``health.SILENT_MS``, so the leader has noticed a frozen member
+by then.
+"""
+RECHECK_S: Final = 3.0
+"""How long an outage must last before it is reported, unless a startup or an election is under way."""
+POLL_S: Final = 0.1
+_FAILURES: Final = (OSError, RaftKVError, ValueError)
+
+
+def check_health(node: Endpoint) -> Health:
+    """Assess the cluster's health. Wait until the timeout for a startup or an election, and briefly for other
+    outages.
+    """
+    deadline = time.monotonic() + node.timeout_s
+    settled_at = deadline
+    while True:
+        try:
+            health = assess(_survey(node))
+        except ReplyError as error:
+            if error.code != "LOADING" or time.monotonic() >= deadline:
+                raise
+        else:
+            now = time.monotonic()
+            settled_at = deadline if health.recovering else min(settled_at, now + RECHECK_S)
+            if health.verdict != UNAVAILABLE or now >= settled_at:
+                return health
+        time.sleep(POLL_S)
+
+
+def _survey(node: Endpoint) -> list[Report]:
+    with node.connect(node.timeout_s) as connection:
+        first = _read(connection, node.address)
+    probe = replace(node, timeout_s=max(PROBE_S, node.timeout_s / 4), retry=False)
+    found: dict[str, Report] = {}
+    asked: set[str] = set()
+    reports = [first]
+    while targets := {name: at for name, at in _addresses(reports).items() if name not in asked}:
+        asked |= targets.keys()
+        threads = [
+            threading.Thread(target=_probe, args=(probe, name, at, first, found), daemon=True)
+            for name, at in targets.items()
+        ]
+        deadline = time.monotonic() + probe.timeout_s
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+        reports = list(({first.node: first} | found.copy()).values())
+    view = best_view(reports)
+    # The view predates the probes: only a fresh one shows that a member has been silent in the meantime.
+    with suppress(*_FAILURES), _at(probe, view.address).connect(probe.timeout_s) as connection:
+        fresh = replace(_read(connection, view.address), node=view.node, confirmed=view.confirmed)
+        return [fresh if report is view else report for report in reports]
+    return reports
+
+
+def _addresses(reports: list[Report]) -> dict[str, str]:
+    members = (member for report in reports for member in report.membership["members"])
+    advertised = {member["node"]: member["client_address"] for member in members if member["client_address"]}
+    return advertised | {report.node: report.address for report in reports}
+
+
+def _at(node: Endpoint, address: str) -> Endpoint:
+    host, port = split_address(address)
+    return replace(node, host=host, port=port)
+
+
+def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[str, Report]) -> None:
+    with suppress(*_FAILURES), _at(node, address).connect(node.timeout_s) as connection:
+        own = _read(connection, address)
+        # Behind NAT or a port forward, an advertised address may lead to a different node.
+        if own.node not in {name, ""} or own.membership["cluster"] != first.membership["cluster"]:
+            return
+        own = found[name] = replace(own, node=name)
+        if own.membership["leader_id"] and not (own.status.get("halted") or own.status.get("apply_paused")):
+            confirmed = _confirm(connection, own, time.monotonic() + node.timeout_s)
+            found[name] = replace(own, confirmed=confirmed)
+            # The barrier may have waited for an election, and then it confirms a leader that ``own`` does not name.
+            found[name] = replace(_read(connection, address), node=name, confirmed=confirmed)
+
+
+def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
+    """Run a read barrier, then wait until the node's log is committed. Return None if the user lacks permission.
+
+    The second check detects followers with stalled disks, which still confirm a read barrier.
+    """
+    reply = connection.call("RAFT.TOKEN")
+    if isinstance(reply, ErrorText):
+        return None if reply.startswith("NOPERM") else False
+    while own.status and report(connection.request("RAFT.STATUS"))["commit_index"] < own.status["last_index"]:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_S)
+    return True
+
+
+def _read(connection: Connection, address: str) -> Report:
+    membership = report(connection.request("RAFT.MEMBERS"))
+    membership["members"] = [report(item) for item in membership["members"]]
+    status = report(_if_permitted(connection, "RAFT.STATUS") or [])
+    memory = info(_if_permitted(connection, "INFO", "memory") or b"")
+    return Report(status.get("node", ""), address, membership, status, memory_full=memory.get("memory_full") == "1")
+
+
+def _if_permitted(connection: Connection, *words: str) -> Any:
+    try:
+        return connection.request(*words)
+    except ReplyError as error:
+        if error.code != "NOPERM":
+            raise
+        return None

@@ -1,0 +1,54 @@
+"""The ``raftkv export`` command and its options, implemented in :mod:`raftkv.migration.live.exporter`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.migrate.import_file import EXIT_FAILED, RedisPassword
+from raftkv.errors import RaftKVError
+
+READ_TIMEOUT_S: Final = 120.0
+
+
+def export(
+    endpoint: Endpoint,
+    to: Annotated[
+        str, typer.Argument(metavar="FILE|URL", help="An RDB file to write, or redis://USER:PASSWORD@HOST:PORT.")
+    ],
+    redis_password: RedisPassword = "",
+    database: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--database",
+            metavar="N[:M]",
+            help="To a Redis: only this database, into its database M; may be given several times.",
+        ),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Export a point-in-time copy of the data to an RDB file or a running Redis. Existing keys are replaced."""
+    from raftkv.migration.file_source import parse_databases
+    from raftkv.migration.live import exporter
+    from raftkv.migration.live.remote import Remote
+
+    if "://" not in to and (database or to == "-"):
+        raise typer.BadParameter("a file needs a name, and gets all databases: --database is for a running Redis")
+    try:
+        chosen = parse_databases(database or ())
+        remote = Remote(to, redis_password) if "://" in to else None
+        with endpoint.connect(READ_TIMEOUT_S) as node:
+            if remote is None:
+                report = exporter.to_file(node, Path(to))
+            else:
+                report = exporter.to_redis(node, remote, remote.databases(chosen))
+    except (RaftKVError, OSError, ValueError) as error:
+        print(f"raftkv export: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
+        raise typer.Exit(EXIT_FAILED) from None
+    unit = "bytes" if remote is None else "keys"
+    print(json.dumps(report) if as_json else f"exported {report[unit]:,} {unit} to {report['to']}")

@@ -1,0 +1,85 @@
+"""The ``raftkv import`` command and its options, implemented in :mod:`raftkv.migration.live.importer` and its package."""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import nullcontext
+from typing import Annotated, Final
+
+import typer
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.errors import RaftKVError
+
+EXIT_FAILED: Final = 1
+
+RedisPassword = Annotated[
+    str,
+    typer.Option(
+        "--redis-pass",
+        envvar="REDIS_URL_PASSWORD",
+        help="Password of the Redis, if its URL has none.",
+        show_default=False,
+    ),
+]
+Follow = Annotated[
+    bool, typer.Option("--follow", help="After the copy of a running Redis, import every change, until Ctrl-C.")
+]
+
+
+def import_file(
+    endpoint: Endpoint,
+    file: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE|URL",
+            help="An RDB file; an append-only file; Redis 7's directory of append-only files, or the manifest in it; - for standard input; "
+            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS. Any node of a Redis Cluster stands for all of it.",
+        ),
+    ],
+    skip_unsupported: Annotated[
+        bool,
+        typer.Option("--skip-unsupported", help="Skip and list data that raftkv does not support."),
+    ] = False,
+    database: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--database",
+            metavar="N[:M]",
+            help="Only this database of the file, into database M; may be given several times.",
+        ),
+    ] = None,
+    follow: Follow = False,
+    redis_password: RedisPassword = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """Import from Redis up to 8.8 or Valkey up to 9.1: a running server, RDB files or append-only files.
+
+    Existing keys of the same name are replaced. The whole file is validated before anything is sent. Exit code 1 if
+    something could not be imported.
+    """
+    from raftkv.migration.file_source import parse_databases
+    from raftkv.migration.live import importer
+    from raftkv.migration.live.follow import Follower
+    from raftkv.migration.live.rdb_fetch import fetch_rdb_files
+    from raftkv.migration.live.remote import Remote
+
+    if follow and "://" not in file:
+        raise typer.BadParameter("--follow takes a running Redis: redis://HOST:PORT")
+    try:
+        chosen = parse_databases(database or ())
+        remote = Remote(file, redis_password) if "://" in file else None
+        if remote is not None:
+            chosen = remote.databases(chosen)
+            endpoint.check()
+            with importer.Sender(endpoint.address, endpoint.user, endpoint.password) as sender:
+                sender.check_reachable()  # fail before Redis does the work of a full sync
+                if follow:
+                    sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
+        with nullcontext(file) if remote is None else fetch_rdb_files(remote) as source:
+            report = importer.run(source, endpoint, skip_unsupported=skip_unsupported, databases=chosen)
+    except (RaftKVError, OSError, ValueError) as error:
+        print(f"raftkv import: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
+        raise typer.Exit(EXIT_FAILED) from None
+    print(json.dumps(report) if as_json else "\n".join(importer.lines(report)))

@@ -1,0 +1,1 @@
+"""The interactive shell, and the subcommands that send single commands."""

@@ -1,0 +1,217 @@
+"""``raftkv cli``: run commands from the arguments, a file or an interactive prompt, and print the replies."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from raftkv.admin.connection import Connection
+from raftkv.admin.endpoint import ConnectError, Endpoint
+from raftkv.admin.resp import ErrorText, Push, Value, encode, split_line
+from raftkv.cli.shell.chaining import ARGUMENTS, is_single_command, split
+from raftkv.cli.shell.render import Format, is_text, render
+from raftkv.errors import ProtocolError
+
+_SECRET_LINE: Final = re.compile(
+    r"\s*(auth\b|hello\b.*\bauth\b|config\s+set\b.*(pass|secret)|acl\s+setuser\b)", re.IGNORECASE
+)
+"""Matches lines that may contain a password and are therefore kept out of the history."""
+
+
+@dataclass(slots=True)
+class Options:
+    """The shell's connection and output options."""
+
+    endpoint: Endpoint
+    database: str = "0"
+    resp3: bool = False
+    style: Format = "raw"
+    color: bool = False
+
+
+class Shell:
+    """Runs commands over one connection, which is opened on first use and reopened after a failure."""
+
+    def __init__(self, options: Options, output: BinaryIO) -> None:
+        self.options = options
+        self.database = options.database
+        self.in_transaction = False
+        self.failures = 0
+        """Number of error replies and lost connections so far."""
+        self._output = output
+        self._connection: Connection | None = None
+
+    def connect(self) -> Connection:
+        """Return the open connection, connecting first if necessary. Raises OSError or RaftKVError."""
+        if self._connection is None:
+            options = self.options
+            connection = options.endpoint.connect(require_login=False)
+            try:
+                connection.handshake(database=self.database, resp3=options.resp3)
+            except BaseException:
+                connection.close()
+                raise
+            self._connection = connection
+        return self._connection
+
+    def close(self) -> None:
+        """Close the connection. The next command opens a new one."""
+        if self._connection is not None:
+            self._connection.close()
+        self._connection = None
+        self.in_transaction = False
+
+    def execute(self, words: list[bytes]) -> bool:
+        """Send one command and print its reply. Return False after an error reply or a lost connection."""
+        try:
+            connection = self.connect()
+            connection.send(encode(words))
+            reply = connection.read()
+            while isinstance(reply, Push):
+                self._show(reply, words)
+                reply = connection.read()
+        except ConnectError as error:
+            self._report_error(str(error))
+            return False
+        except (OSError, ProtocolError) as error:
+            self.close()
+            self._report_error(f"{self.options.endpoint.address}: {getattr(error, 'strerror', None) or error}")
+            return False
+        except KeyboardInterrupt:  # the reply may still arrive, so the connection cannot be reused
+            self.close()
+            self._report_error("interrupted; the command may have taken effect")
+            return False
+        if isinstance(reply, ErrorText) and reply.startswith("NOAUTH"):
+            self._report_error(self.options.endpoint.missing_password().message)
+            return False
+        self._show(reply, words)
+        if isinstance(reply, ErrorText):
+            self.failures += 1
+            return False
+        self._track_state(words)
+        return True
+
+    def execute_arguments(self, words: list[str], *, several: bool) -> None:
+        """Run the command-line arguments: ``help``, one command, or several commands up to the first failure.
+
+        Arguments that are valid as a single command are sent as one, unless ``several`` is set.
+        """
+        if words[0].lower() == "help":
+            from raftkv.cli.shell.hints import describe
+
+            self._output.write(describe(words[1:]).encode(errors="replace") + b"\n")
+            return
+        commands = split(words)
+        if several and commands is None:
+            self._report_error(f"--several takes whole commands out of {', '.join(ARGUMENTS)}; --file takes any")
+            return
+        if not several and commands and len(commands) > 1 and is_single_command(words):
+            print(f"raftkv cli: this is sent as one {words[0].upper()}; --several would split it", file=sys.stderr)
+            commands = None
+        for command in commands or [words]:
+            if not self.execute([os.fsencode(word) for word in command]):
+                return
+
+    def execute_lines(self, lines: Iterable[str]) -> None:
+        """Run one command per line, skipping blank lines and ``#`` comments. Errors are printed and counted."""
+        for number, line in enumerate(lines, 1):
+            if not line.strip() or line.lstrip().startswith("#"):
+                continue
+            try:
+                words = split_line(line)
+            except ValueError as error:
+                self._report_error(f"line {number}: {error}")
+                continue
+            self.execute(words)
+
+    def _track_state(self, words: list[bytes]) -> None:
+        """Track the selected database and the transaction state, which the prompt displays."""
+        name = words[0].upper()
+        if name == b"SELECT" and not self.in_transaction:
+            self.database = words[1].decode(errors="replace")
+        elif name == b"MULTI":
+            self.in_transaction = True
+        elif name in (b"EXEC", b"DISCARD", b"RESET"):
+            self.in_transaction = False
+            self.database = "0" if name == b"RESET" else self.database
+
+    def _show(self, reply: Value, words: list[bytes]) -> None:
+        options = self.options
+        self._output.write(render(reply, options.style, text=is_text(words), color=options.color))
+        self._output.flush()
+
+    def _report_error(self, message: str) -> None:
+        self.failures += 1
+        print(f"raftkv cli: {message}", file=sys.stderr, flush=True)
+
+
+def history_file() -> Path:
+    """Return the path of the prompt's history file, ``$XDG_STATE_HOME/raftkv/history``."""
+    state = os.environ.get("XDG_STATE_HOME") or str(Path.home() / ".local" / "state")
+    return Path(state) / "raftkv" / "history"
+
+
+def belongs_in_history(line: str) -> bool:
+    """Return whether a line is free of passwords and may be saved in the history."""
+    return _SECRET_LINE.match(line) is None
+
+
+def run_prompt(shell: Shell) -> int:
+    """Read lines from the terminal until ``exit`` or Ctrl-D."""
+    from prompt_toolkit import PromptSession
+    from prompt_toolkit.history import FileHistory, History, InMemoryHistory
+    from prompt_toolkit.shortcuts import clear
+    from prompt_toolkit.styles import Style
+
+    from raftkv.cli.shell.hints import CommandCompleter, HintProcessor, describe
+
+    class FilteredHistory(FileHistory):
+        def store_string(self, string: str) -> None:
+            if belongs_in_history(string):
+                super().store_string(string)
+
+    history: History = InMemoryHistory()
+    try:
+        path = history_file()
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        path.touch(mode=0o600)
+        history = FilteredHistory(str(path))
+    except OSError as error:
+        print(f"raftkv cli: no history file: {error}", file=sys.stderr)
+    session: PromptSession[str] = PromptSession(
+        history=history, completer=CommandCompleter(), complete_while_typing=False,
+        input_processors=[HintProcessor()], style=Style.from_dict({"hint": "#808080"} if shell.options.color else {}),
+    )  # fmt: skip
+    while True:
+        try:
+            line = session.prompt(_prompt_text(shell))
+            words = split_line(line)
+        except KeyboardInterrupt:
+            continue
+        except EOFError:
+            return 0
+        except ValueError as error:
+            print(f"raftkv cli: {error}", file=sys.stderr)
+            continue
+        if not words:
+            continue
+        match words[0].lower():
+            case b"exit" | b"quit":
+                return 0
+            case b"clear":
+                clear()
+            case b"help":
+                print(describe([word.decode("utf-8", "replace") for word in words[1:]]))
+            case _:
+                shell.execute(words)
+
+
+def _prompt_text(shell: Shell) -> str:
+    options = shell.options
+    database = f"[{shell.database}]" if shell.database != "0" else ""
+    return f"{options.endpoint.address}{database}{'(TX)' if shell.in_transaction else ''}> "

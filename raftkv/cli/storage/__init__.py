@@ -1,0 +1,1 @@
+"""Subcommands for logs, snapshots, backups and data directories."""

@@ -1,0 +1,99 @@
+"""``raftkv archive``: list the restorable points of a log archive, verify the archive, or prune it."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated, Final, NoReturn
+
+import typer
+
+from raftkv.cli.tables import table
+from raftkv.errors import RaftKVError
+
+EXIT_DAMAGED: Final = 1
+EXIT_ERROR: Final = 2
+
+app = typer.Typer(help="List, verify or prune a log archive; its node may be running.", no_args_is_help=True)
+Directory = Annotated[Path, typer.Argument(metavar="DIR", help="An archive (archive_dir).", show_default=False)]
+AsJson = Annotated[bool, typer.Option("--json", help="JSON instead of a table.")]
+
+
+def _fail(error: RaftKVError) -> NoReturn:
+    print(f"raftkv archive: {error.message}", file=sys.stderr)
+    raise typer.Exit(EXIT_ERROR) from None
+
+
+@app.command("ls")
+def _ls(directory: Directory, as_json: AsJson = False) -> None:
+    """List the archive's runs (contiguous ranges of log entries) and their base snapshots.
+
+    Any point within a run can be restored; a point between two runs cannot.
+    """
+    from raftkv.offline.archive import list_runs
+    from raftkv.offline.backup import format_timestamp
+
+    try:
+        found = list_runs(str(directory))
+    except RaftKVError as error:
+        _fail(error)
+    if as_json:
+        print(json.dumps(found))
+        return
+    rows = [
+        [
+            str(item["run"]), f"{item['first']} to {item['last']}", format_timestamp(item["first_stamp_ms"]), format_timestamp(item["last_stamp_ms"]),
+            ", ".join(map(str, item["bases"])) or "none: from entry 1", str(item["files"]), f"{item['bytes']:,}",
+        ]
+        for item in found
+    ]  # fmt: skip
+    if found:
+        print(f"cluster {found[-1]['cluster_id']}")
+    print(table(("run", "entries", "from", "to", "bases", "files", "bytes"), rows, {"run", "files", "bytes"}))
+
+
+@app.command("verify")
+def _verify(directory: Directory, as_json: AsJson = False) -> None:
+    """Read and check every file. Exit code 1 if a file is damaged or missing, or does not belong to its run."""
+    from raftkv.offline.archive import verify_archive
+
+    try:
+        problems = verify_archive(str(directory))
+    except RaftKVError as error:
+        _fail(error)
+    if as_json:
+        print(json.dumps(problems))
+    else:
+        for problem in problems:
+            print(f"{problem['path']}: {problem['reason']}")
+        print("verified: every file, and that they follow each other" if not problems else f"{len(problems)} problems")
+    if problems:
+        raise typer.Exit(EXIT_DAMAGED)
+
+
+@app.command("prune")
+def _prune(
+    directory: Directory,
+    keep_from: Annotated[
+        str,
+        typer.Option(
+            "--keep-from",
+            metavar="TIME|INDEX",
+            help="The earliest point that must stay restorable.",
+            show_default=False,
+        ),
+    ],
+    as_json: AsJson = False,
+) -> None:
+    """Delete the files not needed to restore TIME or INDEX or a later point.
+
+    The newest base snapshot and the entries after it are always kept.
+    """
+    from raftkv.offline.archive import prune_archive
+
+    try:
+        deleted = prune_archive(str(directory), keep_from)
+    except RaftKVError as error:
+        _fail(error)
+    print(json.dumps(deleted) if as_json else f"{len(deleted)} files deleted")

@@ -1,0 +1,1 @@
+"""The RedisJSON commands, and queries over JSON documents."""

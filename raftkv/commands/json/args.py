@@ -1,0 +1,85 @@
+"""Helpers shared by the JSON commands: RedisJSON-compatible errors, argument parsing and document editing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.documents import text
+from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
+from raftkv.documents.document import Document, Edit
+from raftkv.documents.evaluator import Location
+from raftkv.documents.paths import Path, parse_path
+from raftkv.errors import CommandError
+
+
+def missing_key_error() -> CommandError:
+    """Return the error for a command that requires an existing document."""
+    return CommandError("could not perform this operation on a key that doesn't exist")
+
+
+def missing_path_error(path: Path, or_else: str = "") -> CommandError:
+    """Return the error for a legacy path that matches nothing, or no value of the required type."""
+    return CommandError(f"Path '{path.text[:128]}' does not exist" + (f" or {or_else}" if or_else else ""))
+
+
+def wrong_type_error(expected: str, found: Any) -> CommandError:
+    """Return the error for a JSON value of the wrong type."""
+    message = f"wrong type of path value - expected {expected} but found {text.TYPE_NAMES[type(found)]}"
+    return CommandError(message, code="WRONGTYPE")
+
+
+def arity_error(argv: Argv) -> CommandError:
+    """Return the wrong-number-of-arguments error, for rules that the declared arity cannot express."""
+    return CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
+
+
+def optional_path(argv: Argv, *, at: int = 2, more: int = 0) -> Path:
+    """Parse the path at ``argv[at]``, which defaults to the legacy root. Up to ``more`` arguments may follow
+    the path.
+    """
+    if len(argv) > at + 1 + more:
+        raise arity_error(argv)
+    return parse_path(argv[at] if len(argv) > at else b".")
+
+
+def serialize_metered(value: Any, work: WorkBudget) -> bytes:
+    """Serialize a value for a reply and charge for its size, since a reply may repeat one large value many times."""
+    found = text.write(value)
+    work.spend(2 + len(found) // BYTES_PER_STEP)
+    return found
+
+
+def check_insertion(values: Sequence[bytes], depths: Sequence[int], work: WorkBudget) -> None:
+    """Raise CommandError if inserting these JSON texts at each of ``depths`` would exceed the work or nesting limit."""
+    if depths:
+        work.spend((len(depths) - 1) * (4 + sum(map(len, values)) // 2))
+        deepest = max(depths)
+        for value in values:
+            text.check_depth(value, deepest)
+
+
+def replace_edit(location: Location, value: Any) -> Edit:
+    """Return the edit that replaces the value at a location."""
+    return Edit(location.container, location.step, value, location.depth)
+
+
+class DocumentEditor:
+    """Edits the document at a key. The constructor raises CommandError if the key does not exist."""
+
+    __slots__ = ("_db", "_document", "_key", "box")
+
+    def __init__(self, ctx: Context, key: bytes) -> None:
+        self._db, self._key = ctx.db, key
+        document = self._db.typed(key, Document)
+        if document is None:
+            raise missing_key_error()
+        self._document: Document = document
+        self.box = self._document.open()
+
+    def apply(self, edits: Sequence[Edit]) -> None:
+        """Apply the edits and mark the key as modified. An empty sequence leaves the key untouched."""
+        if edits:
+            self._document.apply(self.box, edits)
+            self._db.touch(self._key)

@@ -1,0 +1,37 @@
+"""Decides whether scripts and RESTORE may use JSON documents in log entries of cluster versions 1 to 3.
+
+Documents are allowed from version 3 on. Release 412f4ba chose each entry's version by inspecting its commands, so it
+also allowed documents in lower-version entries once a stored script had mentioned a JSON command. Logs written by that
+release replay correctly only under the same rule.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raftkv.commands.registry import TABLE, Context
+from raftkv.versions import V3
+
+_NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
+"""Matches a JSON command name that is quoted or stands alone, but not ``cjson.encode(``."""
+
+
+def _mentions_json_command(text: bytes) -> bool:
+    """Return whether a script mentions a JSON command, or just the prefix as in ``'json.' .. verb``."""
+    lower = text.lower()
+    return b"json." in lower and any(name == b"json." or name in TABLE for name in _NAME.findall(lower))
+
+
+def documents_allowed(ctx: Context) -> bool:
+    """Return whether the entry being applied may use JSON documents."""
+    return ctx.version >= V3 or ctx.keyspace.has_documents
+
+
+def record_json_use(ctx: Context, text: bytes) -> None:
+    """Record that a script stored by a version 3 entry mentions a JSON command.
+
+    Version 4 needs no record, because a lower-version entry never follows a version 4 entry.
+    """
+    if ctx.version == V3 and _mentions_json_command(text):
+        ctx.keyspace.has_documents = True

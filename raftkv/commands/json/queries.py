@@ -1,0 +1,150 @@
+"""Secondary indexes and queries over JSON documents. These commands take no keys and can return any key of the
+database.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
+from raftkv.commands.json.reads import text_at
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
+from raftkv.documents.evaluator import PathEvaluator
+from raftkv.documents.indexes import Collections, Definition
+from raftkv.documents.paths import Path, parse_condition, parse_path
+from raftkv.documents.planner import candidates, plan
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+
+
+def _collections(ctx: Context) -> Collections:
+    ctx.db.get(b"")  # raises if this is only a placeholder for an eventual database
+    return ctx.db.collections or Collections()
+
+
+@command(
+    "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0", version=3,
+    syntax="collection path [PREFIX prefix]", complexity="O(N log N) for N keys of the database",
+    summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
+)  # fmt: skip
+def json_index_add(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
+        raise syntax_error()
+    collections, name = _collections(ctx), argv[2]
+    known = collections.by_name.get(name)
+    prefix = argv[5] if len(argv) > 4 else name + b":" if known is None else known.prefix
+    added = collections.add(Definition(name, prefix, argv[3]), ctx.db.items())
+    ctx.db.collections, ctx.keyspace.has_documents = collections, True
+    return int(added)
+
+
+@command(
+    "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", version=3, syntax="collection [path]",
+    complexity="O(N) for N entries", summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
+)  # fmt: skip
+def json_index_del(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 4:
+        raise syntax_error()
+    collections = _collections(ctx)
+    removed = collections.remove(argv[2], parse_path(argv[3]) if len(argv) > 3 else None)
+    if not collections.by_name:
+        ctx.db.collections = None
+    return removed
+
+
+@command(
+    "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", version=3, syntax="[collection]",
+    complexity="O(N) for N indexes", summary="List the indexes of the database or of one collection, with their sizes.",
+)  # fmt: skip
+def json_index_list(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 3:
+        raise syntax_error()
+    return [
+        {
+            b"collection": name, b"prefix": collection.prefix, b"path": index.path.text.encode(),
+            b"documents": len(index.by_key), b"entries": len(index.entries), b"memory": index.memory,
+        }
+        for name, collection in _collections(ctx).by_name.items() if argv[2:] in ([], [name])
+        for index in collection.indexes
+    ]  # fmt: skip
+
+
+@command(
+    "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0", version=3,
+    summary="List the JSON.INDEX subcommands.",
+)  # fmt: skip
+def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
+    return [
+        "JSON.INDEX <subcommand> [<arg> ...]. Subcommands are:",
+        "ADD <collection> <path> [PREFIX <prefix>]",
+        "    Index a path in the documents whose keys begin with '<collection>:', or with the prefix.",
+        "DEL <collection> [<path>]",
+        "    Remove one index of a collection, or all.",
+        "LIST [<collection>]",
+        "    The indexes, and how large they are.",
+        "HELP",
+        "    Prints this help.",
+    ]
+
+
+@dataclass(slots=True)
+class _FindOptions:
+    path: Path
+    limit: int = INT64_MAX
+    after: bytes | None = None
+    form: bytes = b""
+
+
+def _parse_find(args: Argv) -> _FindOptions:
+    opts, tokens = _FindOptions(parse_path(b".")), iter(args)
+    for word in tokens:
+        name = word.upper()
+        if name in (b"NOCONTENT", b"COUNT", b"EXPLAIN") and not opts.form:
+            opts.form = name
+        elif (value := next(tokens, None)) is None:
+            raise syntax_error()
+        elif name == b"LIMIT":
+            opts.limit = parse_int(value, "LIMIT must be a whole number above 0", low=1)
+        elif name == b"AFTER":
+            opts.after = value
+        elif name == b"RETURN" and not opts.form:
+            opts.form, opts.path = name, parse_path(value)
+        else:
+            raise syntax_error()
+    return opts
+
+
+@command(
+    "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0", version=3,
+    syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
+    complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
+    summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
+)  # fmt: skip
+def json_find(ctx: Context, argv: Argv) -> Reply:
+    test, opts, work = parse_condition(argv[2]), _parse_find(argv[3:]), WorkBudget()
+    collection = _collections(ctx).by_name.get(argv[1])
+    if collection is None:
+        raise CommandError(f"no collection '{printable_arg(argv[1])}' in this database; JSON.INDEX ADD makes one")
+    ranges = plan(collection, test)
+    found, examined = {}, 0
+    for key in candidates(collection, ranges, opts.after, opts.limit, work):
+        document = ctx.db.get(key)
+        if document is None:  # expired but not yet removed
+            work.spend(1)
+            continue
+        work.spend(2 + document.parsed_bytes // BYTES_PER_STEP)
+        examined += 1
+        walk = PathEvaluator(document.open(), work)
+        if walk.satisfies(test, walk.root):
+            found[key] = document
+            if len(found) == opts.limit:
+                break
+    if opts.form == b"EXPLAIN":
+        used = sorted({item.of.path.text.encode() for item in ranges or ()})
+        return {b"indexes": used, b"documents": len(collection.keys), b"examined": examined, b"found": len(found)}
+    if opts.form == b"COUNT":
+        return len(found)
+    if opts.form == b"NOCONTENT":
+        return list(found)
+    return [[key, text_at(document, opts.path, work)] for key, document in found.items()]

@@ -1,0 +1,219 @@
+"""JSON commands that set, merge and delete values of any type.
+
+https://redis.io/docs/latest/commands/?group=json; JSON.MERGE follows RFC 7396.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
+
+from raftkv.commands.args import syntax_error
+from raftkv.commands.json.args import (
+    DocumentEditor,
+    arity_error,
+    check_insertion,
+    missing_path_error,
+    optional_path,
+    replace_edit,
+)
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.documents import text
+from raftkv.documents.budget import WorkBudget
+from raftkv.documents.document import ABSENT, Document, Edit
+from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
+from raftkv.documents.paths import Path, parse_path, parse_paths
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK, Reply
+
+_MOVES_PER_STEP: Final = 4096
+"""The number of array elements that a deletion can shift for one step of work."""
+
+
+class _Assignment(NamedTuple):
+    """A JSON value together with the key and path to write it to."""
+
+    key: bytes
+    path: Path
+    raw: bytes
+    value: Any
+
+    def edits(self, box: list[Any], work: WorkBudget, only: bytes = b"") -> list[Edit]:
+        """Return edits that replace every match of the path, or that add an object member if nothing matches.
+
+        ``only`` is the NX or XX condition, if any.
+        """
+        locations = outermost(self.path.find(box, work), work)
+        if only == (b"NX" if locations else b"XX"):
+            return []
+        edits = [replace_edit(location, self.value) for location in locations] or self._new_member(box, work)
+        check_insertion([self.raw], [edit.depth for edit in edits], work)
+        return edits
+
+    def _new_member(self, box: list[Any], work: WorkBudget) -> list[Edit]:
+        segments = self.path.segments
+        if not is_definite(segments):
+            raise CommandError("wrong static path: it finds nothing, and only plain names say where a new member goes")
+        name = segments[-1].selectors[0]
+        if not isinstance(name, str):
+            raise CommandError("array index out of range")
+        parents = PathEvaluator(box, work).find(segments[:-1])
+        return [
+            Edit(location.value, name, self.value, location.depth + 1)
+            for location in parents
+            if type(location.value) is dict
+        ]
+
+
+def _not_at_root_error() -> CommandError:
+    return CommandError("new objects must be created at the root")
+
+
+def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = b"") -> bool:
+    """Perform one assignment, keeping the key's TTL. Return whether anything was set."""
+    exists = ctx.db.typed(assignment.key, Document) is not None
+    if exists and assignment.path.segments:
+        editor = DocumentEditor(ctx, assignment.key)
+        edits = assignment.edits(editor.box, work, only)
+        editor.apply(edits)
+        return bool(edits)
+    if only == (b"NX" if exists else b"XX"):
+        return False
+    if assignment.path.segments:
+        raise _not_at_root_error()
+    ctx.keyspace.has_documents = True
+    ctx.db.replace(assignment.key, Document.of(assignment.value))
+    return True
+
+
+@command(
+    "JSON.SET", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
+    syntax="key path value [NX | XX]", complexity="O(N) for N values, old and new",
+    summary="Create a document, replace the values at a path, or add an object member. Returns nil if nothing was set.",
+)  # fmt: skip
+def json_set(ctx: Context, argv: Argv) -> Reply:
+    options = [word.upper() for word in argv[4:]]
+    if b"FPHA" in options:
+        raise CommandError("FPHA is not supported: numbers are always kept with 64 bits. Leave it out")
+    if options not in ([], [b"NX"], [b"XX"]):
+        raise syntax_error()
+    assignment = _Assignment(argv[1], parse_path(argv[2]), argv[3], text.parse(argv[3]))
+    return OK if _set(ctx, assignment, WorkBudget(), *options) else None
+
+
+def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> None:
+    """Raise any error that performing the assignments in order would raise.
+
+    Each assignment depends on the earlier ones, so they are applied temporarily and then rolled back.
+    """
+    boxes: dict[bytes, list[Any]] = {}
+    last = {assignment.key: assignment for assignment in assignments}
+    undo_log: list[tuple[Edit, Any]] = []
+    try:
+        for assignment in assignments:
+            if assignment.key not in boxes:
+                document = ctx.db.typed(assignment.key, Document)
+                if document is None and assignment.path.segments:
+                    raise _not_at_root_error()
+                boxes[assignment.key] = document.open() if assignment.path.segments else [None]
+            edits = assignment.edits(boxes[assignment.key], work)
+            if not edits:
+                raise missing_path_error(assignment.path)
+            for edit in edits if assignment is not last[assignment.key] else ():
+                undo_log.append((edit, edit.current_value()))
+                edit.put(deepcopy(edit.value))
+    finally:
+        for edit, old in reversed(undo_log):
+            edit.put(old)
+
+
+@command(
+    "JSON.MSET", arity=-4, flags="write denyoom", keys=(1, -1, 3), group="json", since="8.0.0", version=3,
+    syntax="key path value [key path value ...]", complexity="O(N) for N values, old and new",
+    summary="Perform several JSON.SET operations in order, all or nothing.",
+)  # fmt: skip
+def json_mset(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) % 3 != 1:
+        raise arity_error(argv)
+    work = WorkBudget()
+    assignments = list(
+        map(_Assignment, argv[1::3], parse_paths(argv[2::3], work), argv[3::3], map(text.parse, argv[3::3]))
+    )
+    _dry_run(ctx, assignments, work)
+    again = WorkBudget()
+    for assignment in assignments:
+        _set(ctx, assignment, again)
+    return OK
+
+
+def _without_nulls(patch: Any) -> Any:
+    if type(patch) is not dict:
+        return patch
+    return {name: _without_nulls(item) for name, item in patch.items() if item is not None}
+
+
+def _merge_edits(at: Edit) -> Iterator[Edit]:
+    """Yield the edits that merge the value of ``at`` into the existing value, as a JSON merge patch."""
+    old, patch = at.current_value(), at.value
+    if type(old) is dict and type(patch) is dict:
+        for name, item in patch.items():
+            yield from _merge_edits(Edit(old, name, item, at.depth + 1))
+    elif patch is not None or type(at.container) is not dict:
+        yield Edit(at.container, at.step, _without_nulls(patch), at.depth)
+    elif old is not ABSENT:
+        yield Edit(at.container, at.step, ABSENT, at.depth)
+
+
+@command(
+    "JSON.MERGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
+    complexity="O(N) for N values, old and new",
+    summary="Apply a JSON merge patch (RFC 7396). A null deletes a member; other values are merged or replace it.",
+)  # fmt: skip
+def json_merge(ctx: Context, argv: Argv) -> Reply:
+    assignment = _Assignment(argv[1], parse_path(argv[2]), argv[3], text.parse(argv[3]))
+    if assignment.key not in ctx.db:
+        _set(ctx, assignment._replace(value=_without_nulls(assignment.value)), WorkBudget())
+        return OK
+    editor = DocumentEditor(ctx, assignment.key)
+    targets = assignment.edits(editor.box, WorkBudget())
+    editor.apply([edit for target in targets for edit in _merge_edits(target)])
+    return OK if targets else None
+
+
+@command(
+    "JSON.FORGET", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    complexity="O(N) for N values", summary="Alias of JSON.DEL.",
+)  # fmt: skip
+@command(
+    "JSON.DEL", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    complexity="O(N) for N values", summary="Delete the values at a path, or the whole key for the root path. Returns the number deleted.",
+)  # fmt: skip
+def json_del(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv), WorkBudget()
+    if ctx.db.typed(argv[1], Document) is None:
+        return 0
+    if not path.segments:
+        return int(ctx.db.delete(argv[1]))
+    editor = DocumentEditor(ctx, argv[1])
+    locations = outermost(path.find(editor.box, work), work)
+    moved = sum([len(location.container) - location.step for location in locations if isinstance(location.step, int)])
+    work.spend(2 * len(locations) + moved // _MOVES_PER_STEP)
+    editor.apply([replace_edit(location, ABSENT) for location in locations])
+    return len(locations)
+
+
+@command(
+    "JSON.CLEAR", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    complexity="O(N) for N values", summary="Empty the arrays and objects at a path and set numbers to 0. Returns the number changed.",
+)  # fmt: skip
+def json_clear(ctx: Context, argv: Argv) -> Reply:
+    path, work = optional_path(argv), WorkBudget()
+    editor = DocumentEditor(ctx, argv[1])
+    empty = {dict: {}, list: [], int: 0, float: 0}
+    locations = outermost(
+        [location for location in path.find(editor.box, work) if type(location.value) in empty and location.value], work
+    )
+    work.spend(2 * len(locations))
+    editor.apply([replace_edit(location, empty[type(location.value)]) for location in locations])
+    return len(locations)

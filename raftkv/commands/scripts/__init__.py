@@ -1,0 +1,1 @@
+"""Commands that run Lua scripts and functions."""

@@ -1,0 +1,191 @@
+"""EVAL, EVALSHA and SCRIPT. Every replica runs a script when it applies the log entry. The _RO variants run
+as reads.
+"""
+
+from __future__ import annotations
+
+from raftkv.commands.json.compat import record_json_use
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
+from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK, Reply
+
+_WRITES = "logged noscript stale skip_monitor no_mandatory_keys"
+_READS = "readonly noscript stale skip_monitor no_mandatory_keys"
+_SYNTAX = "numkeys [key [key ...]] [arg [arg ...]]"
+_COST = "Depends on the script"
+_SHA_LENGTH = 40
+_HELP = [
+    "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "DEBUG (YES|SYNC|NO)",
+    "    Refused: every replica runs a script, and none can wait for a person.",
+    "EXISTS <sha1> [<sha1> ...]",
+    "    Return information about the existence of the scripts in the script cache.",
+    "FLUSH [ASYNC|SYNC]",
+    "    Flush the Lua scripts cache, on all nodes.",
+    "KILL",
+    "    Nothing to kill: a script is stopped by itself after a number of steps.",
+    "LOAD <script>",
+    "    Load a script into the scripts cache of all nodes, without executing it.",
+    "HELP",
+    "    Prints this help.",
+]
+
+
+def not_busy_error() -> CommandError:
+    """Return the error for SCRIPT KILL and FUNCTION KILL. Scripts are atomic, so none is running when a command
+    executes.
+    """
+    return CommandError("No scripts in execution right now.", code="NOTBUSY")
+
+
+def no_debugger_error() -> CommandError:
+    """Return the error for SCRIPT DEBUG, and for the scripts that the connection then tries to debug."""
+    return CommandError(
+        "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
+        "script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"
+    )
+
+
+def _is_read_only(script: Script, *, read_only: bool) -> bool:
+    """Return whether the script must run read-only. Raises CommandError if an _RO command runs a script whose flags
+    allow writes.
+    """
+    if script.flags is None:
+        return read_only
+    reads = b"no-writes" in script.flags
+    if read_only and not reads:
+        raise CommandError("Can not execute a script with write flag using *_ro command.")
+    return reads
+
+
+# ------------------------------------------------------------------ by source
+@command(
+    "EVAL", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"script {_SYNTAX}",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a Lua script atomically.",
+)  # fmt: skip
+def eval_(ctx: Context, argv: Argv) -> Reply:
+    count = number_of_keys(argv)
+    library = ctx.keyspace.library
+    runtime = get_runtime(library, ctx.version)
+    script = runtime.script(argv[1])
+    if script.program.digest not in library.scripts:
+        library.cache_transient(script.program.digest, argv[1])
+    record_json_use(ctx, argv[1])
+    reads = script.flags is not None and b"no-writes" in script.flags
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
+
+
+@command(
+    "EVAL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"script {_SYNTAX}",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a read-only Lua script on any node, without writing to the Raft log.",
+)  # fmt: skip
+def eval_ro(ctx: Context, argv: Argv) -> Reply:
+    count = number_of_keys(argv)
+    runtime = get_runtime(ctx.keyspace.library, ctx.version)
+    script = runtime.script(argv[1])
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads=_is_read_only(script, read_only=True))
+
+
+# ------------------------------------------------------------------ by SHA-1
+def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
+    name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
+    count = number_of_keys(argv) if name else 0
+    if ctx.native_locks:
+        return run_natively(ctx, name, argv[3 : 3 + count], argv[3 + count :])
+    library = ctx.keyspace.library
+    text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
+    if text is None:
+        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
+    runtime = get_runtime(library, ctx.version)
+    script = runtime.script(text)
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads=_is_read_only(script, read_only=read_only))
+
+
+@command(
+    "EVALSHA", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"sha1 {_SYNTAX}",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a script from the cluster-wide script cache by its SHA-1.",
+)  # fmt: skip
+def evalsha(ctx: Context, argv: Argv) -> Reply:
+    return _run_cached(ctx, argv, read_only=False)
+
+
+@command(
+    "EVALSHA_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"sha1 {_SYNTAX}",
+    key_finder=keys_of_script, complexity=_COST, summary="Run a cached read-only script by its SHA-1 on any node, without writing to the Raft log.",
+)  # fmt: skip
+def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
+    return _run_cached(ctx, argv, read_only=True)
+
+
+# ------------------------------------------------------------------ SCRIPT
+@command(
+    "SCRIPT LOAD", arity=3, flags="logged noscript stale", group="scripting", since="2.6.0", version=2, syntax="script",
+    complexity="O(N) in the length of the script", summary="Load a script into the cache of all nodes. Returns its SHA-1.",
+)  # fmt: skip
+def script_load(ctx: Context, argv: Argv) -> Reply:
+    library = ctx.keyspace.library
+    name = digest_of(argv[2])
+    if ctx.native_locks and not is_built_in(name):
+        raise CommandError("scripting is not supported yet: only the scripts of redis-py's Lock are known")
+    if ctx.version > 1:
+        get_runtime(library, ctx.version).script(argv[2])
+        library.load(name, argv[2])
+        record_json_use(ctx, argv[2])
+    return name
+
+
+@command(
+    "SCRIPT EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", version=2, syntax="sha1 [sha1 ...]",
+    complexity="O(N)", summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
+)  # fmt: skip
+def script_exists(ctx: Context, argv: Argv) -> Reply:
+    if ctx.native_locks:
+        return [int(is_built_in(name)) for name in argv[2:]]
+    return [int(name.lower() in ctx.keyspace.library.scripts) for name in argv[2:]]
+
+
+def check_flush(argv: Argv, message: str) -> None:
+    """Raise CommandError(message) unless the option is SYNC, ASYNC or absent. Both modes behave the same here."""
+    if len(argv) > 3 or (len(argv) == 3 and argv[2].upper() not in {b"SYNC", b"ASYNC"}):
+        raise CommandError(message)
+
+
+@command(
+    "SCRIPT FLUSH", arity=-2, flags="logged noscript", group="scripting", since="2.6.0", version=2, syntax="[ASYNC | SYNC]",
+    complexity="O(N) with N the number of scripts", summary="Empty the script cache on all nodes.",
+)  # fmt: skip
+def script_flush(ctx: Context, argv: Argv) -> Reply:
+    check_flush(argv, "SCRIPT FLUSH only support SYNC|ASYNC option")
+    ctx.keyspace.library.flush()
+    return OK
+
+
+@command(
+    "SCRIPT KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0", version=2,
+    summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
+)  # fmt: skip
+def script_kill(_ctx: Context, _argv: Argv) -> Reply:
+    raise not_busy_error()
+
+
+@command(
+    "SCRIPT DEBUG", arity=3, flags="noscript", group="scripting", since="3.2.0", version=2, syntax="<YES | SYNC | NO>",
+    summary="Only NO is accepted. Scripts run on every replica, so they cannot pause for a debugger.",
+)  # fmt: skip
+def script_debug(_ctx: Context, argv: Argv) -> Reply:
+    mode = argv[2].upper()
+    if mode == b"NO":
+        return OK
+    if mode not in {b"YES", b"SYNC"}:
+        raise CommandError("Use SCRIPT DEBUG YES/SYNC/NO")
+    raise no_debugger_error()
+
+
+@command(
+    "SCRIPT HELP", arity=2, flags="loading stale", group="scripting", since="5.0.0", version=2,
+    summary="List the SCRIPT subcommands.",
+)  # fmt: skip
+def script_help(_ctx: Context, _argv: Argv) -> Reply:
+    return list(_HELP)

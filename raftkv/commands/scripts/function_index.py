@@ -1,0 +1,126 @@
+"""An index of the functions in the loaded libraries, built by running each library and recording what it registers.
+
+Only the source code is replicated. Each interpreter derives its own index from that source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from raftkv.commands.scripts.runtime import ScriptRuntime, get_runtime
+from raftkv.errors import CommandError
+from raftkv.scripting import Program, parse_library_shebang
+from raftkv.store.library import Library
+from raftkv.versions import V3, V4
+
+
+@dataclass(frozen=True, slots=True)
+class Function:
+    """A function that FCALL can run."""
+
+    library: bytes
+    program: Program
+    flags: list[bytes]
+    description: bytes | None
+    runtime: ScriptRuntime
+
+
+class FunctionIndex:
+    """Looks up the functions of a set of libraries by name or by library source."""
+
+    def __init__(self, libraries: dict[bytes, bytes], by_code: dict[bytes, list[Function]], version: int) -> None:
+        self.libraries = libraries
+        self.by_code = by_code
+        self.by_name = {function.program.digest: function for functions in by_code.values() for function in functions}
+        self._by_lower_name = {
+            name.lower(): function for name, function in reversed(self.by_name.items()) if version >= V4
+        }
+
+    def find(self, name: bytes) -> Function | None:
+        """Return the function called ``name``, ignoring case from cluster version 4 on.
+
+        Earlier versions accepted names that differ only in case. An exact match wins, then the function loaded first.
+        """
+        return self.by_name.get(name) or self._by_lower_name.get(name.lower())
+
+
+def get_function_index(library: Library, version: int) -> FunctionIndex:
+    """Return the index of the functions that a log entry of cluster version ``version`` can call."""
+    runtime = get_runtime(library, version)
+    index: FunctionIndex | None = runtime.functions
+    if index is None or index.libraries is not library.functions:
+        by_code = {code: _load_stored(library, code, version) for code in library.functions.values()}
+        index = runtime.functions = FunctionIndex(library.functions, by_code, version)
+    return index
+
+
+def set_libraries(library: Library, libraries: dict[bytes, bytes], version: int) -> None:
+    """Replace all libraries. Raises CommandError if a new library fails to load or a function name is already
+    in use.
+    """
+    runtime = get_runtime(library, version)
+    by_code: dict[bytes, list[Function]] = {}
+    if version >= V4:
+        stored = get_function_index(library, version).by_code
+        by_code = {code: stored[code] if code in stored else _run_library(runtime, code) for code in libraries.values()}
+        for code, functions in by_code.items():
+            if code not in stored:
+                others = {
+                    function.program.digest.lower()
+                    for other in by_code
+                    if other is not code
+                    for function in by_code[other]
+                }
+                _reject_duplicates(function for function in functions if function.program.digest.lower() in others)
+    else:
+        names: set[bytes] = set()
+        for code in libraries.values():
+            by_code[code] = _run_library(runtime, code)
+            _reject_duplicates(function for function in by_code[code] if function.program.digest in names)
+            names.update(function.program.digest for function in by_code[code])
+    library.set_functions(libraries)
+    runtime.functions = FunctionIndex(libraries, by_code, version)
+
+
+def _reject_duplicates(taken: Iterable[Function]) -> None:
+    for function in taken:
+        raise CommandError(f"Function {function.program.digest.decode()} already exists")
+
+
+def _load_stored(library: Library, code: bytes, version: int) -> list[Function]:
+    """Return the functions of a stored library.
+
+    A library that was accepted before cluster version 4 and fails to load in the current interpreter keeps running in
+    the interpreter that accepted it.
+    """
+    runtime = get_runtime(library, version)
+    if version < V4:
+        return _run_library(runtime, code)
+    if runtime.functions is not None and code in runtime.functions.by_code:
+        known: list[Function] = runtime.functions.by_code[code]
+        return known
+    with suppress(CommandError):
+        return _run_library(runtime, code)
+    with suppress(CommandError):
+        return _run_library(get_runtime(library, V3), code)
+    return []
+
+
+def _run_library(runtime: ScriptRuntime, code: bytes) -> list[Function]:
+    """Run a library and return the functions that it registers. Raises CommandError."""
+    head = parse_library_shebang(code)
+    assert head.name is not None
+    program = Program(head.name, head.body, b"")
+    try:
+        runtime.engine.check(program)
+    except CommandError as error:
+        raise CommandError(f"Error compiling function: {error.message}") from None
+    try:
+        rows = runtime.engine.examine(program)
+    except CommandError as error:
+        raise CommandError(f"Error registering functions: {error}") from None
+    if not rows:
+        raise CommandError("No functions registered")
+    return [Function(head.name, Program(name, head.body, name), flags, text, runtime) for name, flags, text in rows]

@@ -1,0 +1,217 @@
+"""FUNCTION and FCALL. Function libraries are replicated and persisted like data.
+
+https://redis.io/docs/latest/develop/programmability/functions-intro/
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.glob import compile_glob
+from raftkv.commands.json.compat import record_json_use
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
+from raftkv.commands.scripts.function_index import get_function_index, set_libraries
+from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import OK, Reply, SetReply
+from raftkv.scripting import parse_library_shebang
+from raftkv.store.library import Library
+from raftkv.store.rdb.functions import dump_functions, load_functions
+
+_WRITES: Final = "logged noscript stale skip_monitor no_mandatory_keys"
+_READS: Final = "readonly noscript stale skip_monitor no_mandatory_keys"
+_SYNTAX: Final = "function numkeys [key [key ...]] [arg [arg ...]]"
+_POLICIES: Final = (b"FLUSH", b"APPEND", b"REPLACE")
+_HELP: Final = [
+    "FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "LOAD [REPLACE] <FUNCTION CODE>",
+    "    Create a new library with the given library name and code.",
+    "DELETE <LIBRARY NAME>",
+    "    Delete the given library.",
+    "LIST [LIBRARYNAME PATTERN] [WITHCODE]",
+    "    The libraries, with their functions; with their code if WITHCODE is given.",
+    "STATS",
+    "    How many libraries and functions there are. None runs while anybody can ask.",
+    "KILL",
+    "    Nothing to kill: a function is stopped by itself after a number of steps.",
+    "FLUSH [ASYNC|SYNC]",
+    "    Delete all the libraries.",
+    "DUMP",
+    "    Return a serialized payload representing the current libraries, can be restored using FUNCTION RESTORE command",
+    "RESTORE <PAYLOAD> [FLUSH|APPEND|REPLACE]",
+    "    Restore the libraries represented by the given payload. On collision, APPEND (the default) aborts.",
+    "HELP",
+    "    Prints this help.",
+]
+
+
+# ------------------------------------------------------------------ calls
+def _require_library(ctx: Context) -> Library:
+    """Return the cluster-wide script library. Raises CommandError if the selected database is eventual."""
+    if ctx.db.eventual:
+        raise CommandError(f"database {ctx.db_index} is eventual: load functions in a linearizable one, where they run")
+    return ctx.keyspace.library
+
+
+def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
+    function = get_function_index(_require_library(ctx), ctx.version).find(argv[1])
+    if function is None:
+        raise CommandError("Function not found")
+    parse_int(argv[2], "Bad number of keys provided")
+    count = number_of_keys(argv)
+    reads = b"no-writes" in function.flags
+    if read_only and not reads:
+        raise CommandError("Can not execute a script with write flag using *_ro command.")
+    return function.runtime.run(ctx, function.program, argv, count, function.flags, reads=reads)
+
+
+@command(
+    "FCALL", arity=-3, flags=_WRITES, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
+    complexity="Depends on the function", summary="Call a library function atomically.",
+)  # fmt: skip
+def fcall(ctx: Context, argv: Argv) -> Reply:
+    return _call(ctx, argv, read_only=False)
+
+
+@command(
+    "FCALL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
+    complexity="Depends on the function", summary="Call a read-only function on any node, without writing to the Raft log.",
+)  # fmt: skip
+def fcall_ro(ctx: Context, argv: Argv) -> Reply:
+    return _call(ctx, argv, read_only=True)
+
+
+# ------------------------------------------------------------------ libraries
+@command(
+    "FUNCTION LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
+    syntax="[REPLACE] function-code", complexity="O(1)", summary="Load a function library on all nodes. Returns the library name.",
+)  # fmt: skip
+def function_load(ctx: Context, argv: Argv) -> Reply:
+    library = _require_library(ctx)
+    for word in argv[2:-1]:
+        if word.upper() != b"REPLACE":
+            raise CommandError(f"Unknown option given: {word[:100].decode('utf-8', 'backslashreplace')}")
+    name = parse_library_shebang(argv[-1]).name
+    assert name is not None
+    if name in library.functions and len(argv) == 3:
+        raise CommandError(f"Library '{name.decode()}' already exists")
+    others = {item: code for item, code in library.functions.items() if item != name}
+    set_libraries(library, {**others, name: argv[-1]}, ctx.version)
+    record_json_use(ctx, argv[-1])
+    return name
+
+
+@command(
+    "FUNCTION DELETE", arity=3, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="library-name",
+    summary="Delete a library and its functions, on all nodes.",
+)  # fmt: skip
+def function_delete(ctx: Context, argv: Argv) -> Reply:
+    library = _require_library(ctx)
+    if argv[2] not in library.functions:
+        raise CommandError("Library not found")
+    library.set_functions({name: code for name, code in library.functions.items() if name != argv[2]})
+    return OK
+
+
+@command(
+    "FUNCTION FLUSH", arity=-2, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="[ASYNC | SYNC]",
+    complexity="O(N) with N the number of functions", summary="Delete all libraries, on all nodes.",
+)  # fmt: skip
+def function_flush(ctx: Context, argv: Argv) -> Reply:
+    check_flush(argv, "FUNCTION FLUSH only supports SYNC|ASYNC option")
+    _require_library(ctx).set_functions({})
+    return OK
+
+
+@command(
+    "FUNCTION LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0", version=2,
+    syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]", complexity="O(N) with N the number of functions",
+    summary="List the libraries and their functions.",
+)  # fmt: skip
+def function_list(ctx: Context, argv: Argv) -> Reply:
+    args, with_code, pattern = iter(argv[2:]), False, None
+    for word in args:
+        if not with_code and word.upper() == b"WITHCODE":
+            with_code = True
+        elif pattern is None and word.upper() == b"LIBRARYNAME":
+            pattern = next(args, None)
+            if pattern is None:
+                raise CommandError("library name argument was not given")
+        else:
+            raise CommandError(f"Unknown argument {word[:100].decode('utf-8', 'backslashreplace')}")
+    library = ctx.keyspace.library
+    matches = compile_glob(pattern, ignore_case=True) if pattern is not None else lambda _name: True
+    found = []
+    for name, code in library.functions.items():
+        if not matches(name):
+            continue
+        functions: Reply = [
+            {b"name": item, b"description": function.description, b"flags": SetReply(function.flags)}
+            for item, function in get_function_index(library, ctx.version).by_name.items()
+            if function.library == name
+        ]
+        entry: Reply = {b"library_name": name, b"engine": b"LUA", b"functions": functions}
+        found.append({**entry, b"library_code": code} if with_code else entry)
+    return found
+
+
+@command(
+    "FUNCTION STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
+    summary="Count the libraries and functions. Never reports a running function, because functions run atomically.",
+)  # fmt: skip
+def function_stats(ctx: Context, _argv: Argv) -> Reply:
+    library = ctx.keyspace.library
+    functions = get_function_index(library, ctx.version).by_name
+    counts: Reply = {b"libraries_count": len(library.functions), b"functions_count": len(functions)}
+    return {b"running_script": None, b"engines": {b"LUA": counts}}
+
+
+@command(
+    "FUNCTION KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
+    summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
+)  # fmt: skip
+def function_kill(_ctx: Context, _argv: Argv) -> Reply:
+    raise not_busy_error()
+
+
+@command(
+    "FUNCTION DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0", version=2,
+    complexity="O(N) with N the number of functions", summary="Serialize all libraries in a format that Redis can restore.",
+)  # fmt: skip
+def function_dump(ctx: Context, _argv: Argv) -> Reply:
+    return dump_functions(ctx.keyspace.library.functions.values())
+
+
+@command(
+    "FUNCTION RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
+    syntax="serialized-value [FLUSH | APPEND | REPLACE]", complexity="O(N) with N the number of functions",
+    summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
+)  # fmt: skip
+def function_restore(ctx: Context, argv: Argv) -> Reply:
+    library = _require_library(ctx)
+    if len(argv) > 4:
+        raise CommandError("wrong number of arguments for 'function|restore' command")
+    policy = argv[3].upper() if len(argv) > 3 else b"APPEND"
+    if policy not in _POLICIES:
+        raise CommandError("Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.")
+    libraries = {} if policy == b"FLUSH" else dict(library.functions)
+    for code in load_functions(argv[2]):
+        name = parse_library_shebang(code).name
+        assert name is not None
+        if name in libraries and policy != b"REPLACE":
+            raise CommandError(f"Library {name.decode()} already exists")
+        libraries.pop(name, None)
+        libraries[name] = code
+    set_libraries(library, libraries, ctx.version)
+    record_json_use(ctx, b" ".join(libraries.values()))
+    return OK
+
+
+@command(
+    "FUNCTION HELP", arity=2, flags="loading stale", group="scripting", since="7.0.0", version=2,
+    summary="List the FUNCTION subcommands.",
+)  # fmt: skip
+def function_help(_ctx: Context, _argv: Argv) -> Reply:
+    return list(_HELP)

@@ -1,0 +1,84 @@
+"""Equivalents of the three scripts of redis-py's Lock, for log entries that call them by SHA-1 without loading them.
+
+Before raftkv had scripting, it implemented these scripts natively. Logs from that time call them but never load them,
+so EVALSHA falls back to this table when the script cache has no match. Two of the scripts have different digests since
+redis-py 8.2.
+
+A cluster that ran that release keeps using the native functions while it is at version 1 (``Context.native_locks``).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError
+
+_CHECK_OWNER: Final = b"if redis.call('get', KEYS[1]) ~= ARGV[1] then return 0 end "
+_EXTENDED_TTL: Final = b"""
+local left = redis.call('pttl', KEYS[1])
+if left < 0 then return 0 end
+local wanted = tonumber(ARGV[2])
+if ARGV[3] == '0' then wanted = wanted + left end
+"""
+_SET: Final = b"redis.call('pexpire', KEYS[1], wanted) return 1"
+_SET_IF_POSITIVE: Final = b"if wanted > 0 then redis.call('pexpire', KEYS[1], wanted) end return 1"
+_FIXED_TTL: Final = b"local wanted = tonumber(ARGV[2]) "
+
+_RELEASE: Final = b"c3f8721cbb97f72bc19e972846bd7aaf91901658"
+_EXTEND: Final = b"a4e8783852e6b949f9ef3a97212805108459a890"
+_REACQUIRE: Final = b"1cac51482acf5858da00f6d685d68f886cd6b6b2"
+
+LOCK_SCRIPTS: Final = {
+    _RELEASE: _CHECK_OWNER + b"redis.call('del', KEYS[1]) return 1",
+    _EXTEND: _CHECK_OWNER + _EXTENDED_TTL + _SET,
+    b"f335028e570b0f7f958d558097d9857b8dd9b09b": _CHECK_OWNER + _EXTENDED_TTL + _SET_IF_POSITIVE,
+    _REACQUIRE: _CHECK_OWNER + _FIXED_TTL + _SET,
+    b"86adac77e1e4eac7090cbbe12386ad98a2b4124c": _CHECK_OWNER + _FIXED_TTL + _SET_IF_POSITIVE,
+}
+_VERSION_1_ARGUMENTS: Final = {_RELEASE: 1, _EXTEND: 3, _REACQUIRE: 2}
+"""The scripts that version 1 has built in, and how many arguments each takes after its key."""
+_TTL_DIGITS_MAX: Final = 12
+"""The most digits of a TTL that Lua passes on without switching to exponent notation."""
+
+
+def runs_in_version_1(argv: Argv) -> bool:
+    """Return whether the native functions of version 1 and the scripts above execute this call identically.
+
+    They treat unusual numbers and missing arguments differently, so only calls in the form that redis-py sends qualify.
+    """
+    if len(argv) < 5 or argv[0].upper() != b"EVALSHA" or argv[2] != b"1":
+        return False
+    if _VERSION_1_ARGUMENTS.get(argv[1].lower()) != len(argv) - 4:
+        return False
+    return all(ttl.isdigit() and ttl[:1] != b"0" and len(ttl) <= _TTL_DIGITS_MAX for ttl in argv[5:6])
+
+
+def is_built_in(name: bytes) -> bool:
+    """Return whether release 7ed8c9e had a native implementation of the script with this digest."""
+    return name.lower() in _VERSION_1_ARGUMENTS
+
+
+def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
+    """Execute EVALSHA exactly as release 7ed8c9e did. Raises CommandError."""
+    name = name.lower()
+    wanted = _VERSION_1_ARGUMENTS.get(name)
+    if wanted is None:
+        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
+    if not keys or len(args) < wanted:
+        raise CommandError(f"this script needs a key and {wanted} argument(s)")
+    key, db = keys[0], ctx.db
+    at_ms = db.expire_at(key)
+    if db.typed(key, bytes) != args[0] or (name == _EXTEND and at_ms is None):
+        return 0
+    if name == _RELEASE:
+        db.delete(key)
+        return 1
+    ttl_ms = parse_int(args[1])
+    if name == _EXTEND and args[2] == b"0" and at_ms is not None:
+        ttl_ms += at_ms - ctx.now_ms
+    if not INT64_MIN <= ttl_ms <= INT64_MAX - ctx.now_ms:
+        raise invalid_expire("pexpire")
+    db.set_expiry(key, ctx.now_ms + ttl_ms)
+    return 1

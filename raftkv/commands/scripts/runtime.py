@@ -1,0 +1,352 @@
+"""The runtime for scripts and functions: caches compiled scripts, and checks and executes the commands they call."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection
+from hashlib import sha1
+from typing import Any, Final, NamedTuple
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.json.compat import documents_allowed
+from raftkv.commands.registry import TABLE, Argv, Command, Context, Monitor
+from raftkv.commands.scripts.costs import (
+    COSTS,
+    DEFAULT_COST,
+    JSON_WORK_STEPS,
+    PUBLISH_STEPS,
+    Cost,
+    ExecutedCommand,
+    size_of,
+)
+from raftkv.documents.budget import metered
+from raftkv.errors import CommandError, OutOfMemoryError
+from raftkv.protocol.replies import OK, Reply
+from raftkv.scripting import SEED, Engine, EngineV3, Program, parse_script_shebang
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.library import Library
+from raftkv.versions import V4
+
+PROGRAMS_MAX: Final = 1000
+_SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
+_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
+"""The Python log levels for the four ``redis.log`` levels."""
+_log = logging.getLogger(__name__)
+
+WRITES_REFUSED: Final = "Write commands are not allowed from read-only scripts."
+
+
+class Script(NamedTuple):
+    """A parsed script and the flags from its shebang line."""
+
+    program: Program
+    flags: frozenset[bytes] | None
+    """The declared flags, or None if the script has no shebang line and is unrestricted."""
+
+
+def digest_of(text: bytes) -> bytes:
+    """Return the hexadecimal SHA-1 that identifies a script."""
+    return sha1(text).hexdigest().encode()  # noqa: S324 -- an identifier, not a security measure
+
+
+class ScriptRuntime:
+    """Runs the scripts of one :class:`Library` with the interpreter for one range of cluster versions."""
+
+    def __init__(self, *, legacy: bool) -> None:
+        """Create the interpreter. ``legacy`` selects the one for log entries below cluster version 4."""
+        self.legacy = legacy
+        self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._acl_check, _log_from_script)
+        self._scripts: dict[bytes, Script] = {}
+        self._direct = {
+            name: (command.function, command.arity, command.write, self._cost_of(name))
+            for name, command in TABLE.items()
+            if command.scope == "data"
+            and not command.subcommands
+            and "noscript" not in command.flags
+            and command.group != "json"
+        }
+        """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
+        self._ctx = Context(Keyspace())
+        """The context of the running script."""
+        self._read_only = False
+        self._monitor: Monitor | None = None
+        self._time_us = 0
+        """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
+        self._local_time_us = 0
+        """The last time returned to a script that ran outside the log."""
+        self.functions: Any = None
+        """The cached index of loaded functions, maintained by :mod:`raftkv.commands.scripts.function_index`."""
+
+    def _cost_of(self, name: bytes) -> Cost | None:
+        return None if self.legacy else COSTS.get(name.upper(), DEFAULT_COST)
+
+    def script(self, text: bytes) -> Script:
+        """Compile a script, or return it from the cache. Raises CommandError if the text is not a valid script."""
+        found = self._scripts.get(text)
+        if found is None:
+            head = parse_script_shebang(text)
+            found = Script(Program(digest_of(text), head.body), head.flags)
+            try:
+                self.engine.check(found.program)
+            except CommandError as error:
+                raise CommandError(f"Error compiling script (new function): {error.message}") from None
+            if len(self._scripts) >= PROGRAMS_MAX:
+                self._scripts.clear()
+            self._scripts[text] = found
+        return found
+
+    def run(
+        self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
+    ) -> Reply:
+        """Run a program and return its reply. ``argv`` is ``COMMAND name numkeys [key ...] [arg ...]`` with ``count``
+        keys.
+        """
+        database, full = ctx.db_index, ctx.out_of_memory
+        if full and flags is not None:
+            if not reads and b"allow-oom" not in flags:
+                raise OutOfMemoryError
+            ctx.out_of_memory = False
+        self._ctx, self._read_only, self._time_us = ctx, reads, 0
+        self._monitor = ctx.monitor if ctx.monitor is not None and ctx.monitor.clients else None
+        try:
+            return self.engine.run(program, argv[3:], count)
+        finally:
+            ctx.db_index, ctx.out_of_memory = database, full
+
+    def _call(self, argv: Argv) -> Reply:
+        """Execute a command for ``redis.call``. Raises CommandError."""
+        ctx = self._ctx
+        if ctx.caller is not None and argv[0] != SEED:
+            ctx.caller.check(ctx, _declaration_for(argv), argv)
+        if self._monitor is not None and argv[0] != SEED:
+            self._monitor.script_called(ctx.db_index, argv)
+        found = self._direct.get(argv[0])
+        if found is None:
+            special = _SPECIAL.get(argv[0].upper())
+            if special is not None:
+                if special is _publish and self._read_only:
+                    raise CommandError(WRITES_REFUSED)
+                if special is _time and not self.legacy:
+                    _check_arg_count(argv, 1, 1)
+                    return [b"%d" % part for part in divmod(self._time_us or self._next_time_us(), 1_000_000)]
+                if special is _publish and isinstance(self.engine, Engine):
+                    self.engine.charge(PUBLISH_STEPS)
+                return special(ctx, argv)
+            if _is_too_new(ctx, argv[0]):
+                raise CommandError("Unknown Redis command called from script")
+            command = _find(argv)
+            found = command.function, command.arity, command.write, self._cost_of(argv[0])
+        function, arity, writes, cost = found
+        count = len(argv)
+        if (count != arity) if arity >= 0 else (count < -arity):
+            raise CommandError("Wrong number of args calling Redis command from script")
+        if self._read_only and writes:
+            raise CommandError(WRITES_REFUSED)
+        if ctx.out_of_memory and writes:
+            if "denyoom" in _find(argv).flags:
+                raise OutOfMemoryError
+            ctx.out_of_memory = False  # as in Redis: a script that has begun to write is not stopped halfway
+        if cost is not None:
+            return self._call_and_charge(function, argv, cost)
+        return function(ctx, argv) if ctx.runner is None else ctx.runner.run(ctx, (argv,))[0]
+
+    def _call_and_charge(self, function: Callable[[Context, Argv], Reply], argv: Argv, cost: Cost) -> Reply:
+        ctx = self._ctx
+        size_before = size_of(ctx.db, argv[1]) if len(argv) > 1 else 0
+        ctx.examined = 0
+        if cost is DEFAULT_COST:
+            with metered() as budgets:
+                reply = _reply_of(function, ctx, argv)
+            steps = JSON_WORK_STEPS * sum(work.spent for work in budgets)
+        else:
+            reply, steps = _reply_of(function, ctx, argv), 0
+        assert isinstance(self.engine, Engine)
+        self.engine.charge(steps + cost(ExecutedCommand(ctx.db, argv, reply, size_before, ctx.examined)))
+        return reply
+
+    def _next_time_us(self) -> int:
+        """Return a time later than any earlier script saw. A script outside the log must not advance the replicated
+        clock.
+        """
+        keyspace = self._ctx.keyspace
+        self._time_us = max(keyspace.now_ms * 1000, keyspace.library.time_us + 1)
+        if keyspace.local:
+            self._time_us = self._local_time_us = max(self._time_us, self._local_time_us + 1)
+        else:
+            keyspace.library.time_us = self._time_us
+        return self._time_us
+
+    def _acl_check(self, argv: Argv) -> int | None:
+        """Implement ``redis.acl_check_cmd``: return 1 or 0, or None for an unknown command."""
+        if not _known(argv[0]) or _is_too_new(self._ctx, argv[0]):
+            return None
+        caller = self._ctx.caller
+        try:
+            return int(caller is None or caller.is_allowed(_declaration_for(argv), argv))
+        except CommandError:
+            return 0
+
+
+def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:
+    try:
+        return function(ctx, argv) if ctx.runner is None else ctx.runner.run(ctx, (argv,))[0]
+    except CommandError as error:
+        return error.with_traceback(None)
+
+
+def get_runtime(library: Library, version: int) -> ScriptRuntime:
+    """Return the script runtime for log entries of cluster version ``version``, creating it on first use."""
+    legacy = version < V4
+    runtime: ScriptRuntime | None = library.runtimes.get(legacy)
+    if runtime is None:
+        runtime = library.runtimes[legacy] = ScriptRuntime(legacy=legacy)
+    return runtime
+
+
+def number_of_keys(argv: Argv) -> int:
+    """Parse and validate the ``numkeys`` argument."""
+    count = _SMALL_COUNTS.get(argv[2])
+    if count is None:
+        count = parse_int(argv[2])
+    if count > len(argv) - 3:
+        raise CommandError("Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("Number of keys can't be negative")
+    return count
+
+
+def keys_of_script(argv: Argv) -> list[bytes]:
+    """Return the keys of ``EVAL script numkeys key ...``, or none if ``numkeys`` is invalid (EVAL then rejects it)."""
+    try:
+        return argv[3 : 3 + number_of_keys(argv)]
+    except CommandError:
+        return []
+
+
+def _log_from_script(level: int, text: bytes) -> None:
+    _log.log(_LEVELS[level], "script log message", extra={"fields": {"text": text.decode("utf-8", "replace")}})
+
+
+# ------------------------------------------------------------------ commands available to scripts
+_REFUSED: Final = frozenset(
+    b"""
+    ACL ASKING AUTH BGREWRITEAOF BGSAVE BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN CLIENT CLUSTER COMMAND
+    CONFIG DEBUG DISCARD EXEC FAILOVER HELLO INFO LASTSAVE LATENCY LOLWUT MIGRATE MODULE MONITOR MULTI PSUBSCRIBE PSYNC
+    PUBSUB PUNSUBSCRIBE QUIT READONLY READWRITE REPLCONF REPLICAOF RESET RESTORE-ASKING ROLE SAVE SENTINEL SHUTDOWN SLAVEOF
+    SLOWLOG SSUBSCRIBE SUBSCRIBE SUNSUBSCRIBE SYNC UNSUBSCRIBE UNWATCH WAIT WAITAOF WATCH
+    """.split()
+)
+"""Node and connection commands, which scripts may not call. They are listed here rather than looked up because offline
+log replay does not register them and must still produce the same errors.
+"""
+_NODE_SUBCOMMANDS: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
+"""Node-level subcommands that scripts may not call, listed here for the same reason."""
+_UNKNOWN: Final = frozenset({b"CLEAR", b"DELETE", b"RAFT.AS"})
+"""Commands added after scripting that scripts do not need. Calling one must fail as it does on an older node."""
+
+
+def _is_too_new(ctx: Context, name: bytes) -> bool:
+    return name.upper().startswith(b"JSON.") and not documents_allowed(ctx)
+
+
+def _known(name: bytes) -> bool:
+    name = name.upper()
+    if name in _UNKNOWN:
+        return False
+    return name in _REFUSED or name in _SPECIAL or (name in TABLE and TABLE[name].scope == "data")
+
+
+def _find(argv: Argv) -> Command:
+    name = argv[0].upper()
+    if not _known(name):
+        raise CommandError("Unknown Redis command called from script")
+    command = None if name in _REFUSED else TABLE.get(name)
+    if command is not None and command.subcommands:
+        if len(argv) < 2:
+            raise CommandError("Wrong number of args calling Redis command from script")
+        command = command.subcommands.get(argv[1].upper())
+        if command is None and argv[1].upper() not in _NODE_SUBCOMMANDS.get(name, ()):
+            raise CommandError("Unknown Redis command called from script")
+    if command is None or command.scope != "data" or "noscript" in command.flags:
+        raise CommandError("This Redis command is not allowed from script")
+    return command
+
+
+def _declaration_for(argv: Argv) -> Command:
+    """Return the declaration of a called command, for ACL checks. Raises CommandError if a script cannot make
+    the call.
+    """
+    command = STUB_COMMANDS.get(argv[0].upper()) or _find(argv)
+    _check_arg_count(argv, abs(command.arity), command.arity if command.arity > 0 else len(argv))
+    return command
+
+
+def _check_arg_count(argv: Argv, least: int, most: int) -> None:
+    if not least <= len(argv) <= most:
+        raise CommandError("Wrong number of args calling Redis command from script")
+
+
+def _seed(ctx: Context, _argv: Argv) -> Reply:
+    return ctx.rng.getrandbits(31)
+
+
+def _select(ctx: Context, argv: Argv) -> Reply:
+    _check_arg_count(argv, 2, 2)
+    index = parse_int(argv[1])
+    ctx.keyspace[index]
+    if ctx.db.eventual and index != ctx.db_index:
+        raise CommandError(f"database {ctx.db_index} is eventual: a script cannot leave it")
+    ctx.db_index = index
+    return OK
+
+
+def _time(ctx: Context, argv: Argv) -> Reply:
+    _check_arg_count(argv, 1, 1)
+    seconds, milliseconds = divmod(ctx.now_ms, 1000)
+    return [b"%d" % seconds, b"%d" % (milliseconds * 1000)]
+
+
+def _ping(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) > 2 and ctx.version >= V4:
+        raise CommandError("wrong number of arguments for 'ping' command")
+    _check_arg_count(argv, 1, 2)
+    return argv[1] if len(argv) > 1 else "PONG"
+
+
+def _echo(_ctx: Context, argv: Argv) -> Reply:
+    _check_arg_count(argv, 2, 2)
+    return argv[1]
+
+
+def _publish(ctx: Context, argv: Argv) -> Reply:
+    """Publish to this node's subscribers. The reply is always 0, because subscriber counts differ between replicas."""
+    _check_arg_count(argv, 3, 3)
+    if ctx.publish is not None:
+        ctx.publish(argv[0].upper(), argv[1], argv[2])
+    return 0
+
+
+_SPECIAL: Final = {
+    b"PUBLISH": _publish,
+    b"SPUBLISH": _publish,
+    b"SELECT": _select,
+    b"TIME": _time,
+    b"PING": _ping,
+    b"ECHO": _echo,
+    SEED: _seed,
+}
+"""Handlers for the connection and node commands that scripts may call. ``_time`` serves only cluster versions
+below 4.
+"""
+STUB_COMMANDS: Final = {
+    name.encode(): Command(name, _SPECIAL[name.encode()], -1, frozenset(flags.split()), (0, 0, 0), group, "", "")
+    for names, flags, group in (
+        ("PUBLISH SPUBLISH", "pubsub fast", "pubsub"),
+        ("SELECT PING ECHO", "fast", "connection"),
+        ("TIME", "fast", "server"),
+    )
+    for name in names.split()
+}
+"""Stub declarations that give those commands ACL categories. The real ones are in the server, which offline log replay
+does not load.
+"""

@@ -1,0 +1,189 @@
+"""Argument parsing for stream commands: IDs, ID ranges and trimming options.
+
+Error messages and limits follow Redis 7.0: https://redis.io/docs/latest/develop/data-types/streams/
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, printable_arg, syntax_error
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError
+from raftkv.store.consumers import Group
+from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_before, id_of
+from raftkv.versions import V4
+
+_U64_MAX: Final = 2**64 - 1
+_ID_TEXT_BYTES_MAX: Final = 127
+_C_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,126}\Z")
+_DEFAULT_TRIM_LIMIT: Final = 10_000
+"""The default LIMIT of approximate (``~``) trimming, in entries."""
+
+
+def _invalid_id() -> CommandError:
+    return CommandError("Invalid stream ID specified as stream command argument")
+
+
+def _number(raw: bytes) -> int:
+    """Parse an unsigned 64-bit ID part like Redis, which falls back to C's strtoull.
+
+    That fallback accepts ``+7``, ``007`` and ``-07``, the last as 2**64 - 7.
+    """
+    if _C_NUMBER.match(raw) is None or (raw[:1] == b"-" and raw[1:2] in b"123456789" and int(raw) >= -(2**63)):
+        raise _invalid_id()
+    value = int(raw)
+    if abs(value) > _U64_MAX:
+        raise _invalid_id()
+    return value % (_U64_MAX + 1)
+
+
+def parse_id(raw: bytes, sequence: int = 0, *, strict: bool = True) -> Id:
+    """Parse ``ms-seq``, or ``ms`` with the default ``sequence``. Raises CommandError.
+
+    Unless ``strict`` is set, ``-`` and ``+`` mean the smallest and largest ID.
+    """
+    text = raw.partition(b"\0")[0]
+    if not strict and text in {b"-", b"+"}:
+        return ID_MIN if text == b"-" else ID_MAX
+    if len(raw) > _ID_TEXT_BYTES_MAX:
+        raise _invalid_id()
+    ms, dash, rest = text.partition(b"-")
+    return id_of(_number(ms), _number(rest) if dash else sequence)
+
+
+def parse_new_id(raw: bytes) -> tuple[Id, bool]:
+    """Parse the ID argument of XADD. Return the ID and whether its sequence number is explicit, unlike in ``5-*``."""
+    text = raw.partition(b"\0")[0]
+    if text.endswith(b"-*") and len(raw) <= _ID_TEXT_BYTES_MAX:
+        return id_of(_number(text[:-2]), 0), False
+    return parse_id(raw), True
+
+
+def parse_start(raw: bytes) -> Id:
+    """Parse the start of a range into an inclusive ID. A leading ``(`` makes the bound exclusive."""
+    if raw[:1] != b"(" or len(raw) == 1:
+        return parse_id(raw, strict=False)
+    found = id_after(parse_id(raw[1:]))
+    if found is None:
+        raise CommandError("invalid start ID for the interval")
+    return found
+
+
+def parse_end(raw: bytes) -> Id:
+    """Parse the end of a range into an inclusive ID. A leading ``(`` makes the bound exclusive."""
+    if raw[:1] != b"(" or len(raw) == 1:
+        return parse_id(raw, _U64_MAX, strict=False)
+    found = id_before(parse_id(raw[1:], _U64_MAX))
+    if found is None:
+        raise CommandError("invalid end ID for the interval")
+    return found
+
+
+# ------------------------------------------------------------------ trimming
+@dataclass(slots=True)
+class TrimOptions:
+    """The trimming options of XADD and XTRIM (MAXLEN, MINID, LIMIT), plus NOMKSTREAM of XADD."""
+
+    strategy: bytes = b""
+    """The trimming strategy: MAXLEN, MINID, or empty for none."""
+    max_length: int = 0
+    min_id: Id = ID_MIN
+    approximate: bool = False
+    limit: int | None = None
+    create: bool = True
+    """Whether XADD may create the stream. NOMKSTREAM clears this."""
+    end: int = 0
+    """The index of the first argument after the options."""
+
+    def __call__(self, stream: Stream) -> int:
+        """Trim the stream and return the number of entries removed."""
+        limit = self.limit if self.approximate else None
+        if self.strategy == b"MAXLEN":
+            return stream.trim_to_length(self.max_length, limit)
+        return stream.trim_below(self.min_id, limit) if self.strategy else 0
+
+
+def parse_trim(argv: Argv, *, adds: bool) -> TrimOptions:
+    """Parse the options that follow the key. For XADD (``adds``), stop at the ID. Raises CommandError."""
+    found, at, last = TrimOptions(), 2, len(argv) - 1
+    while at <= last:
+        word = argv[at].upper()
+        if word in {b"MAXLEN", b"MINID"} and at < last:
+            at = _parse_strategy(argv, at, word, found)
+        elif word == b"LIMIT" and at < last:
+            at += 1
+            found.limit = parse_int(argv[at])
+            if found.limit < 0:
+                raise CommandError("The LIMIT argument must be >= 0.")
+        elif adds and word == b"NOMKSTREAM":
+            found.create = False
+        elif adds:
+            break
+        else:
+            raise syntax_error()
+        at += 1
+    found.end = at
+    return found
+
+
+def _parse_strategy(argv: Argv, at: int, word: bytes, found: TrimOptions) -> int:
+    """Parse a MAXLEN or MINID option into ``found`` and return the index of its threshold argument."""
+    if found.strategy:
+        raise CommandError("syntax error, MAXLEN and MINID options at the same time are not compatible")
+    found.approximate = False
+    if argv[at + 1] in {b"~", b"="} and at + 2 < len(argv):
+        found.approximate = argv[at + 1] == b"~"
+        at += 1
+    if word == b"MAXLEN":
+        found.max_length = parse_int(argv[at + 1])
+        if found.max_length < 0:
+            raise CommandError("The MAXLEN argument must be >= 0.")
+    else:
+        found.min_id = parse_id(argv[at + 1])
+    found.strategy = word
+    return at + 1
+
+
+def check_trim(trim: TrimOptions, *, adds: bool) -> None:
+    """Run the checks that Redis makes only after parsing all options, and set the default LIMIT."""
+    if trim.limit and not trim.strategy:
+        raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
+    if not adds and not trim.strategy:
+        raise CommandError("syntax error, XTRIM must be called with a trimming strategy")
+    if trim.limit is not None and not trim.approximate:
+        raise CommandError("syntax error, LIMIT cannot be used without the special ~ option")
+    if trim.limit is None:
+        trim.limit = _DEFAULT_TRIM_LIMIT
+
+
+# ------------------------------------------------------------------ groups
+def counter_reply(ctx: Context, count: int) -> int:
+    """Clamp a stream counter for a reply. Counters can grow past the signed 64 bits that clients can parse."""
+    return max(INT64_MIN, min(count, INT64_MAX)) if ctx.version >= V4 else count
+
+
+def printable_name(word: bytes) -> str:
+    """Format a name for an error message as C would, up to the first NUL."""
+    return word.partition(b"\0")[0].decode("utf-8", "replace")
+
+
+def subcommand_error(argv: Argv) -> CommandError:
+    """Return the error for invalid arguments to a subcommand such as ``XINFO STREAM``."""
+    name = argv[0].decode(errors="replace").upper()
+    return CommandError(
+        f"unknown subcommand or wrong number of arguments for '{printable_arg(argv[1])}'. Try {name} HELP."
+    )
+
+
+def group_at(ctx: Context, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
+    """Return the stream at ``key`` and its consumer group ``name``. Raises CommandError if either is missing."""
+    stream: Stream | None = ctx.db.typed(key, Stream)
+    group = None if stream is None else stream.groups.get(name)
+    if stream is None or group is None:
+        raise CommandError(
+            f"No such key '{printable_name(key)}' or consumer group '{printable_name(name)}'{where}", code="NOGROUP"
+        )
+    return stream, group

@@ -1,0 +1,191 @@
+"""Stream commands that add, read and remove entries.
+
+Auto-generated IDs come from the log entry's timestamp, so they are the same on every replica. IDs never decrease.
+
+Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/commands/?group=stream
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.streams.args import check_trim, parse_end, parse_id, parse_new_id, parse_start, parse_trim
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
+from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
+from raftkv.versions import V4
+
+_ENTRY_BYTES_MAX: Final = 1 << 30
+
+
+def entries_reply(entries: list[Entry]) -> list[Reply]:
+    """Convert stream entries to their reply form, ``[id, [field, value, ...]]``."""
+    return [[id_text(entry_id), fields] for entry_id, fields in entries]
+
+
+def create_stream(ctx: Context, key: bytes) -> Stream:
+    """Create an empty stream at ``key`` and return it."""
+    stream = Stream()
+    ctx.keyspace.has_streams = True
+    ctx.db.set(key, stream)
+    return stream
+
+
+# ------------------------------------------------------------------ add
+@command(
+    "XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    syntax="key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
+    complexity="O(1), and O(N) for N entries that are trimmed",
+    summary="Append an entry to a stream. Returns its ID, which * generates from the log timestamp.",
+)  # fmt: skip
+def xadd(ctx: Context, argv: Argv) -> Reply:
+    trim = parse_trim(argv, adds=True)
+    given = None
+    if trim.end < len(argv) and argv[trim.end] != b"*":
+        given = parse_new_id(argv[trim.end])
+    check_trim(trim, adds=True)
+    fields = argv[trim.end + 1 :]
+    if not fields or len(fields) % 2:
+        raise CommandError("wrong number of arguments for 'xadd' command")
+    if given == (ID_MIN, True):
+        raise CommandError("The ID specified in XADD must be greater than 0-0")
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    if stream is None and not trim.create:
+        return None
+    entry_id = _new_id(ctx, ID_MIN if stream is None else stream.last_id, given)
+    if sum(map(len, fields)) > _ENTRY_BYTES_MAX:
+        raise CommandError("Elements are too large to be stored")
+    if stream is None:
+        stream = create_stream(ctx, argv[1])
+    stream.append(entry_id, fields, legacy=ctx.version < V4)
+    trim(stream)
+    ctx.db.touch(argv[1])
+    return id_text(entry_id)
+
+
+def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
+    """Return the ID for the next entry. Raises CommandError if it would not exceed ``last_id``."""
+    if last_id == ID_MAX:
+        raise CommandError("The stream has exhausted the last possible ID, unable to add more items")
+    if given is None:
+        return max(id_of(ctx.now_ms, 0), id_after(last_id) or ID_MAX)
+    entry_id, complete = given
+    if not complete and entry_id[:8] == last_id[:8]:
+        entry_id = id_after(last_id) or ID_MAX
+        if entry_id[:8] != last_id[:8]:
+            entry_id = ID_MIN
+    if entry_id <= last_id:
+        raise CommandError("The ID specified in XADD is equal or smaller than the target stream top item")
+    return entry_id
+
+
+# ------------------------------------------------------------------ read
+@command(
+    "XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key",
+    summary="Get the number of entries in a stream.",
+)  # fmt: skip
+def xlen(ctx: Context, argv: Argv) -> Reply:
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    return 0 if stream is None else len(stream)
+
+
+def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
+    first, last = (argv[3], argv[2]) if reverse else (argv[2], argv[3])
+    low, high = parse_start(first), parse_end(last)
+    count = None
+    options = argv[4:]
+    while options:
+        if len(options) < 2 or options[0].upper() != b"COUNT":
+            raise syntax_error()
+        count = max(parse_int(options[1]), 0)
+        options = options[2:]
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    if stream is None:
+        return []
+    return NIL_ARRAY if count == 0 else entries_reply(stream.between(low, high, count, reverse=reverse))
+
+
+@command(
+    "XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    syntax="key start end [COUNT count]", complexity="O(log N + M) for M of N entries",
+    summary="Get the entries in a range of IDs. ( makes a bound exclusive; - and + are the smallest and largest IDs.",
+)  # fmt: skip
+def xrange(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, reverse=False)
+
+
+@command(
+    "XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    syntax="key end start [COUNT count]", complexity="O(log N + M) for M of N entries",
+    summary="Like XRANGE, but return the newest entry first.",
+)  # fmt: skip
+def xrevrange(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, reverse=True)
+
+
+# ------------------------------------------------------------------ remove
+@command(
+    "XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key id [id ...]",
+    complexity="O(log N) for each id, of N entries", summary="Delete stream entries by ID. Returns the number deleted.",
+)  # fmt: skip
+def xdel(ctx: Context, argv: Argv) -> Reply:
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    if stream is None:
+        return 0
+    removed = sum([stream.delete(entry_id) for entry_id in [parse_id(raw) for raw in argv[2:]]])
+    if removed:
+        ctx.db.touch(argv[1])
+    return removed
+
+
+@command(
+    "XTRIM", arity=-4, flags="write", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]", complexity="O(N) for N entries that are removed",
+    summary="Remove the oldest entries, down to a length (MAXLEN) or below an ID (MINID). ~ may keep a few more.",
+)  # fmt: skip
+def xtrim(ctx: Context, argv: Argv) -> Reply:
+    trim = parse_trim(argv, adds=False)
+    check_trim(trim, adds=False)
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    removed = 0 if stream is None else trim(stream)
+    if removed:
+        ctx.db.touch(argv[1])
+    return removed
+
+
+@command(
+    "XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
+    summary="Set the last ID of a stream, which new IDs must exceed. Intended for tools that copy streams.",
+)  # fmt: skip
+def xsetid(ctx: Context, argv: Argv) -> Reply:
+    last_id, added, deleted_id = parse_id(argv[2]), None, ID_MIN
+    options = argv[3:]
+    while options:
+        word, value = options[0].upper(), options[1:2]
+        if word == b"ENTRIESADDED" and value:
+            added = parse_int(value[0])
+            if added < 0:
+                raise CommandError("entries_added must be positive")
+        elif word == b"MAXDELETEDID" and value:
+            deleted_id = parse_id(value[0])
+            if last_id < deleted_id:
+                raise CommandError("The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+        else:
+            raise syntax_error()
+        options = options[2:]
+    stream: Stream | None = ctx.db.typed(argv[1], Stream)
+    if stream is None:
+        raise CommandError("no such key")
+    if len(stream):
+        if last_id < stream.last_entry_id:
+            raise CommandError("The ID specified in XSETID is smaller than the target stream top item")
+        if added is not None and added < len(stream):
+            raise CommandError("The entries_added specified in XSETID is smaller than the target stream length")
+    stream.set_counts(last_id, stream.added if added is None else added)
+    if deleted_id != ID_MIN:
+        stream.deleted_id = deleted_id
+    ctx.db.touch(argv[1])
+    return OK

@@ -1,0 +1,174 @@
+"""XINFO: introspection of streams, consumer groups and consumers.
+
+Source: https://redis.io/docs/latest/commands/xinfo-stream/, version 7.0.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
+from raftkv.commands.streams.entries import entries_reply
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+from raftkv.store.consumers import UNKNOWN, Group
+from raftkv.store.stream import ID_MAX, ID_MIN, Stream, id_text
+
+_FULL_COUNT: Final = 10
+"""The default number of items in each list of XINFO STREAM FULL."""
+
+
+def _stream(ctx: Context, argv: Argv) -> Stream:
+    found: Stream | None = ctx.db.typed(argv[2], Stream)
+    if found is None:
+        raise CommandError("no such key")
+    return found
+
+
+def _lag(ctx: Context, stream: Stream, group: Group) -> int | None:
+    """Return the number of entries that the group has not read yet, or None if deletions make that unknown."""
+    if not stream.added:
+        return 0
+    read = group.read
+    if read == UNKNOWN or stream.has_deleted_from(group.last_id):
+        read = stream.position_of(group.last_id)
+    return None if read == UNKNOWN else counter_reply(ctx, stream.added - read)
+
+
+def _entries_read(ctx: Context, group: Group) -> int | None:
+    return None if group.read == UNKNOWN else counter_reply(ctx, group.read)
+
+
+@command(
+    "XINFO STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
+    syntax="key [FULL [COUNT count]]", complexity="O(N) for N / 100 entries",
+    summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
+)  # fmt: skip
+def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
+    stream, options, count = _stream(ctx, argv), argv[3:], _FULL_COUNT
+    if options:
+        if options[0].upper() != b"FULL" or len(options) not in {1, 3}:
+            raise subcommand_error(argv)
+        if len(options) == 3:
+            if options[1].upper() != b"COUNT":
+                raise subcommand_error(argv)
+            count = parse_int(options[2])
+            count = _FULL_COUNT if count < 0 else count
+    info: dict[bytes, Reply] = {
+        b"length": len(stream),
+        b"radix-tree-keys": len(stream.blocks),
+        b"radix-tree-nodes": _tree_nodes([block.first for block in stream.blocks], 0),
+        b"last-generated-id": id_text(stream.last_id),
+        b"max-deleted-entry-id": id_text(stream.deleted_id),
+        b"entries-added": counter_reply(ctx, stream.added),
+        b"recorded-first-entry-id": id_text(stream.first_entry_id),
+    }
+    if options:
+        limit = count or None
+        groups: list[Reply] = [_full_group(ctx, stream, name, limit) for name in sorted(stream.groups)]
+        return info | {b"entries": entries_reply(stream.between(ID_MIN, ID_MAX, limit)), b"groups": groups}
+    edges = [entries_reply(stream.between(ID_MIN, ID_MAX, 1, reverse=reverse)) for reverse in (False, True)]
+    first, last = (found[0] if found else None for found in edges)
+    return info | {b"groups": len(stream.groups), b"first-entry": first, b"last-entry": last}
+
+
+def _tree_nodes(ids: list[bytes], at: int) -> int:
+    """Count the nodes that Redis' radix tree would have for these sorted keys, which share their first ``at`` bytes."""
+    if len(ids) < 2:
+        return 1 if not ids or at == len(ids[0]) else 2
+    shared = next(i for i in range(at, len(ids[0])) if ids[0][i] != ids[-1][i])
+    nodes, start = 1 + (shared > at), 0
+    for stop in range(1, len(ids) + 1):
+        if stop == len(ids) or ids[stop][shared] != ids[start][shared]:
+            nodes += _tree_nodes(ids[start:stop], shared + 1)
+            start = stop
+    return nodes
+
+
+def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) -> Reply:
+    group = stream.groups[name]
+    return {
+        b"name": name,
+        b"last-delivered-id": id_text(group.last_id),
+        b"entries-read": _entries_read(ctx, group),
+        b"lag": _lag(ctx, stream, group),
+        b"pel-count": len(group),
+        b"pending": [
+            [id_text(entry.entry_id), entry.consumer.name, entry.delivered_ms, counter_reply(ctx, entry.delivery_count)]
+            for entry in islice(group.pending(), limit)
+        ],
+        b"consumers": [
+            {
+                b"name": consumer.name,
+                b"seen-time": consumer.seen_ms,
+                b"pel-count": len(consumer.pending),
+                b"pending": [
+                    [id_text(entry.entry_id), entry.delivered_ms, counter_reply(ctx, entry.delivery_count)]
+                    for entry in islice(group.pending(consumer=consumer), limit)
+                ],
+            }
+            for consumer in group.sorted_consumers()
+        ],
+    }
+
+
+@command(
+    "XINFO GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key",
+    complexity="O(N) for N groups", summary="List the consumer groups of a stream, with their lag.",
+)  # fmt: skip
+def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
+    stream = _stream(ctx, argv)
+    return [
+        {
+            b"name": name,
+            b"consumers": len(group.consumers),
+            b"pending": len(group),
+            b"last-delivered-id": id_text(group.last_id),
+            b"entries-read": _entries_read(ctx, group),
+            b"lag": _lag(ctx, stream, group),
+        }
+        for name, group in sorted(stream.groups.items())
+    ]
+
+
+@command(
+    "XINFO CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
+    complexity="O(N) for N consumers", summary="List the consumers of a group, with their idle times.",
+)  # fmt: skip
+def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
+    group = _stream(ctx, argv).groups.get(argv[3])
+    if group is None:
+        raise CommandError(
+            f"No such consumer group '{printable_name(argv[3])}' for key name '{printable_name(argv[2])}'",
+            code="NOGROUP",
+        )
+    return [
+        {b"name": consumer.name, b"pending": len(consumer.pending), b"idle": max(ctx.now_ms - consumer.seen_ms, 0)}
+        for consumer in group.sorted_consumers()
+    ]
+
+
+@command(
+    "XINFO HELP",
+    arity=2,
+    flags="",
+    group="stream",
+    since="5.0.0",
+    version=2,
+    summary="List the XINFO subcommands.",
+)
+def xinfo_help(_ctx: Context, _argv: Argv) -> Reply:
+    return [
+        "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        "CONSUMERS <key> <groupname>",
+        "    The consumers of a group.",
+        "GROUPS <key>",
+        "    The groups of a stream.",
+        "STREAM <key> [FULL [COUNT <count>]]",
+        "    The stream itself; FULL: all of it.",
+        "HELP",
+        "    Prints this help.",
+    ]

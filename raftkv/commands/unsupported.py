@@ -1,0 +1,29 @@
+"""Unsupported Redis commands (replication, cluster management, modules) and their raftkv alternatives."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_MEMBERS: Final = "members come and go with RAFT.ADD and RAFT.REMOVE, or raftkv cluster add and remove"
+_SLOTS: Final = "every node has all slots, and nothing has to be assigned"
+_LEADER: Final = "RAFT.TRANSFER makes another member the leader"
+_MODULES: Final = "a node cannot load modules"
+_EPOCHS: Final = "the Raft log says who the members are, and RAFT.STATUS shows it"
+
+_BY_REASON: Final = {
+    "a new node copies its cluster when it is added (RAFT.ADD); to copy a Redis, use raftkv import": "REPLICAOF SLAVEOF",
+    _LEADER: "FAILOVER CLUSTER|FAILOVER",
+    "end the process of the node with SIGTERM, and it hands leadership over first": "SHUTDOWN",
+    "RESTORE does it": "RESTORE-ASKING",
+    _MEMBERS: "CLUSTER|MEET CLUSTER|FORGET CLUSTER|REPLICATE CLUSTER|RESET",
+    _SLOTS: "CLUSTER|ADDSLOTS CLUSTER|ADDSLOTSRANGE CLUSTER|DELSLOTS CLUSTER|DELSLOTSRANGE CLUSTER|FLUSHSLOTS CLUSTER|SETSLOT",
+    _EPOCHS: "CLUSTER|BUMPEPOCH CLUSTER|SET-CONFIG-EPOCH CLUSTER|SAVECONFIG CLUSTER|COUNT-FAILURE-REPORTS",
+    _MODULES: "MODULE|LOAD MODULE|LOADEX MODULE|UNLOAD",
+}
+UNSUPPORTED: Final = {name.replace("|", " "): reason for reason, names in _BY_REASON.items() for name in names.split()}
+"""Maps an upper-case command name to the advice shown in its error message and in the command reference."""
+
+
+def alternative_to(*name_parts: bytes) -> str | None:
+    """Return the advice for an unsupported command or subcommand, or None if there is none."""
+    return UNSUPPORTED.get(b" ".join(name_parts).decode("utf-8", "replace").upper())

@@ -1,0 +1,269 @@
+"""Union, intersection and difference of sorted sets. Members of plain sets count as having score 1.
+
+All variants share one parser and one sequence: read the inputs, parse the options, then fold. Unions and intersections
+fold their inputs from smallest to largest, as Redis does, because floating-point sums depend on the order.
+
+Source: https://redis.io/docs/latest/commands/zunion/, version 7.0.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final, TypeAlias
+
+from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
+from raftkv.commands.key_finders import counted_keys
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.zsets.members import members_reply
+from raftkv.errors import CommandError, WrongTypeError
+from raftkv.protocol.replies import Reply
+from raftkv.store.sets import IndexedSet
+from raftkv.store.zset import ZSet
+from raftkv.util.chunking import sorted_in_chunks
+
+Aggregate: TypeAlias = Callable[[float, float], float]
+Folded: TypeAlias = "dict[bytes, float]"
+"""Scores by member. The dict's order must never be observable."""
+
+SET_SCORE: Final = 1.0
+"""The score of a member of a plain set."""
+
+
+class Form(Enum):
+    """The command variant: return the result, store it, or count it."""
+
+    REPLY = "reply"
+    STORE = "store"
+    COUNT = "count"
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A parsed command. ``inputs`` and ``weights`` are parallel lists."""
+
+    inputs: list[Mapping[bytes, float]]
+    weights: list[float]
+    aggregate: Aggregate
+    with_scores: bool
+    limit: int
+    """The count at which ZINTERCARD stops, or 0 for no limit."""
+
+
+# -------------------------------------------------------------------- aggregates
+def _sum(one: float, two: float) -> float:
+    """Add two scores. Opposite infinities sum to 0, as in Redis."""
+    total = one + two
+    return 0.0 if math.isnan(total) else total
+
+
+def _least(one: float, two: float) -> float:
+    return two if two < one else one  # noqa: FURB136 -- makes explicit which operand wins with NaN
+
+
+def _greatest(one: float, two: float) -> float:
+    return two if two > one else one  # noqa: FURB136 -- makes explicit which operand wins with NaN
+
+
+_AGGREGATES: Final[dict[bytes, Aggregate]] = {b"SUM": _sum, b"MIN": _least, b"MAX": _greatest}
+
+
+def _weighted_score(score: float, weight: float) -> float:
+    """Multiply a score by a weight. Infinity times 0 is 0, as in Redis."""
+    product = score * weight
+    return 0.0 if math.isnan(product) else product
+
+
+# -------------------------------------------------------------------- parsing
+def _scores_at(ctx: Context, key: bytes) -> Mapping[bytes, float]:
+    """Return the scores by member of a sorted set or set, empty for a missing key. Raises WrongTypeError."""
+    found = ctx.db.get(key)
+    if found is None:
+        return {}
+    if isinstance(found, ZSet):
+        return found.scores
+    if isinstance(found, IndexedSet):
+        return dict.fromkeys(found, SET_SCORE)
+    raise WrongTypeError
+
+
+def _parse(ctx: Context, argv: Argv, at: int, form: Form, *, weighted: bool) -> Request:
+    """Parse ``numkeys key [key ...] [options]`` at ``argv[at]``. Raises CommandError, checking in the same order as
+    Redis.
+    """
+    numkeys = parse_int(argv[at])
+    if numkeys < 1:
+        raise CommandError(f"at least 1 input key is needed for '{argv[0].decode().lower()}' command")
+    args = argv[at + 1 :]
+    if numkeys > len(args):
+        raise syntax_error()
+    inputs = [_scores_at(ctx, key) for key in args[:numkeys]]
+    return _parse_options(inputs, args[numkeys:], form, weighted=weighted)
+
+
+def _parse_options(inputs: list[Mapping[bytes, float]], args: list[bytes], form: Form, *, weighted: bool) -> Request:
+    weights, with_scores, limit = [1.0] * len(inputs), False, 0
+    aggregate: Aggregate = _sum
+    at = 0
+    while at < len(args):
+        word, left = args[at].upper(), len(args) - at - 1
+        if word == b"WEIGHTS" and weighted and left >= len(inputs):
+            weights = [parse_float(raw, "weight value is not a float") for raw in args[at + 1 : at + 1 + len(inputs)]]
+            at += len(inputs)
+        elif word == b"AGGREGATE" and weighted and left and args[at + 1].upper() in _AGGREGATES:
+            aggregate = _AGGREGATES[args[at + 1].upper()]
+            at += 1
+        elif word == b"WITHSCORES" and form is Form.REPLY:
+            with_scores = True
+        elif word == b"LIMIT" and form is Form.COUNT and left:
+            limit = parse_int(args[at + 1], "LIMIT can't be negative", low=0)
+            at += 1
+        else:
+            raise syntax_error()
+        at += 1
+    return Request(inputs, weights, aggregate, with_scores, limit)
+
+
+# -------------------------------------------------------------------- folding
+def _by_size(request: Request) -> list[tuple[Mapping[bytes, float], float]]:
+    """Return (input, weight) pairs, smallest input first. Inputs of equal size keep their argument order."""
+    return sorted(zip(request.inputs, request.weights, strict=True), key=lambda pair: len(pair[0]))
+
+
+def _union(request: Request) -> Folded:
+    folded: Folded = {}
+    for scores, weight in _by_size(request):
+        for member, score in scores.items():
+            value = _weighted_score(score, weight)
+            before = folded.get(member)
+            folded[member] = value if before is None else request.aggregate(before, value)
+    return folded
+
+
+def _intersection(request: Request) -> Folded:
+    (smallest, weight), *others = _by_size(request)
+    folded = {member: _weighted_score(score, weight) for member, score in smallest.items()}
+    for scores, weight in others:
+        # As in Redis, a NaN product is not replaced by 0 here; only a NaN sum is.
+        folded = {
+            member: request.aggregate(value, scores[member] * weight)
+            for member, value in folded.items()
+            if member in scores
+        }
+    return folded
+
+
+def _difference(request: Request) -> Folded:
+    first, *others = request.inputs
+    rest = dict(first)
+    for scores in others:
+        if len(scores) < len(rest):
+            for member in scores:
+                rest.pop(member, None)
+        else:
+            rest = {member: score for member, score in rest.items() if member not in scores}
+    return rest
+
+
+Fold: TypeAlias = Callable[[Request], Folded]
+
+
+def _reply(ctx: Context, argv: Argv, fold: Fold) -> Reply:
+    request = _parse(ctx, argv, 1, Form.REPLY, weighted=fold is not _difference)
+    entries = sorted_in_chunks((score, member) for member, score in fold(request).items())
+    return members_reply([(member, score) for score, member in entries], with_scores=request.with_scores)
+
+
+def _store(ctx: Context, argv: Argv, fold: Fold) -> Reply:
+    result = ZSet(fold(_parse(ctx, argv, 2, Form.STORE, weighted=fold is not _difference)))
+    ctx.db.store(argv[1], result)
+    return len(result)
+
+
+def stored_keys(argv: Argv) -> list[bytes]:
+    """Return the keys of ``COMMAND destination numkeys key [key ...] ...``."""
+    return [argv[1], *counted_keys(argv[1:])]
+
+
+# -------------------------------------------------------------------- commands
+@command(
+    "ZUNION", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    summary="Get the union of sorted sets, aggregating the scores.",
+    syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
+    complexity="O(N + M log M) for N members in all inputs together and M in the result",
+)  # fmt: skip
+def zunion(ctx: Context, argv: Argv) -> Reply:
+    return _reply(ctx, argv, _union)
+
+
+@command(
+    "ZINTER", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    summary="Get the intersection of sorted sets, aggregating the scores.",
+    syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
+    complexity="O(N K + M log M) for K inputs, the smallest of N members, and M members in the result",
+)  # fmt: skip
+def zinter(ctx: Context, argv: Argv) -> Reply:
+    return _reply(ctx, argv, _intersection)
+
+
+@command(
+    "ZDIFF", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    summary="Get the members of the first sorted set that are in none of the other sets.",
+    syntax="numkeys key [key ...] [WITHSCORES]",
+    complexity="O(N + M log M) for N members in all inputs together and M in the result",
+)  # fmt: skip
+def zdiff(ctx: Context, argv: Argv) -> Reply:
+    return _reply(ctx, argv, _difference)
+
+
+@command(
+    "ZUNIONSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    key_finder=stored_keys,
+    summary="Store the union of sorted sets, overwriting the destination. Returns its size.",
+    syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
+    complexity="O(N) for N members in all inputs together",
+)  # fmt: skip
+def zunionstore(ctx: Context, argv: Argv) -> Reply:
+    return _store(ctx, argv, _union)
+
+
+@command(
+    "ZINTERSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    key_finder=stored_keys,
+    summary="Store the intersection of sorted sets, overwriting the destination. Returns its size.",
+    syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
+    complexity="O(N K) for K inputs, the smallest of N members",
+)  # fmt: skip
+def zinterstore(ctx: Context, argv: Argv) -> Reply:
+    return _store(ctx, argv, _intersection)
+
+
+@command(
+    "ZDIFFSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    key_finder=stored_keys,
+    summary="Store the difference of sorted sets, overwriting the destination. Returns its size.",
+    syntax="destination numkeys key [key ...]",
+    complexity="O(N) for N members in all inputs together",
+)  # fmt: skip
+def zdiffstore(ctx: Context, argv: Argv) -> Reply:
+    return _store(ctx, argv, _difference)
+
+
+@command(
+    "ZINTERCARD", arity=-3, flags="readonly movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
+    summary="Count the members in the intersection of sorted sets, up to an optional limit.",
+    syntax="numkeys key [key ...] [LIMIT limit]",
+    complexity="O(N K) for K inputs, the smallest of N members",
+)  # fmt: skip
+def zintercard(ctx: Context, argv: Argv) -> Reply:
+    request = _parse(ctx, argv, 1, Form.COUNT, weighted=False)
+    smallest, *others = sorted(request.inputs, key=len)
+    limit = request.limit or INT64_MAX
+    count = 0
+    for member in smallest:
+        if count == limit:
+            break
+        count += all(member in scores for scores in others)
+    return count

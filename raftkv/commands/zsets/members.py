@@ -1,0 +1,376 @@
+"""Sorted set commands on individual members: add, remove, score, rank, count, pop, sample and scan.
+
+Range commands are in :mod:`raftkv.commands.zsets.ranges`, and set operations in :mod:`raftkv.commands.zsets.algebra`.
+
+Source: https://redis.io/docs/latest/commands/?group=sorted-set, version 7.0.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.commands.args import format_float, parse_float, parse_int, syntax_error
+from raftkv.commands.hash_scan import SMALL_MAX, scan_page
+from raftkv.commands.key_finders import counted_keys
+from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.scan_args import parse_cursor, parse_scan_options
+from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
+from raftkv.store.zset import ZSet
+
+INTEGRAL_SCORE_MAX: Final = 2.0**62
+"""The largest integral score that Redis' compact encoding stores as an integer, which affects how ZSCAN prints it."""
+
+
+def zset_at(ctx: Context, key: bytes) -> ZSet | None:
+    """Return the sorted set at ``key``, or None if the key is missing. Raises WrongTypeError."""
+    found: ZSet | None = ctx.db.typed(key, ZSet)
+    return found
+
+
+# -------------------------------------------------------------------- add
+_ADD_FLAGS: Final = frozenset({b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"})
+
+
+@dataclass(frozen=True, slots=True)
+class _AddOptions:
+    """The flags of ZADD."""
+
+    nx: bool = False
+    """Only add."""
+    xx: bool = False
+    """Only update."""
+    gt: bool = False
+    """Update only to a greater score."""
+    lt: bool = False
+    """Update only to a lesser score."""
+    ch: bool = False
+    """Count updated members as well as added members."""
+    incr: bool = False
+    """Scores are increments."""
+
+    def check(self, pairs: int) -> None:
+        """Raise CommandError if the flags conflict with each other or with the number of score-member pairs."""
+        if self.nx and self.xx:
+            raise CommandError("XX and NX options at the same time are not compatible")
+        if (self.gt + self.lt + self.nx) > 1:
+            raise CommandError("GT, LT, and/or NX options at the same time are not compatible")
+        if self.incr and pairs > 1:
+            raise CommandError("INCR option supports a single increment-element pair")
+
+    def score(self, before: float | None, given: float) -> float | None:
+        """Return the score to store, or None to leave the member alone. ``before`` is its current score, None if
+        absent.
+
+        Raises CommandError if adding opposite infinities gives NaN.
+        """
+        if before is None:
+            return None if self.xx else given
+        if self.nx:
+            return None
+        wanted = before + given if self.incr else given
+        if math.isnan(wanted):
+            raise CommandError("resulting score is not a number (NaN)")
+        if (self.gt and wanted <= before) or (self.lt and wanted >= before):
+            return None
+        return wanted
+
+
+_PLAIN: Final = _AddOptions()
+_INCREMENT: Final = _AddOptions(incr=True)
+
+
+def _parse_add(argv: Argv, *, incr: bool) -> tuple[_AddOptions, list[tuple[bytes, float]]]:
+    at, flags = 2, set()
+    while at < len(argv) and (word := argv[at].upper()) in _ADD_FLAGS:
+        flags.add(word)
+        at += 1
+    count = len(argv) - at
+    if count == 0 or count % 2:
+        raise syntax_error()
+    if not flags:
+        options = _INCREMENT if incr else _PLAIN
+    else:
+        options = _AddOptions(
+            nx=b"NX" in flags, xx=b"XX" in flags, gt=b"GT" in flags, lt=b"LT" in flags, ch=b"CH" in flags,
+            incr=incr or b"INCR" in flags,
+        )  # fmt: skip
+    options.check(count // 2)
+    scores = [parse_float(raw) for raw in argv[at::2]]
+    return options, list(zip(argv[at + 1 :: 2], scores, strict=True))
+
+
+def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
+    options, pairs = _parse_add(argv, incr=incr)
+    key = argv[1]
+    zset = zset_at(ctx, key)
+    target = ZSet() if zset is None else zset
+    added = updated = 0
+    score: float | None = None
+    for member, given in pairs:
+        before = target.score(member)
+        # Only INCR can raise here, and it takes a single pair, so nothing has been changed yet.
+        score = options.score(before, given)
+        if score is None:
+            continue
+        if score == before:
+            if ctx.db.eventual:  # an unchanged score is still a CRDT write, which wins over a concurrent removal
+                target.add(member, score)
+            continue
+        target.add(member, score)
+        added += before is None
+        updated += before is not None
+    if added or updated:
+        if zset is None:
+            ctx.db.set(key, target)
+        else:
+            ctx.db.touch(key)
+    if options.incr:
+        return score
+    return added + updated if options.ch else added
+
+
+@command(
+    "ZADD", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Add members to a sorted set or update their scores. Returns the number added.",
+    syntax="key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]",
+    complexity="O(log N) for each member added to a set of N",
+)  # fmt: skip
+def zadd(ctx: Context, argv: Argv) -> Reply:
+    return _add(ctx, argv, incr=False)
+
+
+@command(
+    "ZINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Increment the score of a member. A missing member counts as 0.",
+    syntax="key increment member", complexity="O(log N) for N members",
+)  # fmt: skip
+def zincrby(ctx: Context, argv: Argv) -> Reply:
+    return _add(ctx, argv, incr=True)
+
+
+@command(
+    "ZREM", arity=-3, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Remove members from a sorted set. Returns the number removed.",
+    syntax="key member [member ...]",
+    complexity="O(M log N) for M arguments and N members",
+)  # fmt: skip
+def zrem(ctx: Context, argv: Argv) -> Reply:
+    key = argv[1]
+    zset = zset_at(ctx, key)
+    if zset is None:
+        return 0
+    removed = sum(map(zset.remove, argv[2:]))
+    if removed:
+        ctx.db.touch_or_drop(key, zset)
+    return removed
+
+
+# -------------------------------------------------------------------- look up
+@command(
+    "ZSCORE", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Get the score of a member, or nil if it does not exist.",
+    syntax="key member",
+)  # fmt: skip
+def zscore(ctx: Context, argv: Argv) -> Reply:
+    zset = zset_at(ctx, argv[1])
+    return None if zset is None else zset.score(argv[2])
+
+
+@command(
+    "ZMSCORE", arity=-3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    summary="Get the scores of several members, with nil for each missing member.",
+    syntax="key member [member ...]", complexity="O(N) for N members requested",
+)  # fmt: skip
+def zmscore(ctx: Context, argv: Argv) -> Reply:
+    zset = zset_at(ctx, argv[1])
+    return [None if zset is None else zset.score(member) for member in argv[2:]]
+
+
+@command(
+    "ZCARD", arity=2, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Get the number of members in a sorted set.",
+    syntax="key",
+)  # fmt: skip
+def zcard(ctx: Context, argv: Argv) -> Reply:
+    zset = zset_at(ctx, argv[1])
+    return 0 if zset is None else len(zset)
+
+
+@command(
+    "ZRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    summary="Get the rank of a member, lowest score first, or nil if it does not exist.",
+    syntax="key member", complexity="O(log N) for N members",
+)  # fmt: skip
+def zrank(ctx: Context, argv: Argv) -> Reply:
+    zset = zset_at(ctx, argv[1])
+    return None if zset is None else zset.rank(argv[2])
+
+
+@command(
+    "ZREVRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    summary="Get the rank of a member, highest score first, or nil if it does not exist.",
+    syntax="key member", complexity="O(log N) for N members",
+)  # fmt: skip
+def zrevrank(ctx: Context, argv: Argv) -> Reply:
+    zset = zset_at(ctx, argv[1])
+    rank = None if zset is None else zset.rank(argv[2])
+    return None if zset is None or rank is None else len(zset) - 1 - rank
+
+
+@command(
+    "ZCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    summary="Count the members within a score range.",
+    syntax="key min max", complexity="O(log N) for N members",
+)  # fmt: skip
+def zcount(ctx: Context, argv: Argv) -> Reply:
+    wanted = parse_score_range(argv[2], argv[3])
+    zset = zset_at(ctx, argv[1])
+    start, stop = (0, 0) if zset is None else zset.span_of_scores(wanted)
+    return stop - start
+
+
+@command(
+    "ZLEXCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    summary="Count the members within a lexicographic range. All scores must be equal.",
+    syntax="key min max", complexity="O(log N) for N members",
+)  # fmt: skip
+def zlexcount(ctx: Context, argv: Argv) -> Reply:
+    wanted = parse_lex_range(argv[2], argv[3])
+    zset = zset_at(ctx, argv[1])
+    start, stop = (0, 0) if zset is None else zset.span_of_members(wanted)
+    return stop - start
+
+
+# -------------------------------------------------------------------- pop
+def pop_from(ctx: Context, key: bytes, zset: ZSet, count: int, *, lowest: bool) -> list[tuple[bytes, float]]:
+    """Pop up to ``count`` of the lowest or highest members and return them with their scores, in pop order."""
+    popped = zset.pop_min(count) if lowest else zset.pop_max(count)
+    if popped:
+        ctx.db.touch_or_drop(key, zset)
+    return popped
+
+
+def _pop(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
+    if len(argv) > 3:
+        raise syntax_error()
+    counted = len(argv) == 3
+    count = parse_int(argv[2], "value is out of range, must be positive", low=0) if counted else 1
+    key = argv[1]
+    zset = zset_at(ctx, key)
+    if zset is None:
+        return []
+    popped = pop_from(ctx, key, zset, count, lowest=lowest)
+    # RESP3 clients get nested pairs only if they gave a count, and otherwise a flat array.
+    return Pairs(popped) if counted else list(popped[0])
+
+
+@command(
+    "ZPOPMIN", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
+    summary="Remove and return the member with the lowest score, or count such members.",
+    syntax="key [count]",
+    complexity="O(log N + M) for M of N members taken",
+)  # fmt: skip
+def zpopmin(ctx: Context, argv: Argv) -> Reply:
+    return _pop(ctx, argv, lowest=True)
+
+
+@command(
+    "ZPOPMAX", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
+    summary="Remove and return the member with the highest score, or count such members.",
+    syntax="key [count]",
+    complexity="O(log N + M) for M of N members taken",
+)  # fmt: skip
+def zpopmax(ctx: Context, argv: Argv) -> Reply:
+    return _pop(ctx, argv, lowest=False)
+
+
+def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
+    """Parse the arguments of ZMPOP into (keys, whether to pop the lowest scores, count)."""
+    numkeys = parse_int(argv[1], "numkeys should be greater than 0", low=1)
+    at = 2 + numkeys
+    if at >= len(argv) or argv[at].upper() not in {b"MIN", b"MAX"}:
+        raise syntax_error()
+    count, options = 1, argv[at + 1 :]
+    if options:
+        if len(options) < 2 or options[0].upper() != b"COUNT":
+            raise syntax_error()
+        count = parse_int(options[1], "count should be greater than 0", low=1)
+        if len(options) > 2:
+            raise syntax_error()
+    return argv[2:at], argv[at].upper() == b"MIN", count
+
+
+@command(
+    "ZMPOP", arity=-4, flags="write movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
+    summary="Pop members from the first non-empty sorted set. Returns its key and the members with their scores.",
+    syntax="numkeys key [key ...] <MIN | MAX> [COUNT count]",
+    complexity="O(K + log N + M) for K keys and M of N members taken",
+)  # fmt: skip
+def zmpop(ctx: Context, argv: Argv) -> Reply:
+    keys, lowest, count = parse_mpop(argv)
+    for key in keys:
+        zset = zset_at(ctx, key)
+        if zset is not None:
+            return [key, [list(entry) for entry in pop_from(ctx, key, zset, count, lowest=lowest)]]
+    return NIL_ARRAY
+
+
+# -------------------------------------------------------------------- random members and scanning
+@command(
+    "ZRANDMEMBER", arity=-2, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    summary="Get random members of a sorted set. A positive count returns distinct members; a negative count allows repeats.",
+    syntax="key [count [WITHSCORES]]",
+    complexity="O(M log N) for M draws from N members",
+)  # fmt: skip
+def zrandmember(ctx: Context, argv: Argv) -> Reply:
+    if len(argv) == 2:
+        zset = zset_at(ctx, argv[1])
+        return None if zset is None else zset.at(draw(ctx.rng, len(zset)))[0]
+    count, with_scores = parse_count(argv, b"WITHSCORES")
+    zset = zset_at(ctx, argv[1])
+    if zset is None or count == 0:
+        return []
+    # Sample by rank, because the dict's order is not part of the replicated state.
+    entries = list(map(zset.at, positions(ctx.rng, len(zset), count)))
+    check_repeated(count, (member for member, _ in entries))
+    return members_reply(entries, with_scores=with_scores)
+
+
+def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) -> Reply:
+    """Return the reply for a list of members, including their scores if ``with_scores`` is set."""
+    return Pairs(entries) if with_scores else [member for member, _ in entries]
+
+
+@command(
+    "ZSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.0",
+    summary="Iterate over the members and scores of a sorted set. Cursor 0 starts and ends the iteration.",
+    syntax="key cursor [MATCH pattern] [COUNT count]",
+    complexity="O(N) per call and O(N) for a full iteration, for N members",
+)  # fmt: skip
+def zscan(ctx: Context, argv: Argv) -> Reply:
+    cursor = parse_cursor(argv[2])
+    zset = zset_at(ctx, argv[1])
+    if zset is None:
+        return [b"0", []]
+    options = parse_scan_options(argv[3:])
+    scores = zset.scores
+    if len(scores) <= SMALL_MAX:
+        cursor, page = 0, list(zset)
+    else:
+        cursor, page = scan_page(scores.keys(), cursor, options.count)
+    if options.match is not None:
+        page = list(filter(options.match, page))
+    return [b"%d" % cursor, [part for member in page for part in (member, _scan_text(scores[member]))]]
+
+
+def _scan_text(score: float) -> bytes:
+    """Format a score for ZSCAN, which sends bulk strings in both protocols. Integral scores are printed without an
+    exponent.
+    """
+    return b"%d" % int(score) if abs(score) <= INTEGRAL_SCORE_MAX and score.is_integer() else format_float(score)

@@ -1,0 +1,258 @@
+"""Sorted set range commands: ZRANGE and its older variants, ZRANGESTORE and ZREMRANGEBY*.
+
+Every range is first converted to a span of ranks, then narrowed by LIMIT, then read or removed.
+
+Source: https://redis.io/docs/latest/commands/zrange/, version 7.0.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import TypeAlias
+
+from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
+from raftkv.commands.zsets.members import members_reply, zset_at
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply
+from raftkv.store.zset import LexRange, ScoreRange, ZSet
+
+
+class RangeType(Enum):
+    """The kind of bounds that a range has: ranks, scores or members."""
+
+    RANK = "rank"
+    SCORE = "score"
+    LEX = "lex"
+
+
+@dataclass(frozen=True, slots=True)
+class RankRange:
+    """An inclusive range of ranks in reading direction. Negative ranks count from the end."""
+
+    first: int
+    last: int
+
+
+Bounds: TypeAlias = RankRange | ScoreRange | LexRange
+
+
+@dataclass(slots=True)
+class _Options:
+    """The options of a range command. ``by`` and ``reverse`` are None until an option or the command name sets them."""
+
+    by: RangeType | None = None
+    reverse: bool | None = None
+    with_scores: bool = False
+    offset: int = 0
+    limit: int = -1
+    """The LIMIT count. A negative value means no limit."""
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """A parsed range command."""
+
+    bounds: Bounds
+    reverse: bool
+    with_scores: bool
+    offset: int
+    limit: int
+
+    def select(self, zset: ZSet) -> list[tuple[bytes, float]]:
+        """Return the matching members and scores in the requested order."""
+        return zset.slice(*self._span(zset), reverse=self.reverse)
+
+    def _span(self, zset: ZSet) -> tuple[int, int]:
+        """Return the span of ranks after LIMIT. Rank ranges have no LIMIT, and a negative offset skips everything."""
+        if isinstance(self.bounds, RankRange):
+            return span_of(zset, self.bounds, reverse=self.reverse)
+        skip = self.offset if 0 <= self.offset < len(zset) else len(zset)
+        if isinstance(self.bounds, LexRange):
+            start, stop = zset.span_of_members(self.bounds, reverse=self.reverse, skip=skip)
+        else:
+            start, stop = zset.span_of_scores(self.bounds)
+            start, stop = (start, max(stop - skip, start)) if self.reverse else (min(start + skip, stop), stop)
+        if 0 <= self.limit < stop - start:
+            return (stop - self.limit, stop) if self.reverse else (start, start + self.limit)
+        return start, stop
+
+
+def span_of(zset: ZSet, bounds: Bounds, *, reverse: bool = False) -> tuple[int, int]:
+    """Convert ``bounds`` to a span of ascending ranks. With ``reverse``, rank bounds count from the highest score."""
+    if isinstance(bounds, ScoreRange):
+        return zset.span_of_scores(bounds)
+    if isinstance(bounds, LexRange):
+        return zset.span_of_members(bounds, reverse=reverse)
+    size = len(zset)
+    first = max(bounds.first + size, 0) if bounds.first < 0 else bounds.first
+    last = min(bounds.last + size if bounds.last < 0 else bounds.last, size - 1)
+    if first > last:
+        return 0, 0
+    return (size - 1 - last, size - first) if reverse else (first, last + 1)
+
+
+# -------------------------------------------------------------------- parsing
+def _parse_options(args: list[bytes], options: _Options, *, store: bool) -> None:
+    """Read ``[BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`` in any order into ``options``."""
+    at = 0
+    while at < len(args):
+        word = args[at].upper()
+        if word == b"WITHSCORES" and not store:
+            options.with_scores = True
+        elif word == b"LIMIT" and at + 2 < len(args):
+            options.offset, options.limit = parse_int(args[at + 1]), parse_int(args[at + 2])
+            at += 2
+        elif word == b"REV" and options.reverse is None:
+            options.reverse = True
+        elif word == b"BYLEX" and options.by is None:
+            options.by = RangeType.LEX
+        elif word == b"BYSCORE" and options.by is None:
+            options.by = RangeType.SCORE
+        else:
+            raise syntax_error()
+        at += 1
+
+
+def _parse_bounds(by: RangeType, low: bytes, high: bytes) -> Bounds:
+    if by is RangeType.SCORE:
+        return parse_score_range(low, high)
+    if by is RangeType.LEX:
+        return parse_lex_range(low, high)
+    return RankRange(parse_int(low), parse_int(high))
+
+
+def _parse(args: list[bytes], options: _Options, *, store: bool = False) -> Query:
+    """Parse ``min max [options]``. Raises CommandError."""
+    _parse_options(args[2:], options, store=store)
+    by, reverse = options.by or RangeType.RANK, bool(options.reverse)
+    if options.limit != -1 and by is RangeType.RANK:
+        raise CommandError("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+    if options.with_scores and by is RangeType.LEX:
+        raise CommandError("syntax error, WITHSCORES not supported in combination with BYLEX")
+    low, high = (args[1], args[0]) if reverse and by is not RangeType.RANK else (args[0], args[1])
+    return Query(_parse_bounds(by, low, high), reverse, options.with_scores, options.offset, options.limit)
+
+
+def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
+    query = _parse(argv[2:], options)
+    zset = zset_at(ctx, argv[1])
+    return [] if zset is None else members_reply(query.select(zset), with_scores=query.with_scores)
+
+
+# -------------------------------------------------------------------- read
+@command(
+    "ZRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Get a range of members by rank, by score or lexicographically.",
+    syntax="key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrange(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options())
+
+
+@command(
+    "ZREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Get a range of members by rank, highest score first.",
+    syntax="key start stop [WITHSCORES]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrevrange(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options(by=RangeType.RANK, reverse=True))
+
+
+@command(
+    "ZRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.0.5",
+    summary="Get the members within a score range, lowest score first.",
+    syntax="key min max [WITHSCORES] [LIMIT offset count]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=False))
+
+
+@command(
+    "ZREVRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.2.0",
+    summary="Get the members within a score range, highest score first.",
+    syntax="key max min [WITHSCORES] [LIMIT offset count]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=True))
+
+
+@command(
+    "ZRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    summary="Get the members within a lexicographic range. All scores must be equal.",
+    syntax="key min max [LIMIT offset count]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrangebylex(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=False))
+
+
+@command(
+    "ZREVRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    summary="Get the members within a lexicographic range, in reverse order. All scores must be equal.",
+    syntax="key max min [LIMIT offset count]",
+    complexity="O(log N + M) for M of N members returned",
+)  # fmt: skip
+def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
+    return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=True))
+
+
+# -------------------------------------------------------------------- write
+@command(
+    "ZRANGESTORE", arity=-5, flags="write denyoom", keys=(1, 2, 1), group="sorted-set", since="6.2.0",
+    summary="Store the result of ZRANGE, overwriting the destination. Returns its size.",
+    syntax="dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]",
+    complexity="O(log N + M) for M of N members stored",
+)  # fmt: skip
+def zrangestore(ctx: Context, argv: Argv) -> Reply:
+    query = _parse(argv[3:], _Options(), store=True)
+    source = zset_at(ctx, argv[2])
+    found = [] if source is None else query.select(source)
+    ctx.db.store(argv[1], ZSet(found))
+    return len(found)
+
+
+def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
+    zset = zset_at(ctx, key)
+    if zset is None:
+        return 0
+    removed = zset.remove_span(*span_of(zset, bounds))
+    if removed:
+        ctx.db.touch_or_drop(key, zset)
+    return removed
+
+
+@command(
+    "ZREMRANGEBYRANK", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    summary="Remove the members within a rank range. Returns the number removed.",
+    syntax="key start stop",
+    complexity="O(log N + M) for M of N members removed",
+)  # fmt: skip
+def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
+    return _remove(ctx, argv[1], RankRange(parse_int(argv[2]), parse_int(argv[3])))
+
+
+@command(
+    "ZREMRANGEBYSCORE", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    summary="Remove the members within a score range. Returns the number removed.",
+    syntax="key min max",
+    complexity="O(log N + M) for M of N members removed",
+)  # fmt: skip
+def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
+    return _remove(ctx, argv[1], parse_score_range(argv[2], argv[3]))
+
+
+@command(
+    "ZREMRANGEBYLEX", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    summary="Remove the members within a lexicographic range, where all scores are equal. Returns the number removed.",
+    syntax="key min max",
+    complexity="O(log N + M) for M of N members removed",
+)  # fmt: skip
+def zremrangebylex(ctx: Context, argv: Argv) -> Reply:
+    return _remove(ctx, argv[1], parse_lex_range(argv[2], argv[3]))

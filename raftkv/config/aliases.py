@@ -1,0 +1,187 @@
+"""Setting names from Bolt, DiskDB and RustyPotato, each either translated or rejected with advice on what to use.
+
+A setting that affects safety or the location of data is never ignored. Only tuning options with no equivalent are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftkv.config.schema import SETTINGS
+from raftkv.errors import ConfigError
+from raftkv.util.setting_types import PORT_MAX, Integer, YesNo, join_address, split_address
+
+
+@dataclass(frozen=True, slots=True)
+class RawSetting:
+    """A raw value and where it came from."""
+
+    value: object
+    source: str
+    rank: int
+    """The precedence of the source: 0 for the file, 1 for the environment, 2 for a flag."""
+
+
+TABLES: Final = ("server", "network", "storage", "persistence", "logging", "metrics", "security", "clustering")
+"""The TOML tables that a settings file may have. Any setting may appear in them."""
+_CLIENT_PORT_NAMES: Final = frozenset({"listen", "advertise", "port", "bind_address", "timeout", "max_connections"})
+"""Names that refer to the client port. In a table such as [metrics] they would suggest another port."""
+
+FLAGS: Final = {
+    "port": ("--port", "-p"),
+    "bind_address": ("--bind", "-b"),
+    "metrics_port": ("--metrics-port",),
+    "max_connections": ("--max-connections",),
+    "log_level": ("--log-level",),
+    "aof_path": ("--aof-path",),
+}
+"""The aliases that ``raftkv server`` also accepts as flags."""
+
+RENAMED: Final = {
+    "max_connections": "maxclients",
+    "max_memory": "maxmemory",
+    "eviction_policy": "maxmemory_policy",
+    "aof_fsync": "fsync",
+    "max_log_size": "snapshot_log_bytes",
+    "log_level": "loglevel",
+    "log_format": "logformat",
+    "log_file": "logfile",
+    "log_rotation": "logfile_rotation",
+    "security_password": "requirepass",
+    "security_cert_file": "tls_cert_file",
+    "security_key_file": "tls_key_file",
+    "tls_cert": "tls_cert_file",
+    "tls_key": "tls_key_file",
+    "metrics_listen": "http_listen",
+    "clustering_listen": "peer_listen",
+    "clustering_peers": "peers",
+}
+_VALUES: Final = {
+    "eviction_policy": {"lru": "allkeys-lru", "lfu": "allkeys-lfu", "random": "allkeys-random", "ttl": "volatile-ttl"},
+    "log_level": {"trace": "debug", "warn": "warning"},
+    "log_format": {"pretty": "text"},
+}
+_PARTS: Final = {"listen": ("bind_address", "port"), "http_listen": ("", "metrics_port")}
+"""Maps an address setting to the aliases that set its host and its port."""
+_SWITCHES: Final = {
+    "auth_enabled": (
+        ("security_password",),
+        ("requirepass", "requirepass_file", "admin_password", "admin_password_file"),
+    ),
+    "tls_enabled": (("security_cert_file", "security_key_file"), ("tls_cert_file",)),
+    "clustering_enabled": (("clustering_peers",), ("peers", "join")),
+}
+"""Maps each switch to the aliases ignored when it is off, and the settings of which one is required when it is on."""
+
+_LOGGED: Final = "every write is logged; fsync = no is the cheapest way"
+_ALWAYS_ON: Final = {
+    "aof_enabled": _LOGGED,
+    "persist": _LOGGED,
+    "wal_enabled": _LOGGED,
+    "metrics_enabled": "metrics are always served at http_listen, by default to this machine alone",
+    "tcp_nodelay": "it is always on",
+    "tcp_keepalive": "it is always on",
+}
+_SYNC: Final = "write fsync = always (before each acknowledgement, the default), everysec or no"
+_UNSUPPORTED: Final = {
+    "aof_path": "the log is a directory of files: name it with data_dir (--data)",
+    "sync_interval": _SYNC,
+    "wal_flush_interval_ms": _SYNC,
+    "wal_batch_size": "a batch is all that waits; max_batch_bytes limits it",
+    "cluster_port": "write peer_listen = host:port, or leave it to this node's entry in peers",
+    "cluster_peers": "write peers = id=host:port,id=host:port,... with this node among them",
+}
+TUNING: Final = (
+    "aof_compression", "compression", "optimized", "high_perf", "shard_count", "buffer_pool_enabled",
+    "pipeline_max_batch", "recv_buffer_size", "send_buffer_size", "connection_pool_size",
+)  # fmt: skip
+"""Tuning options that are accepted and ignored."""
+
+NAMES: Final = frozenset({*FLAGS, *RENAMED, *_SWITCHES, *_ALWAYS_ON, *_UNSUPPORTED, *TUNING, "metrics_path"})
+
+
+def table_keys(table: str) -> dict[str, str]:
+    """Map each key allowed in a TOML table to its flat name. For example, ``level`` in [logging] is ``log_level``."""
+    names = {*SETTINGS, *NAMES} - (_CLIENT_PORT_NAMES if table not in ("server", "network") else set())
+    prefix = "log_" if table == "logging" else f"{table}_"
+    return {name: name for name in names} | {
+        name.removeprefix(prefix): name for name in NAMES if name.startswith(prefix)
+    }
+
+
+def add_value(given: dict[str, RawSetting], name: str, one: RawSetting) -> None:
+    """Add a value unless a higher-precedence source set it. Raises ConfigError if the same source sets it twice."""
+    other = given.get(name)
+    if other is not None and other.rank == one.rank:
+        raise _duplicate_error(name, other, one)
+    if other is None or other.rank < one.rank:
+        given[name] = one
+
+
+def translate(given: Mapping[str, RawSetting]) -> dict[str, RawSetting]:
+    """Translate aliases to raftkv's setting names. Raises one ConfigError that lists all unsupported settings."""
+    translated = {name: setting for name, setting in given.items() if name in SETTINGS}
+    off = {name for name in (*_SWITCHES, *_ALWAYS_ON) if name in given and not _is_on(name, given[name])}
+    left_out = {name for switch in off & _SWITCHES.keys() for name in _SWITCHES[switch][0]}
+    for name, setting in given.items():
+        if name in RENAMED and name not in left_out:
+            value = _VALUES.get(name, {}).get(str(setting.value).lower(), setting.value)
+            add_value(translated, RENAMED[name], replace(setting, value=value))
+    for name in _PARTS:
+        _merge_address(name, given, translated)
+    problems = [
+        f"setting {name} ({setting.source}) is refused: {advice}"
+        for name, setting in given.items()
+        if (advice := _ALWAYS_ON.get(name) if name in off else _advice(name, setting, translated))
+    ]
+    if problems:
+        raise ConfigError("\n".join(problems))
+    return translated
+
+
+def _advice(name: str, one: RawSetting, translated: Mapping[str, RawSetting]) -> str | None:
+    if name in _SWITCHES:
+        needed = _SWITCHES[name][1]
+        if not any(translated[other].value for other in needed if other in translated):
+            return f"it is on, so give {' or '.join(needed)}"
+    if name == "metrics_path" and one.value != "/metrics":
+        return "the path is always /metrics"
+    return _UNSUPPORTED.get(name)
+
+
+def _is_on(name: str, one: RawSetting) -> bool:
+    try:
+        return YesNo().read(one.value)
+    except ValueError as error:
+        raise _invalid_error(name, one, error) from None
+
+
+def _merge_address(name: str, given: Mapping[str, RawSetting], translated: dict[str, RawSetting]) -> None:
+    """Merge a host or port alias into the address from a lower-precedence source, or into the default address."""
+    whole = translated.get(name)
+    for part in _PARTS[name]:
+        setting = given.get(part)
+        if setting is None or (whole is not None and whole.rank > setting.rank):
+            continue
+        if whole is not None and whole.rank == setting.rank:
+            raise _duplicate_error(name, whole, setting)
+        before = translated[name].value if name in translated else ""
+        try:
+            host, port = split_address(str(before or SETTINGS["listen"].default))
+            if part.endswith("port"):
+                port = Integer(1, PORT_MAX).read(setting.value)
+            else:
+                host, _ = split_address(join_address(str(setting.value).strip("[]"), port))
+        except ValueError as error:
+            raise _invalid_error(part, setting, error) from None
+        translated[name] = replace(setting, value=join_address(host, port))
+
+
+def _invalid_error(name: str, one: RawSetting, error: ValueError) -> ConfigError:
+    return ConfigError(f"setting {name} = {str(one.value)!r} ({one.source}) is refused: {error}")
+
+
+def _duplicate_error(name: str, first: RawSetting, second: RawSetting) -> ConfigError:
+    return ConfigError(f"setting {name} is given twice ({first.source}; {second.source}); keep one of them")

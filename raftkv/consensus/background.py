@@ -1,0 +1,30 @@
+"""Runs slow disk operations on a background thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from threading import Thread
+
+
+def run_in_background(work: Callable[[], None]) -> Callable[[], bool]:
+    """Start ``work`` on a new thread. Return a function that reports whether it has finished and re-raises
+    its error.
+    """
+    finished: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            work()
+            finished.set_result(None)
+        except BaseException as error:  # noqa: BLE001 -- re-raised by is_done()
+            finished.set_exception(error)
+
+    def is_done() -> bool:
+        if not finished.done():
+            return False
+        finished.result()
+        return True
+
+    Thread(target=run, name="aside", daemon=True).start()
+    return is_done

@@ -1,0 +1,88 @@
+"""Sends heartbeats from a background thread while the event loop is busy with a long command.
+
+Raft treats silence as failure, and a member sends all its messages from the event loop. A million-command transaction,
+a union of large sets or a FLUSHALL blocks that loop for seconds. The leader would be deposed, its successor would block
+on the same command, and retrying clients would run it twice.
+
+A background thread therefore repeats the member's last liveness message: a leader's heartbeat or a follower's reply to
+one. Any network may duplicate messages, so safety is unaffected. The heartbeats carry the leader's current commit
+index, so followers start the long command at the same time as the leader.
+
+Heartbeats are sent only while the event loop is using the CPU, not while it waits for a disk or a lock or the process
+is stopped. They also stop after :data:`WORK_S_MAX`, in case of an infinite loop.
+
+Caveats. The thread needs the GIL, so no single step of a command may hold it for an election timeout. The thread also
+writes only to connections with nothing queued. A follower that is receiving many megabytes may therefore time out, but
+the other followers still have leader contact and refuse to vote.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.consensus.appends import AppendGuard
+from raftkv.consensus.core import Core
+from raftkv.consensus.election import ElectionGuard
+from raftkv.consensus.replication import Progress, Replication
+from raftkv.consensus.transport.messages import AppendReply, Heartbeat
+
+LATE_HEARTBEATS: Final = 2
+"""After this many heartbeat intervals without a tick, the event loop was busy or the process was stopped."""
+WORK_SHARE: Final = 0.02
+"""The minimum share of CPU time between two beats for the event loop to count as working, even on a loaded machine."""
+WORK_S_MAX: Final = 60.0
+"""An event loop that has not ticked for this long is assumed to be stuck."""
+
+Send = Callable[[str, Heartbeat | AppendReply], object]
+
+
+class HeartbeatThread:
+    """Keeps a busy member's heartbeats going. :meth:`on_tick` runs on the event loop, :meth:`beat` on its own
+    thread.
+    """
+
+    def __init__(self, core: Core, election: ElectionGuard, replication: Replication, appends: AppendGuard) -> None:
+        self._core = core
+        self._election = election
+        self._replication = replication
+        self._appends = appends
+        self._last_tick = self._last_beat = core.monotonic()
+        self._cpu_s = 0.0
+        self._heartbeat: tuple[Heartbeat, tuple[tuple[str, Progress], ...]] = Heartbeat(-1, 0, 0), ()
+        self._replies: tuple[tuple[str, AppendReply], ...] = ()
+
+    def on_tick(self) -> None:
+        """Record a tick and the messages to repeat. If the tick is late, discount the delay from the Raft timers.
+
+        After a late tick, heartbeats and replies may be waiting unread, and counting the delay would trigger a spurious
+        election or quorum loss. Part of the delay always counts, so that timers still expire if every tick is late.
+        """
+        core = self._core
+        now = core.monotonic()
+        lost_s = now - self._last_tick - LATE_HEARTBEATS * core.timing.heartbeat_s
+        self._last_tick = now
+        if lost_s > 0:
+            core.engine.discount_pause(lost_s, now)
+            self._election.discount_pause(lost_s, now)
+        self._heartbeat = self._replication.last_heartbeat()
+        self._replies = () if core.is_leader or core.halted else self._appends.repeatable_reply()
+
+    def beat(self, cpu_s: float, send: Send) -> None:
+        """Repeat the last liveness messages if the event loop is busy. ``cpu_s`` is its thread's total CPU time."""
+        now = self._core.monotonic()
+        passed, self._last_beat = now - self._last_beat, now
+        worked, self._cpu_s = cpu_s - self._cpu_s, cpu_s
+        silent_s = now - self._last_tick
+        late = LATE_HEARTBEATS * self._core.timing.heartbeat_s < silent_s <= WORK_S_MAX
+        if not late or worked < WORK_SHARE * passed:
+            return
+        term, committed = self._core.engine.applying
+        last, followers = self._heartbeat
+        for peer, progress in followers:
+            send(
+                peer,
+                Heartbeat(last.term, last.sequence, min(progress.match_index, committed if term == last.term else 0)),
+            )
+        for peer, reply in self._replies:
+            send(peer, reply)

@@ -1,0 +1,270 @@
+"""The cluster configuration: an immutable member list, its changes and its binary encoding. No I/O.
+
+*Voters* take part in elections and count towards commits. *Learners* receive the log but do neither until they are
+promoted. A change adds or removes at most one voter, so every majority of the old configuration overlaps every majority
+of the new one (Raft thesis 4.1).
+
+Each member is bound to a *disk id*, a random id created with its data directory. A node that returns with a different
+disk id has lost its acknowledged entries and its vote, and must not be accepted as the same member.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from raftkv.errors import InvariantError, RaftKVError
+from raftkv.replicator import Add, MembershipChange, Promote, Remove
+
+CONFIGURATION: Final = 2
+"""First byte of a log entry that holds a configuration."""
+MEMBERS_MAX: Final = 64
+VOTERS_MAX: Final = 15
+REMOVED_MAX: Final = 256
+"""How many disk ids of removed members are remembered, so that a returning node can be told that it was removed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A voter or learner in the cluster configuration."""
+
+    node_id: str
+    address: str = ""
+    """host:port where the other members reach it."""
+    disk: str = ""
+    """The id of the member's data directory; empty until the leader has connected to the member."""
+    voter: bool = True
+    promote: bool = False
+    """Whether this learner becomes a voter as soon as it has caught up."""
+    replaces: str = ""
+    """A voter that is removed right before this learner is promoted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Register:
+    """Records the (node id, disk id, address) that members reported when they connected. Does not change the voters."""
+
+    members: tuple[tuple[str, str, str], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Readmit:
+    """Readmits a member under a new disk id after disk corruption. Equivalent to a removal and an addition in one
+    change.
+    """
+
+    node_id: str
+    disk: str
+    """The member's new disk id."""
+    former: tuple[str, ...]
+    """The member's previous disk ids, which are never admitted again."""
+    address: str = ""
+
+
+Change = MembershipChange | Register | Readmit
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """All members, sorted by id, as of log entry ``index`` (0 for the node's bootstrap configuration)."""
+
+    members: tuple[Member, ...] = ()
+    index: int = 0
+    removed: tuple[str, ...] = ()
+    """The disk ids of removed members, newest last."""
+
+    @classmethod
+    def of(cls, members: Iterable[Member | str]) -> Configuration:
+        """Return a bootstrap configuration. A bare node id stands for a voter."""
+        initial = [Member(member) if isinstance(member, str) else member for member in members]
+        return cls(tuple(sorted(initial, key=lambda member: member.node_id)))
+
+    def get(self, node_id: str) -> Member | None:
+        """Return the member with this id, or None."""
+        return next((member for member in self.members if member.node_id == node_id), None)
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        return tuple(member.node_id for member in self.members if member.voter)
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        return tuple(member.node_id for member in self.members)
+
+    def with_sole_member(self, node_id: str, disk: str) -> Configuration:
+        """Return a single-member configuration for recovery from permanent quorum loss. All other disk ids
+        are removed.
+        """
+        own = self.get(node_id)
+        if own is None or own.disk not in ("", disk):
+            own = Member(node_id)  # the existing member and its address belong to another data directory
+        disks = dict.fromkeys((*self.removed, *(member.disk for member in self.members if member.disk)))
+        disks.pop(disk, None)
+        return Configuration((Member(node_id, own.address, disk),), removed=tuple(disks)[-REMOVED_MAX:])
+
+    # ------------------------------------------------------------ changes
+    def changed(self, change: Change) -> Configuration:
+        """Return the configuration after ``change``. Raises a definite RaftKVError if the change is invalid."""
+        match change:
+            case Add():
+                return self._added(change)
+            case Remove():
+                return self._removed(change)
+            case Promote():
+                return self._promoted(change)
+            case Register():
+                return self._registered(change)
+            case Readmit():
+                return self._readmitted(change)
+
+    def _with(self, members: Iterable[Member]) -> Configuration:
+        return replace(self, members=tuple(sorted(members, key=lambda member: member.node_id)))
+
+    def _added(self, change: Add) -> Configuration:
+        _refuse_if(not change.node_id, "a node needs an id")
+        existing = self.get(change.node_id)
+        _refuse_if(
+            existing is not None,
+            f"{change.node_id} is a member already ({_role(existing)}); remove it first, or add another id",
+        )
+        user = next((member.node_id for member in self.members if member.address == change.address != ""), "")
+        _refuse_if(bool(user), f"{change.address} is the address of {user}; each member needs its own")
+        _refuse_if(len(self.members) >= MEMBERS_MAX, f"at most {MEMBERS_MAX} members are allowed; remove one first")
+        if change.replaces:
+            old = self.get(change.replaces)
+            _refuse_if(
+                old is None, f"{change.replaces}, which is to be replaced, is not a member: {self.describe_members()}"
+            )
+            _refuse_if(not change.promote, "a member that replaces another one has to become a voter")
+        new = Member(change.node_id, change.address, "", False, change.promote, change.replaces)
+        return self._with((*self.members, new))
+
+    def _removed(self, change: Remove) -> Configuration:
+        old = self.get(change.node_id)
+        if old is None:
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        _refuse_if(
+            self.voters == (change.node_id,), f"{change.node_id} is the last voter; without it there is no cluster"
+        )
+        left = self._with(
+            replace(member, replaces="") if member.replaces == old.node_id else member
+            for member in self.members
+            if member.node_id != old.node_id
+        )
+        if not old.disk:
+            return left
+        return replace(left, removed=(*self.removed, old.disk)[-REMOVED_MAX:])
+
+    def _promoted(self, change: Promote) -> Configuration:
+        old = self.get(change.node_id)
+        if old is None:
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        _refuse_if(old.voter, f"{change.node_id} is a voter already")
+        _refuse_if(len(self.voters) >= VOTERS_MAX, f"at most {VOTERS_MAX} voters are allowed; remove one first")
+        new = replace(old, voter=True, promote=False, replaces="")
+        return self._with(new if member is old else member for member in self.members)
+
+    def _registered(self, change: Register) -> Configuration:
+        reported = {node_id: (disk, address) for node_id, disk, address in change.members}
+        return self._with(
+            replace(
+                member,
+                disk=member.disk or reported[member.node_id][0],
+                address=reported[member.node_id][1] or member.address,
+            )
+            if member.node_id in reported
+            else member
+            for member in self.members
+        )
+
+    def _readmitted(self, change: Readmit) -> Configuration:
+        """Demote the member to a learner until it catches up, because it has lost its acknowledged entries and vote."""
+        old = self.get(change.node_id)
+        if old is None:
+            raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
+        _refuse_if(self.voters == (change.node_id,), f"{change.node_id} is the last voter; no other voter has its data")
+        new = replace(
+            old,
+            disk=change.disk,
+            address=change.address or old.address,
+            voter=False,
+            promote=old.voter or old.promote,
+        )
+        former = dict.fromkeys((*self.removed, *change.former, old.disk))
+        removed = tuple(item for item in former if item not in ("", change.disk))
+        return replace(
+            self._with(new if member is old else member for member in self.members), removed=removed[-REMOVED_MAX:]
+        )
+
+    def describe_members(self) -> str:
+        """Format the members for messages, as in ``n1, n2, n4 (learner)``."""
+        return (
+            ", ".join(member.node_id if member.voter else f"{member.node_id} (learner)" for member in self.members)
+            or "none"
+        )
+
+    # ------------------------------------------------------------ bytes
+    def encode(self) -> bytes:
+        """Return the log entry payload. The index is omitted because it is the entry's own."""
+        body = {"members": [asdict(member) for member in self.members], "removed": list(self.removed)}
+        return bytes([CONFIGURATION]) + json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
+
+    @classmethod
+    def decode(cls, payload: bytes, index: int) -> Configuration:
+        """Parse a log entry payload. Raises InvariantError if it is not a valid configuration."""
+        try:
+            if payload[0] != CONFIGURATION:
+                raise ValueError(f"kind {payload[0]}")
+            body = json.loads(payload[1:])
+            members = tuple(map(_decode_member, body["members"]))
+            removed = tuple(body["removed"])
+            if {*map(type, removed)} - {str}:
+                raise TypeError("a removed disk id is not a string")
+            return cls(members, index, removed)
+        except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
+            msg = f"entry {index} is not a configuration: {error!r}"
+            raise InvariantError(msg) from error
+
+
+_DEFAULT_MEMBER: Final = Member("")
+
+
+def _decode_member(fields: dict[str, object]) -> Member:
+    """Build a Member. Raises TypeError if a field is unknown or has the wrong type."""
+    member = Member(**fields)  # type: ignore[arg-type]  # checked on the next line, by the types of the defaults
+    if any(type(value) is not type(getattr(_DEFAULT_MEMBER, name)) for name, value in asdict(member).items()):
+        raise TypeError(f"a member has a field of the wrong type: {fields}")
+    return member
+
+
+def _role(member: Member | None) -> str:
+    return "a voter" if member is not None and member.voter else "a learner"
+
+
+def _refuse_if(condition: bool, message: str) -> None:
+    if condition:
+        raise RaftKVError(message)
+
+
+# -------------------------------------------------------------------- snapshot metadata
+
+_WRAPPED: Final = b"\xc5"
+"""First byte of a snapshot's ``extra`` that carries a configuration; older ones hold the entry's payload alone."""
+
+
+def wrap(configuration: Configuration, payload: bytes) -> bytes:
+    """Encode a snapshot's ``extra`` field: the configuration as of its last entry, and that entry's payload."""
+    head = configuration.encode()
+    return b"".join((
+        _WRAPPED, len(head).to_bytes(4, "big"), configuration.index.to_bytes(8, "big"), head, payload,
+    ))  # fmt: skip
+
+
+def unwrap(extra: bytes) -> tuple[Configuration | None, bytes]:
+    """Decode a snapshot's ``extra`` field into (configuration, last entry's payload). Older snapshots give None."""
+    if extra[:1] != _WRAPPED:
+        return None, extra
+    size, index = int.from_bytes(extra[1:5], "big"), int.from_bytes(extra[5:13], "big")
+    return Configuration.decode(extra[13 : 13 + size], index), extra[13 + size :]

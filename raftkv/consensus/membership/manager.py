@@ -1,0 +1,457 @@
+"""The membership guard: changes the cluster configuration while the cluster is serving.
+
+A server uses the latest configuration in its log, committed or not (Raft thesis 4.1). Changes are made one at a time,
+by at most one voter each, and only after the leader has committed an entry of its own term, so any two majorities
+overlap. (The last condition fixes the known bug in the thesis' single-server changes.) A new member starts as a learner
+and is promoted once it has caught up, so it never delays commits (4.2.1).
+
+The guard works around these pysyncobj defects (consensus.md 7a to 7e):
+
+* Two changes can be in progress at once. The guard refuses a change until the previous one is committed.
+* A restart restores a stale or uncommitted configuration. The guard replays the log over the snapshot's committed
+  configuration, and rolls a configuration back when its entry is truncated.
+* A removed node can depose the leader. A node that is not a voter in its own latest configuration never campaigns.
+* A follower that missed an addition refuses the new leader. Links admit any node that knows the cluster secret, unless
+  its disk id was removed or is not the one registered for its node id (a wiped node). A node that reports the id of its
+  corrupted former disk is readmitted (:mod:`raftkv.consensus.membership.readmission`).
+
+A leader never removes itself: it transfers leadership, and the next leader removes it. So a leader is always a voter.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, Literal
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.membership.configuration import CONFIGURATION, Change, Configuration, Member, Readmit, Register
+from raftkv.consensus.membership.readmission import Readmission, is_former
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.replicator import Promote, Remove
+
+if TYPE_CHECKING:
+    from raftkv.consensus.journal import WriteAheadLog
+    from raftkv.consensus.replication import Replication
+
+Done = Callable[[object, RaftKVError | None], None]
+TRANSFER_RETRY_TIMEOUTS: Final = 5
+"""The minimum interval, in maximum election timeouts, between transfer attempts by a leader that is being replaced.
+Each attempt blocks writes for at most one election timeout.
+"""
+
+Refusal = Literal["", "removed", "foreign disk", "repairing"]
+"""The reason why a peer is not admitted; empty if it is."""
+
+PLACE_TAKEN_S: Final = 5.0
+"""A member that refuses this node repeats its refusal within this time."""
+
+
+@dataclass(slots=True)
+class _CatchUp:
+    """One catch-up round of a learner (thesis 4.2.1).
+
+    The round ends when the learner reaches ``target``, the last log index when the round began. ``after_quick`` is
+    whether the previous round took less than an election timeout.
+    """
+
+    target: int
+    began: float
+    after_quick: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _PeerHandshake:
+    """The details that a peer reported in an accepted handshake."""
+
+    disk: str
+    address: str
+    index: int = 0
+    former: tuple[str, ...] = ()
+    outdated: bool = False
+    """Whether the node id has since been reassigned. If so, the peer needs a new handshake to be registered."""
+
+
+class Membership:
+    """Derives this node's configuration from the log, admits peers, and makes membership changes on the leader."""
+
+    def __init__(
+        self,
+        core: Core,
+        replication: Replication,
+        disk: str,
+        address: str,
+        *,
+        waits_to_join: bool,
+        former: tuple[str, ...] = (),
+    ) -> None:
+        """``former`` lists the disk ids that this node had before disk corruption."""
+        self._core = core
+        core.disk, core.former_disks = disk, former
+        self._replication = replication
+        self.disk = disk
+        self._waits_to_join = waits_to_join
+        self._place_taken_until = 0.0
+        self._base = Configuration()
+        self._changes: list[Configuration] = []
+        """The configurations in log entries after the base, in log order."""
+        self._applied = Configuration()
+        self._handshakes: dict[str, _PeerHandshake] = {core.node_id: _PeerHandshake(disk, address)} if disk else {}
+        self._readmission = Readmission(core)
+        self.rejected_peers: set[str] = set()
+        """Connected peers that the current configuration would no longer admit. Their messages are ignored."""
+        self._catch_up: dict[str, _CatchUp] = {}
+        self.removed = False
+        """Whether this node has learned, from the log or from a member, that it was removed."""
+        self._readmission_error = ""
+        self._register_due = 0.0
+        self._transfer_due = -1e9
+        self.propose: Callable[[bytes, Done], None] = _unset
+        self.transfer_leadership: Callable[[], None] = _unset
+        self.on_change: Callable[[Configuration], None] | None = None
+        self.on_voters: Callable[[], None] | None = None
+        self.on_peer_rejected: Callable[[str], None] = _ignore_peer
+        """Called when a connected peer is no longer admitted, so that its links are closed and reopened."""
+        self.may_remove: Callable[[str], bool] = lambda _member: True
+        """Returns whether a member that is being replaced may be removed now. Polled until it returns True."""
+        self.on_readmission_blocked: Callable[[str], None] = _ignore_peer
+        """Called with the reason why a member cannot be readmitted."""
+
+    # ------------------------------------------------------------ current configuration
+    @property
+    def latest(self) -> Configuration:
+        """The latest configuration in the log, which is the one in effect."""
+        return self._changes[-1] if self._changes else self._base
+
+    @property
+    def applied(self) -> Configuration:
+        """The latest configuration that is known to be committed."""
+        return self._applied
+
+    @property
+    def for_snapshot(self) -> Configuration:
+        """The configuration as of the last applied entry. A later one may never commit (consensus.md, fault 7c)."""
+        return self._applied
+
+    @property
+    def index(self) -> int:
+        """The log index of the latest configuration."""
+        return self.latest.index
+
+    @property
+    def voter_configuration_index(self) -> int:
+        """The log index of the latest configuration if this node is a voter in it, otherwise 0.
+
+        A node becomes a voter only after the entry that added it was committed. A learner may have been added by an
+        entry that is later rolled back.
+        """
+        return self.latest.index if self._core.is_voter else 0
+
+    @property
+    def repairing(self) -> str:
+        """A description of what this node is waiting for after disk corruption; empty if no repair is in progress."""
+        core = self._core
+        if not core.former_disks or core.is_voter:
+            return ""
+        own = self.latest.get(core.node_id)
+        if core.engine.leader_id or (own is not None and own.disk == self.disk):
+            waits = own is None or own.promote or own.disk != self.disk
+            return "repairing: this node gets from the leader what was damaged, and votes again after that" * waits
+        return (
+            f"repairing: what disk {core.former_disks[-1]} held was damaged; waits for a leader to take this node back with disk "
+            f"{self.disk}, for which a majority of the other voters must be up"
+        )
+
+    def start(self, base: Configuration, log: WriteAheadLog, covered: int) -> None:
+        """Load the configurations in the log after entry ``covered``, on top of ``base``."""
+        self._base = self._applied = base
+        self._changes.extend(configurations(log, covered))
+        self._core.use_configuration(self.latest)
+
+    # ------------------------------------------------------------ log events
+    def on_appended(self, index: int, payload: bytes) -> None:
+        """Switch to a configuration that was just appended to the log."""
+        before = self.latest
+        self._changes.append(Configuration.decode(payload, index))
+        for member in self.latest.members:
+            if member.node_id != self._core.node_id and _is_new_incarnation(before.get(member.node_id), member):
+                if handshake := self._handshakes.get(member.node_id):
+                    # The id belonged to a different node before. Keep the record, because that node's link may still be
+                    # open.
+                    self._handshakes[member.node_id] = replace(handshake, outdated=handshake.disk != member.disk)
+                self._catch_up.pop(member.node_id, None)
+                self._replication.reset_progress(member.node_id)
+        self._use()
+
+    def on_truncated(self, index: int) -> None:
+        """Roll back the configurations in the truncated entries from ``index`` onwards."""
+        kept = bisect_left(self._changes, index, key=lambda configuration: configuration.index)
+        if kept < len(self._changes):
+            self._core.count("configurations_rolled_back")
+            del self._changes[kept:]
+            self._use()
+
+    def reset(self, base: Configuration) -> None:
+        """Adopt the configuration of an installed snapshot, which replaces the log up to its last entry."""
+        self._base = self._applied = base
+        self._changes = [configuration for configuration in self._changes if configuration.index > base.index]
+        self._use()
+
+    def on_applied(self, index: int, payload: bytes) -> Configuration:
+        """Apply the committed configuration entry ``index`` and discard earlier configurations."""
+        self._applied = Configuration.decode(payload, index)
+        if index > self._base.index:
+            self._base = self._applied
+            self._changes = [configuration for configuration in self._changes if configuration.index > index]
+        mine = self._applied.get(self._core.node_id)
+        if mine is None and self.disk and self.disk in self._applied.removed:
+            self.removed = True
+            self._core.halt(
+                f"this node was removed from the cluster by entry {index}; its data directory may be deleted"
+            )
+        return self._applied
+
+    def _use(self) -> None:
+        core = self._core
+        voters_changed = core.use_configuration(self.latest)
+        core.changed = True
+        if voters_changed:
+            core.engine.use_voters(core.peers, core.monotonic())
+        self._replication.members_changed(self.latest.index)
+        if voters_changed and self.on_voters is not None:
+            self.on_voters()
+        self._recheck_peers()
+        if self.on_change is not None:
+            self.on_change(self.latest)
+
+    # ------------------------------------------------------------ peer admission
+    def on_handshake(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> Refusal:
+        """Record the handshake of an authenticated peer and return the verdict of :meth:`admit`."""
+        verdict = self.admit(peer, disk, index, former)
+        if verdict == "repairing":
+            self._readmission.request(Readmit(peer, disk, former, address))
+        elif not verdict:
+            self.record_peer(peer, disk, address, index, former)
+        return verdict
+
+    def admit(self, peer: str, disk: str, index: int, former: tuple[str, ...] = ()) -> Refusal:
+        """Return why a node that claims to be ``peer`` with this disk id is refused, or an empty string to admit it.
+
+        ``index`` is the peer's :attr:`voter_configuration_index`. A peer with a newer configuration may have been added
+        by an entry that this node lacks. A removal counts only once it is committed, but a member's disk id counts
+        immediately.
+        """
+        if disk and disk in self._applied.removed:
+            return "removed"
+        latest = self.latest
+        known = latest.get(peer)
+        if known is None or not disk or known.disk == disk or index > latest.index:
+            return ""
+        if is_former(known, disk, former):
+            return "repairing"
+        return "foreign disk" if known.disk else ""
+
+    def _recheck_peers(self) -> None:
+        """Re-check the admission of connected peers, because links outlive the configuration they were opened under."""
+        for peer, handshake in list(self._handshakes.items()):
+            verdict = self.admit(peer, handshake.disk, handshake.index, handshake.former)
+            # A removed node must learn of its removal over its link, unless another node has taken its id.
+            if not verdict or (verdict == "removed" and self.latest.get(peer) is None):
+                self.rejected_peers.discard(peer)
+            elif peer not in self.rejected_peers and peer != self._core.node_id:
+                self._core.count("strangers")
+                self.rejected_peers.add(peer)
+                self.on_peer_rejected(peer)
+
+    def on_refused(self, peer: str, reason: str) -> None:
+        """Handle a member's refusal to admit this node."""
+        if reason == "removed":
+            self.removed = True
+            self._core.halt(f"this node was removed from the cluster ({peer} says); its data directory may be deleted")
+        elif reason == "foreign disk" and self._waits_to_join:
+            self._place_taken_until = self._core.monotonic() + PLACE_TAKEN_S
+        elif reason == "foreign disk" and self.latest.index == 0:
+            self._core.halt(
+                f"{peer} knows this node with another data directory: its data was wiped or replaced, and it must not pass for "
+                "what it was; remove it from the cluster and add it again, or add a node with a new id"
+            )
+
+    @property
+    def place_taken(self) -> bool:
+        """Whether this node is waiting to join under the id of a member that has a different disk."""
+        return self._core.monotonic() < self._place_taken_until
+
+    def record_peer(self, peer: str, disk: str, address: str, index: int = 0, former: tuple[str, ...] = ()) -> None:
+        """Record the details of an admitted peer."""
+        self.rejected_peers.discard(peer)
+        self._readmission.forget(peer)
+        if disk:
+            self._handshakes[peer] = _PeerHandshake(disk, address, index, former)
+
+    # ------------------------------------------------------------ changes, by the leader
+    def change(self, change: Change, done: Done) -> None:
+        """Propose a change. ``done`` gets the configuration once it is committed, or an error."""
+        try:
+            self._check_ready()
+            changed = self.latest.changed(change)  # first, so that an invalid change is reported before other problems
+            self._check(change)
+        except RaftKVError as error:
+            done(None, error)
+            return
+        self.propose(changed.encode(), done)
+
+    def _check_ready(self) -> None:
+        core = self._core
+        if not core.is_leader:
+            raise NoLeaderError("this node does not lead; ask the leader")
+        if self.busy:
+            raise BusyError("another membership change is not committed yet; one at a time")
+        if not self._has_committed_in_term:
+            raise BusyError("this leader has not committed an entry of its term yet; try again")
+
+    @property
+    def busy(self) -> bool:
+        """Whether a change is in the log but not yet committed."""
+        return self.latest.index > self._core.applied
+
+    @property
+    def _has_committed_in_term(self) -> bool:
+        return self._core.log.term_at(self._core.committed) == self._core.term
+
+    def _check(self, change: Change) -> None:
+        core = self._core
+        if isinstance(change, Remove | Readmit):
+            self._check_leader(change.node_id)
+            self._check_quorum(tuple(voter for voter in self.latest.voters if voter != change.node_id), change.node_id)
+        if isinstance(change, Promote):
+            self._check_quorum((*self.latest.voters, change.node_id), change.node_id)
+            if not self._caught_up(change.node_id):
+                progress = self._replication.progress.get(change.node_id)
+                behind = core.log.last_index - (progress.match_index if progress is not None else 0)
+                raise BusyError(f"{change.node_id} has not caught up ({behind} entries behind)")
+
+    def _check_leader(self, removed: str) -> None:
+        """Transfer leadership instead of removing the leader, which the engine always counts as a voter."""
+        core = self._core
+        if removed == core.node_id and core.peers:
+            self.transfer_leadership()
+            raise NoLeaderError(f"{removed} leads and is handing over, so that another leader can remove it")
+
+    def _check_quorum(self, voters: tuple[str, ...], changed: str) -> None:
+        """Raise RaftKVError unless a majority of the new ``voters`` is reachable."""
+        core = self._core
+        alive = [voter for voter in voters if voter == core.node_id or self._replication.is_alive(voter)]
+        if 2 * len(alive) <= len(voters):
+            raise RaftKVError(
+                f"with this change of {changed} only {len(alive)} of {len(voters)} voters would answer ({', '.join(alive)}): no "
+                "quorum; bring the others back first"
+            )
+
+    # ------------------------------------------------------------ automatic changes
+    def tick(self) -> None:
+        """On a leader, register disk ids and addresses, readmit members, and promote learners that have caught up."""
+        core = self._core
+        if not core.is_leader:
+            self._catch_up.clear()
+            return
+        if not core.learners and core.monotonic() < self._register_due:
+            return
+        for item in core.learners:
+            self._track_catch_up(item)
+        if self.busy or not self._has_committed_in_term:
+            return
+        self._register()
+        readmit = self._readmission.next(self.latest)
+        if readmit is not None:
+            self.change(readmit, self._on_readmit_done)
+        for learner in self.latest.members:
+            if not learner.voter and learner.promote and self._caught_up(learner.node_id):
+                if learner.replaces and not self.may_remove(learner.replaces):
+                    return
+                self._promote(learner.node_id, learner.replaces)
+                return
+
+    def _register(self) -> None:
+        core = self._core
+        if core.monotonic() < self._register_due:
+            return
+        self._register_due = core.monotonic() + core.timing.heartbeat_s
+        updates = []
+        for member in self.latest.members:
+            handshake = self._handshakes.get(member.node_id)
+            if (
+                handshake is None
+                or handshake.outdated
+                or (member.disk and member.disk != handshake.disk)
+                or handshake.disk in self.latest.removed
+            ):
+                continue  # no handshake yet, or only one from an earlier incarnation
+            if not member.disk or (handshake.address and handshake.address != member.address):
+                updates.append((member.node_id, handshake.disk, handshake.address))
+        if updates:
+            self.change(Register(tuple(updates)), _ignored)
+
+    def _on_readmit_done(self, _result: object, error: RaftKVError | None) -> None:
+        reason = "" if error is None or isinstance(error, BusyError) else error.message
+        if reason and reason != self._readmission_error:
+            self.on_readmission_blocked(reason)
+        self._readmission_error = reason or self._readmission_error
+
+    def _track_catch_up(self, learner: str) -> None:
+        """Start the learner's next catch-up round if it has reached the target of the current one."""
+        core = self._core
+        progress = self._replication.progress.get(learner)
+        if progress is None or progress.needs_snapshot or not self._replication.is_alive(learner):
+            self._catch_up.pop(learner, None)
+            return
+        now, last = core.monotonic(), core.log.last_index
+        catch_up = self._catch_up.setdefault(learner, _CatchUp(last, now))
+        if progress.match_index >= catch_up.target:
+            self._catch_up[learner] = _CatchUp(last, now, self._is_quick(catch_up))
+
+    def _is_quick(self, catch_up: _CatchUp) -> bool:
+        return self._core.monotonic() - catch_up.began <= self._core.timing.election_min_s
+
+    def _caught_up(self, learner: str) -> bool:
+        """Return whether the learner's previous and current catch-up rounds are both shorter than an election timeout.
+
+        If so, promoting it delays commits by less than that. It may still lack entries, since some are always in
+        flight.
+        """
+        catch_up = self._catch_up.get(learner)
+        return catch_up is not None and catch_up.after_quick and self._is_quick(catch_up)
+
+    def _promote(self, learner: str, replaces: str) -> None:
+        core = self._core
+        if replaces == core.node_id:
+            if core.monotonic() < self._transfer_due:
+                return
+            self._transfer_due = core.monotonic() + TRANSFER_RETRY_TIMEOUTS * core.timing.election_max_s
+        if replaces and self.latest.get(replaces) is not None:
+            self.change(Remove(replaces), _ignored)
+        else:
+            self.change(Promote(learner), _ignored)
+
+
+def configurations(log: WriteAheadLog, covered: int) -> Iterator[Configuration]:
+    """Yield the configurations in the log after entry ``covered``, in order. Scans the first byte of every entry."""
+    for payload, index, _ in log.beginning_with(CONFIGURATION, covered + 1):
+        yield Configuration.decode(payload, index)
+
+
+def _is_new_incarnation(old: Member | None, new: Member) -> bool:
+    """Return whether ``new`` is a different node than ``old``, or the same node after losing its data."""
+    return old is None or (old.voter and not new.voter) or old.disk not in {"", new.disk}
+
+
+def _ignore_peer(_peer: str) -> None:
+    return None
+
+
+def _unset(*_: object) -> None:
+    raise AssertionError
+
+
+def _ignored(_result: object, _error: RaftKVError | None) -> None:
+    """Ignore the result of an automatic change, which the leader retries anyway."""

@@ -1,0 +1,1 @@
+"""Linearizable reads without a log entry: ReadIndex and the leader lease."""

@@ -1,0 +1,302 @@
+"""Linearizable reads without a log entry: ReadIndex (Raft thesis 6.4).
+
+The leader records its commit index and probes the voters to confirm that it is still the leader. Once a majority
+confirms, every read that arrived before the probe may be served at that index. One probe round serves all reads that
+were waiting for it. A follower requests a read index from the leader and waits until it has applied that index.
+
+With ``read_lease``, a confirmed round also lets the leader serve reads immediately for a while
+(:mod:`raftkv.consensus.reads.lease`). A read that finds the lease half expired starts the next round without waiting for it.
+
+Two conditions are easy to miss. A new leader must first commit an entry of its own term, because its commit index may
+lag behind what the old leader acknowledged (RedisRaft #19). And the probe must be sent after the read arrived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.outcomes import Cause
+from raftkv.consensus.reads.lease import Lease
+from raftkv.consensus.transport.messages import ReadIndexReply, ReadIndexRequest, ReadProbe, ReadProbeAck
+from raftkv.errors import RaftKVError
+
+Done = Callable[[int, RaftKVError | None], None]
+"""(leader's time in ms, None) or (0, error)."""
+
+WAITING_MAX: Final = 100_000
+"""The limit on waiting read barriers per node. Further reads are refused as busy."""
+ROUNDS_MAX: Final = 1
+"""The limit on rounds in flight. Reads that arrive meanwhile share the next round, which measured faster."""
+ROUND_BITS: Final = 48
+WIDEN_S: Final = 0.005
+"""A round first probes only enough peers for a majority. If it is unconfirmed after this long, it probes all voters."""
+
+
+@dataclass(slots=True)
+class _Round:
+    index: int
+    reads: list[_PendingRead]
+    deadline: float
+    started: float = 0.0
+    """A time no later than when the round's probes were sent."""
+    widened: bool = False
+    """Whether all voters were probed, not just enough for a majority."""
+    acks: set[str] = field(default_factory=set)
+    leader: str = ""
+    """For a follower's read index request, the leader that it was sent to."""
+
+
+@dataclass(slots=True)
+class _PendingRead:
+    deadline: float
+    done: Done
+    timeout_cause: Cause = Cause.READ_LATE
+    """The error to report if the deadline passes."""
+    index: int = 0
+
+
+@dataclass(slots=True)
+class _Confirmed:
+    index: int
+    now_ms: int
+    reads: list[_PendingRead]
+
+
+class ReadIndex:
+    """Implements read barriers for this node and, on the leader, for its followers."""
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        self._waiting: list[_PendingRead] = []
+        self._rounds: dict[int, _Round] = {}
+        # Start at a random number, so that a reply to a request from before a restart cannot match a new request.
+        self._round = core.rng.getrandbits(ROUND_BITS)
+        self._probe_order = list(core.peers)
+        """The other voters, most responsive first. A round needs replies from only half of them."""
+        self._requests: dict[int, _Round] = {}
+        self._refusal = ("", 0.0)
+        """The last node that replied that it is not the leader, and the time until which it is not asked again."""
+        self._confirmed: list[_Confirmed] = []
+        self.lease = Lease(core)
+        self.rounds_total = 0
+
+    def barrier(self, done: Done) -> None:
+        """Call ``done`` once the local state is safe to read, or with an error within the request timeout."""
+        core = self._core
+        if core.halted:
+            done(0, Cause.READ_STOPPED.error(core.halted))
+        elif self.lease.is_valid:
+            core.count("lease_reads")
+            if self.lease.needs_renewal:
+                self._start_round()
+            self._when_applied(core.committed, core.wall_ms(), done)
+        elif len(self._waiting) >= WAITING_MAX:
+            done(0, Cause.READS_FULL.error(WAITING_MAX))
+        else:
+            self._waiting.append(_PendingRead(core.monotonic() + core.timing.request_s, done))
+
+    def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
+        """Call ``done`` once entry ``index`` is applied locally, or with an error within the request timeout."""
+        core = self._core
+        if core.halted:
+            done(Cause.READ_STOPPED.error(core.halted))
+        elif len(self._confirmed) >= WAITING_MAX:
+            done(Cause.READS_FULL.error(WAITING_MAX))
+        else:
+            self._when_applied(index, 0, lambda _, error: done(error), Cause.TOKEN_LATE)
+
+    def _when_applied(self, index: int, now_ms: int, done: Done, timeout_cause: Cause = Cause.READ_LATE) -> None:
+        core = self._core
+        if core.applied >= index and not core.state_invalid:
+            done(now_ms, None)
+        else:
+            waiting = _PendingRead(core.monotonic() + core.timing.request_s, done, timeout_cause, index)
+            self._confirmed.append(_Confirmed(index, now_ms, [waiting]))
+
+    @property
+    def idle(self) -> bool:
+        """Whether no read is waiting and no round is in flight."""
+        return not (self._waiting or self._rounds or self._requests or self._confirmed)
+
+    # ------------------------------------------------------------ progress
+    def finish(self) -> None:
+        """Complete reads that are confirmed and applied, but start no round, since more reads may be arriving."""
+        if self._confirmed:
+            self._finish()
+
+    def pump(self) -> None:
+        """Start a round if possible, complete reads that are confirmed and applied, and fail expired reads."""
+        if self.idle:
+            return
+        core = self._core
+        if core.halted:
+            self.fail_all(Cause.READ_STOPPED.error(core.halted))
+            return
+        # Expire first, or an overdue read could move from one round to the next without ever failing.
+        self._finish()
+        self._expire()
+        if self._waiting:
+            if core.is_leader:
+                self._start_round()
+            else:
+                self._request_read_index()
+        if self._rounds and core.is_leader:
+            # A deposed leader must not probe: the probe would carry the new leader's term and look like a second
+            # leader.
+            self._widen_rounds()
+        self._finish()
+
+    def _start_round(self) -> None:
+        core = self._core
+        commit = int(core.engine.raftCommitIndex)
+        if len(self._rounds) >= ROUNDS_MAX or core.log.term_at(commit) != core.term:
+            return
+        self._round += 1
+        self.rounds_total += 1
+        reads, self._waiting = self._waiting, []
+        now = core.monotonic()
+        started = _Round(commit, reads, now + core.timing.election_max_s, now)
+        self._rounds[self._round] = started
+        needed = (len(core.peers) + 1) // 2
+        self._probe(self._round, self._probe_order[:needed])
+        self._confirm(self._round, started)
+
+    def _probe(self, number: int, peers: Iterable[str]) -> None:
+        probe = ReadProbe(self._core.term, number)
+        for peer in peers:
+            self._core.wire.send(peer, probe)
+
+    def _widen_rounds(self) -> None:
+        """Probe all voters for rounds that are still unconfirmed, and move the slow peers to the back of the order."""
+        now = self._core.monotonic()
+        for number, waiting in self._rounds.items():
+            if not waiting.widened and now - waiting.started >= WIDEN_S:
+                waiting.widened = True
+                slow = [peer for peer in self._probe_order if peer not in waiting.acks]
+                self._probe_order = [*(peer for peer in self._probe_order if peer in waiting.acks), *slow[::-1]]
+                self._probe(number, self._core.peers)
+
+    def _request_read_index(self) -> None:
+        core = self._core
+        leader, now = core.engine.leader_id, core.monotonic()
+        refused_by, until = self._refusal
+        if not leader or len(self._requests) >= ROUNDS_MAX or (leader == refused_by and now < until):
+            return
+        self._round += 1
+        reads, self._waiting = self._waiting, []
+        self._requests[self._round] = _Round(0, reads, now + core.timing.election_max_s, leader=leader)
+        core.wire.send(leader, ReadIndexRequest(self._round))
+
+    def _confirm(self, number: int, waiting: _Round) -> None:
+        if self._core.is_majority(len(waiting.acks)):
+            del self._rounds[number]
+            self.lease.extend(waiting.started)
+            if waiting.reads:
+                self._confirmed.append(_Confirmed(waiting.index, self._core.wall_ms(), waiting.reads))
+
+    def _finish(self) -> None:
+        if self._core.state_invalid:
+            return
+        applied = self._core.applied
+        ready = [confirmed for confirmed in self._confirmed if confirmed.index <= applied]
+        if ready:
+            self._confirmed = [confirmed for confirmed in self._confirmed if confirmed.index > applied]
+            for confirmed in ready:
+                for read in confirmed.reads:
+                    read.done(confirmed.now_ms, None)
+
+    def _expire(self) -> None:
+        """Requeue the reads of rounds that timed out, and fail reads that are past their deadline."""
+        now = self._core.monotonic()
+        for pending in (self._rounds, self._requests):
+            for number in [number for number, item in pending.items() if now > item.deadline]:
+                self._requeue(pending.pop(number))
+        late: list[_PendingRead] = []
+        if self._waiting and self._waiting[0].deadline <= now:
+            late = [read for read in self._waiting if read.deadline <= now]
+            self._waiting = [read for read in self._waiting if read.deadline > now]
+        for confirmed in self._confirmed:
+            # Confirmed, but this node is not catching up, perhaps because its link from the leader is down.
+            if confirmed.reads and confirmed.reads[0].deadline <= now:
+                late += [read for read in confirmed.reads if read.deadline <= now]
+                confirmed.reads = [read for read in confirmed.reads if read.deadline > now]
+        if late:
+            self._confirmed = [confirmed for confirmed in self._confirmed if confirmed.reads]
+        for read in late:
+            paused = self._core.apply_paused
+            read.done(0, Cause.READ_PAUSED.error(paused) if paused else read.timeout_cause.error(read.index))
+
+    def _requeue(self, request: _Round) -> None:
+        """Requeue a round's reads, keeping the queue sorted so that expiry need only check the first deadline."""
+        self._waiting[:0] = request.reads
+        self._waiting.sort(key=lambda read: read.deadline)
+
+    def fail_all(self, error: RaftKVError) -> None:
+        """Fail all waiting reads with ``error``."""
+        groups = [self._waiting, *(item.reads for item in (*self._rounds.values(), *self._requests.values()))]
+        groups += [confirmed.reads for confirmed in self._confirmed]
+        self._waiting, self._confirmed = [], []
+        self._rounds.clear()
+        self._requests.clear()
+        for reads in groups:
+            for read in reads:
+                read.done(0, error)
+
+    def leadership_changed(self) -> None:
+        """End the lease and requeue the reads of in-flight rounds, which prove nothing after a leadership change."""
+        self.lease.expire()
+        for pending in (self._rounds, self._requests):
+            for number in sorted(pending):
+                self._requeue(pending.pop(number))
+
+    def voters_changed(self) -> None:
+        """Requeue the reads of in-flight rounds, which probed the previous set of voters."""
+        peers = self._core.peers
+        self._probe_order = [peer for peer in self._probe_order if peer in peers]
+        self._probe_order += [peer for peer in peers if peer not in self._probe_order]
+        self.leadership_changed()
+
+    # ------------------------------------------------------------ messages
+    def on_probe(self, peer: str, message: ReadProbe) -> bool:
+        """Acknowledge a probe from a leader that the caller has validated. Return whether the reply was sent."""
+        return self._core.wire.send(peer, ReadProbeAck(message.term, message.round))
+
+    def on_probe_ack(self, peer: str, message: ReadProbeAck) -> None:
+        waiting = self._rounds.get(message.round)
+        if (
+            waiting is not None
+            and message.term == self._core.term
+            and self._core.is_leader
+            and peer in self._core.peers
+        ):
+            waiting.acks.add(peer)
+            self._confirm(message.round, waiting)
+
+    def on_request(self, peer: str, message: ReadIndexRequest) -> None:
+        """Send a follower a read index once a read barrier has passed."""
+        core = self._core
+        if not core.is_leader:
+            core.wire.send(peer, ReadIndexReply(message.request, 0, 0))
+            return
+
+        def reply(now_ms: int, error: RaftKVError | None) -> None:
+            index = 0 if error is not None else core.applied
+            core.wire.send(peer, ReadIndexReply(message.request, index, now_ms))
+
+        self.barrier(reply)
+
+    def on_reply(self, message: ReadIndexReply) -> None:
+        """Handle the leader's read index: the reads now wait until that index is applied locally."""
+        request = self._requests.pop(message.request, None)
+        if request is None:
+            return
+        if message.index:
+            self._confirmed.append(_Confirmed(message.index, message.now_ms, request.reads))
+        else:
+            # The peer is no longer the leader, and this node may not know its successor. Back off to avoid a request
+            # storm.
+            self._refusal = (request.leader, self._core.monotonic() + self._core.timing.heartbeat_s)
+            self._requeue(request)

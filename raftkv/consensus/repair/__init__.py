@@ -1,0 +1,1 @@
+"""Detection and repair of damaged disks, diverged replicas and entries that fail to apply."""

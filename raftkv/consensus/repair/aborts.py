@@ -1,0 +1,101 @@
+"""Abort records: log entries that make every replica skip one command of an earlier entry.
+
+An abort record comes after the entry that it refers to, so code that replays a log has to look ahead: first collect the
+records in an :class:`Aborts`, then apply the entries through it. :mod:`raftkv.consensus.repair.apply_recovery` decides when a
+record is written.
+
+    record = u8 4 | u8 format | u64 entry | i32 group | i32 command      (network order)
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple, Protocol, Self
+
+from raftkv.consensus.journal import REGULAR
+from raftkv.errors import InvariantError, Position
+
+ABORT: Final = 4
+"""First byte of an abort record. pysyncobj reserves 0 to 3."""
+VERSION: Final = 1
+_RECORD: Final = struct.Struct("!BBQii")
+
+
+class Abortable(Protocol):
+    """A state machine that can skip commands of an entry."""
+
+    def apply(
+        self,
+        index: int,
+        entry: bytes,
+        aborted: Sequence[Position] = ...,
+        on_step: Callable[[Position], None] | None = ...,
+    ) -> object:
+        """Apply one entry, with an error in place of the ``aborted`` commands. Raises ApplyFailedError."""
+        ...
+
+    def confirm_abort(self, index: int) -> bool:
+        """Apply an abort record for entry ``index``. False if this state was built without honouring it."""
+        ...
+
+
+class AbortRecord(NamedTuple):
+    """Instructs every replica to skip the command at ``position`` of log entry ``entry``."""
+
+    entry: int
+    position: Position
+
+    def encode(self) -> bytes:
+        return _RECORD.pack(ABORT, VERSION, self.entry, *self.position)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Parse a record. Raises InvariantError if ``payload`` is corrupt or has a newer format."""
+        if len(payload) != _RECORD.size or payload[1] != VERSION:
+            msg = f"abort record of {len(payload)} bytes is damaged, or newer than format {VERSION}: upgrade this node"
+            raise InvariantError(msg)
+        _, _, entry, group, command = _RECORD.unpack(payload)
+        return cls(entry, Position(group, command))
+
+
+class Aborts:
+    """The abort records of a log, indexed by the entry that they refer to."""
+
+    def __init__(self) -> None:
+        self.by_entry: dict[int, dict[int, Position]] = {}
+        """For each entry: the log index of each of its records, and the position that it aborts."""
+
+    def add(self, index: int, payload: bytes) -> None:
+        """Record log entry ``index`` if it is an abort record."""
+        if payload and payload[0] == ABORT:
+            record = AbortRecord.decode(payload)
+            self.by_entry.setdefault(record.entry, {})[index] = record.position
+
+    def add_all(self, entries: Iterable[tuple[bytes, int, int]]) -> None:
+        """Record the abort records among the (payload, index, term) triples."""
+        for payload, index, _ in entries:
+            self.add(index, payload)
+
+    def truncate(self, first: int) -> None:
+        """Forget the records from log index ``first`` on."""
+        for entry, records in list(self.by_entry.items()):
+            self.by_entry[entry] = {index: position for index, position in records.items() if index < first}
+            if not self.by_entry[entry]:
+                del self.by_entry[entry]
+
+    def positions(self, entry: int) -> list[Position]:
+        """Return the aborted positions of ``entry``."""
+        return list(self.by_entry.get(entry, {}).values())
+
+    def last_record(self, entry: int) -> int:
+        """Return the log index of the last abort record for ``entry``, or 0."""
+        return max(self.by_entry.get(entry, ()), default=0)
+
+    def replay(self, machine: Abortable, index: int, payload: bytes) -> None:
+        """Apply a committed log entry of any kind to ``machine``."""
+        kind = payload[0] if payload else None
+        if kind == REGULAR:
+            machine.apply(index, payload, self.positions(index))
+        elif kind == ABORT:
+            machine.confirm_abort(AbortRecord.decode(payload).entry)

@@ -1,0 +1,392 @@
+"""Recovery from a committed entry that cannot be applied.
+
+A replica whose apply raises discards its half-changed state and pauses apply. It keeps replicating and voting, and
+sends an :class:`ApplyStatus` to the other members until one of two things happens:
+
+* Another replica has applied the entry. That result stands, and this replica is repaired from the other's snapshot.
+* Every voter reports the failure. The leader commits an abort record, and each replica rebuilds its state and applies
+  the entry with an error in place of the failing command.
+
+A failure that may be local (MemoryError, OSError, a killed process), or whose command is not known, is first retried
+once from a rebuilt state, one command at a time.
+
+An abort must never undo an acknowledged write. Two rules ensure that:
+
+* A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
+  entry and acknowledge it while the leader acts on its earlier report.
+* A replica that has applied the entry before, and now fails while replaying it, reports that. The leader then leaves the
+  decision to an operator. Releases before cluster version 4 kept no record of what they applied, so the same holds for
+  an entry of such a version that was in the log when the process started.
+
+Caveats. An older release's entry that gets the process killed is aborted like a new one, because that release may have
+died in it too. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter.
+If such a replica did apply the entry, it notices at the abort record and is repaired from its peers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from persistence.apply_progress import ApplyProgress, Promise
+from persistence.errors import CorruptSnapshotError, SnapshotError
+from raftkv.consensus.core import Core
+from raftkv.consensus.journal import NOTHING_KEPT
+from raftkv.consensus.leadership import LeadershipTransfer
+from raftkv.consensus.repair.aborts import ABORT, AbortRecord, Aborts
+from raftkv.consensus.repair.rebuild import Machine, rebuild
+from raftkv.consensus.repair.state_repair import StateRepair
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshots.compaction import Retention
+from raftkv.consensus.snapshots.manager import Snapshots
+from raftkv.consensus.snapshots.receiver import Staged
+from raftkv.consensus.transport.messages import ApplyStatus
+from raftkv.errors import HOUSEKEEPING, WHOLE_GROUP, ApplyFailedError, CommandError, InvariantError, Position
+from raftkv.replicator import Applied
+from raftkv.versions import V4
+
+RELEASE_SLOTS: Final = 512
+"""Slots of the discarded state that are freed in one tick."""
+TRANSFER_INTERVAL_S: Final = 1.0
+REBUILD_RETRY_S: Final = 5.0
+
+
+class ApplyPausedError(Exception):
+    """The entry was not applied. It is offered again when apply resumes."""
+
+
+def _ignore(*_: object) -> None:
+    return None
+
+
+class ApplyRecovery:
+    """Applies entries to the state machine of one replica, and recovers when that fails."""
+
+    def __init__(
+        self,
+        core: Core,
+        machine: Machine,
+        progress: ApplyProgress,
+        snapshots: Snapshots,
+        retention: Retention,
+        replication: Replication,
+        transfer: LeadershipTransfer,
+        repair: StateRepair,
+        propose: Callable[[bytes, Applied], None],
+    ) -> None:
+        self._core = core
+        self._machine = machine
+        self._progress = progress
+        self._snapshots = snapshots
+        self._replication = replication
+        self._transfer = transfer
+        self._repair = repair
+        self._propose = propose
+        self.on_failure: Callable[[ApplyFailedError], None] = _ignore
+        """Called for each exception in apply."""
+        self.on_event: Callable[[str, int], object] = _ignore
+        """Called with a step of the recovery and the index of the entry."""
+        self.understands: Callable[[str], bool] = lambda _peer: True
+        """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
+        self.aborts = Aborts()
+        self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
+        self.paused_at = 0
+        """The index of the entry at which this object paused apply, or 0."""
+        self._failure: Promise | None = None
+        """The failure that this replica reports for the paused entry, once it has stopped retrying."""
+        self._suspect = 0
+        """The index of the entry that raised an exception and is being retried one command at a time."""
+        self._interrupted, self._died_at = progress.interrupted()
+        """The entry during which the previous process died, and the command position if it was applying stepwise."""
+        self._promised = progress.promise
+        self._last_index_at_start = core.log.last_index
+        """The last log index at startup."""
+        self._first_tried = (self._interrupted, self._promised.entry)
+        """Entries in the startup log that an earlier process of this release started applying but did not finish."""
+        self._applied_before = False
+        """Whether the reported entry may already have been acknowledged to a client."""
+        self._is_discarded = False
+        self._garbage: Staged | None = None
+        self._rebuild: Iterator[None] | None = None
+        self._rebuild_from = NOTHING_KEPT
+        self._rebuild_at = 0.0
+        """The time at which to retry a failed rebuild."""
+        self._statuses: dict[str, ApplyStatus] = {}
+        self._send_at = self._transfer_at = 0.0
+        repair.on_repaired.append(lambda _source, _index: self._resume())
+        retention.hold("rebuild", lambda: self._rebuild_from, NOTHING_KEPT)
+
+    def close(self) -> None:
+        """Sync the apply progress to disk."""
+        with suppress(OSError):  # the log already reports disk failures
+            self._progress.sync()
+
+    # ------------------------------------------------------------ applying
+    def apply(self, index: int, entry: bytes) -> object:
+        """Apply a committed entry and return its result. Raises ApplyPausedError."""
+        progress = self._progress
+        try:
+            if index in self.aborts.by_entry or index in (self._suspect, self._interrupted, self._promised.entry):
+                return self._apply_stepwise(index, entry)
+            progress.start(index)
+            result = self._machine.apply(index, entry)
+        except ApplyFailedError as error:
+            self._on_exception(error)
+            raise ApplyPausedError from None
+        except InvariantError:
+            progress.start(0)  # the node halts; a restart must not take that for a crash in this entry
+            raise
+        progress.finish(index)
+        return result
+
+    def _apply_stepwise(self, index: int, entry: bytes) -> object:
+        aborted = self.aborts.positions(index)
+        if self.aborts.last_record(index) > self._core.committed:
+            self._pause(index, "waiting for its abort record to be committed")
+            raise ApplyPausedError
+        died_at = None
+        if index == self._interrupted:
+            died_at, self._died_at = self._died_at, None
+        if self._promised[:3] == (index, self._core.log.term_at(index), len(aborted)):
+            died_at = Position(*self._promised[3:])
+        elif died_at is not None:
+            self.on_event("the process died twice while applying an entry", index)
+        if died_at is not None:
+            self._report(index, Position(*died_at))
+            raise ApplyPausedError
+        self._suspect = index
+        self._progress.start(index)
+        result = self._machine.apply(index, entry, aborted, lambda position: self._progress.step(index, *position))
+        self._progress.finish(index)
+        self._progress.sync()  # otherwise, after a power loss, the file could claim that the process died here
+        self._suspect = 0
+        return result
+
+    def apply_abort(self, index: int, payload: bytes) -> None:
+        """Apply a committed abort record. Raises ApplyPausedError if this replica applied the aborted command."""
+        entry = AbortRecord.decode(payload).entry
+        if not self._machine.confirm_abort(entry):
+            if sources := list(filter(self.understands, self._core.other_members)):  # otherwise the next tick retries
+                self._repair.start(
+                    sources, index, f"entry {entry} was applied here, but the cluster aborted part of it"
+                )
+            raise ApplyPausedError
+        self._core.count("aborts_applied")
+        self.on_event("a command that could not be applied was aborted", entry)
+        self._snapshots.request()  # shortens the next rebuild
+
+    def _on_exception(self, error: ApplyFailedError) -> None:
+        index = error.index
+        self._core.count("apply_failures")
+        self._progress.start(0)
+        self._pause(index, "it raised an exception; retrying")
+        self._is_discarded = self._core.state_invalid = True
+        self._garbage = self._machine.discard()
+        self.on_failure(error)
+        if error.position is not None and (index == self._suspect or not error.may_be_local):
+            self._report(index, error.position)
+        else:
+            self._suspect = index
+
+    def _report(self, index: int, position: Position) -> None:
+        """Give up on the entry, and leave the decision to the cluster."""
+        aborted = self.aborts.positions(index)
+        # If skipping the command did not help, the fault is in the code around it.
+        wider = (position, Position(position.group, WHOLE_GROUP), HOUSEKEEPING)
+        found = next((position for position in wider if position not in aborted), None)
+        if found is None:
+            raise InvariantError(f"entry {index} fails although {position} is aborted")
+        self._suspect = 0
+        self._failure = Promise(index, self._core.log.term_at(index) or 0, len(aborted), *found)
+        self._progress.start(0)
+        doubt = self._earlier_apply(index)
+        self._applied_before = bool(doubt)
+        if doubt:
+            self._pause(index, f"it failed at {found}, although {doubt}")
+        else:
+            self._progress.make_promise(self._failure)
+            self._promised = self._failure
+            self._pause(index, f"it failed at {found}")
+        self.on_event(self._core.apply_paused, index)
+
+    def _earlier_apply(self, index: int) -> str:
+        """Return why this replica may already have acknowledged the entry, or an empty string if it has not."""
+        if index <= self._progress.finished:
+            return "this replica has applied it before"
+        if index <= self._last_index_at_start and index not in self._first_tried:
+            ((entry, _, _),) = self._core.log.entries(index, 1)
+            if entry[1] < V4:
+                return "an older release may have applied it"
+        return ""
+
+    def _pause(self, index: int, reason: str) -> None:
+        self.paused_at = index
+        self._core.apply_paused = f"apply is paused at entry {index}: {reason}"
+        self._core.changed = True
+        self._send_at = 0.0
+
+    # ------------------------------------------------------------ recovering
+    @property
+    def has_more_to_do(self) -> bool:
+        """Whether the next tick should run immediately."""
+        return self._garbage is not None or self._rebuild is not None
+
+    def tick(self) -> None:
+        """Take the next step of a recovery."""
+        core = self._core
+        if self._garbage is not None and not self._garbage.release(RELEASE_SLOTS):
+            self._garbage = None
+        if 0 < self.paused_at <= core.applied:
+            self._resume()  # the leader's snapshot has replaced the state
+        if not core.apply_paused:
+            return
+        self._send_status()
+        self._transfer_leadership()
+        if not self.paused_at:
+            return
+        is_committed = self.aborts.last_record(self.paused_at) <= core.committed
+        if is_committed and not self._is_undecided():
+            if self._restore():
+                self._resume()
+            return
+        may_abort = is_committed and not self._repair_if_possible() and core.is_leader
+        if may_abort and not self._holdouts() and not self._applied_before:
+            self._abort(_ignore)
+        # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
+        if not self._repair.active:
+            self._restore()
+
+    def _is_undecided(self) -> bool:
+        """Return whether this replica reports a failure for which its log has no abort record yet."""
+        return self._failure is not None and self._failure.aborts == len(self.aborts.positions(self.paused_at))
+
+    def _repair_if_possible(self) -> bool:
+        sources = self._applied_by()
+        if sources:
+            self._rebuild = None
+            self._repair.start(sources, self.paused_at, self._core.apply_paused)
+        return bool(sources)
+
+    def _applied_by(self) -> list[str]:
+        """Return the reachable members that have applied the paused entry (or, if none is paused, have caught up)."""
+        needed = self.paused_at or self._core.applied
+        return [
+            peer
+            for peer in self._core.other_members
+            if (status := self._statuses.get(peer)) is not None
+            and status.applied >= needed
+            and status.valid
+            and self._replication.is_alive(peer)
+        ]
+
+    def _agreeing(self) -> dict[str, ApplyStatus]:
+        """Return the members that report a failure of the same entry after the same number of aborts."""
+        assert self._failure is not None
+        same = (self._failure.entry, self._failure.aborts)
+        return {peer: status for peer, status in self._statuses.items() if (status.failed_entry, status.aborts) == same}
+
+    def _holdouts(self) -> list[str]:
+        """Return the members that block an automatic abort."""
+        core, agreeing = self._core, self._agreeing()
+        asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
+        return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
+
+    def _abort(self, done: Applied) -> None:
+        # No replica has applied the entry, so any position is safe. They differ when memory runs out.
+        assert self._failure is not None
+        positions = [
+            Position(*self._failure[3:]),
+            *(Position(status.group, status.command) for status in self._agreeing().values()),
+        ]
+        ((position, _),) = Counter(sorted(positions)).most_common(1)
+        self._propose(AbortRecord(self.paused_at, position).encode(), done)
+
+    def force_abort(self, index: int, done: Applied) -> None:
+        """On the leader, abort entry ``index`` without waiting for all voters. Call ``done`` once the abort
+        is applied.
+        """
+        if self.paused_at != index or not self._is_undecided():
+            state = self._core.apply_paused or "apply is not paused"
+            done(None, CommandError(f"entry {index} is not waiting for a decision ({state}); nothing was done"))
+        elif applied := self._applied_by():
+            done(None, CommandError(f"entry {index} was applied by {', '.join(applied)}, so it cannot be aborted"))
+        else:
+            self._abort(done)
+
+    def _restore(self) -> bool:
+        """Advance the rebuild of the state before the paused entry by one step. Return True when it is complete."""
+        core, snapshots = self._core, self._snapshots
+        if self._garbage is not None:
+            return False  # memory may be short, so free the old state first
+        if self._rebuild_at and (self._repair_if_possible() or core.monotonic() < self._rebuild_at):
+            return False
+        self._repair.cancel()
+        if self._is_discarded:
+            if self._rebuild is None:
+                self._rebuild_from = max(1, snapshots.index)
+                entries = range(snapshots.index + 1, core.applied + 1)
+                self._rebuild = rebuild(self._machine, snapshots.read_newest(), core.log, entries, self.aborts)
+                core.count("rebuilds")
+            try:
+                for _ in self._rebuild:
+                    return False
+            except (ApplyFailedError, SnapshotError, CorruptSnapshotError, MemoryError, OSError) as error:
+                self._rebuild, self._rebuild_at = None, core.monotonic() + REBUILD_RETRY_S
+                self._pause(self.paused_at, f"the state before it cannot be rebuilt ({error!r})")
+                self.on_event(core.apply_paused, self.paused_at)
+                return False
+        self._rebuild, self._rebuild_at = None, 0.0
+        self._is_discarded = core.state_invalid = False
+        return True
+
+    def _resume(self) -> None:
+        self.on_event("apply resumed", self._core.applied + 1)
+        self.paused_at, self._failure, self._is_discarded = 0, None, False
+        self._rebuild, self._rebuild_from, self._rebuild_at = None, NOTHING_KEPT, 0.0
+        if not self._repair.active:
+            self._core.apply_paused, self._core.state_invalid = "", False
+        self._core.changed = True
+
+    def _transfer_leadership(self) -> None:
+        """Transfer leadership to a voter that can apply, because a paused leader cannot reply to clients."""
+        core = self._core
+        if not core.is_leader or self._transfer.target or core.monotonic() < self._transfer_at:
+            return
+        if self.aborts.last_record(self.paused_at):
+            return  # this replica is about to resume, and has the clients' replies
+        if successors := [
+            peer for peer in self._applied_by() if peer in core.peers and not self._statuses[peer].paused
+        ]:
+            self._transfer_at = core.monotonic() + TRANSFER_INTERVAL_S
+            self._transfer.start(successors[0], _ignore)
+
+    # ------------------------------------------------------------ messages
+    def _status(self) -> ApplyStatus:
+        core = self._core
+        entry, _, aborts, group, command = self._failure or (0, 0, 0, 0, 0)
+        before = entry > 0 and self._applied_before
+        return ApplyStatus(
+            core.applied, bool(core.apply_paused), not core.state_invalid, entry, aborts, group, command, before
+        )
+
+    def _send_status(self) -> None:
+        core = self._core
+        if core.monotonic() >= self._send_at:
+            self._send_at = core.monotonic() + core.timing.heartbeat_s
+            for peer in filter(self.understands, core.other_members):
+                core.wire.send(peer, self._status())
+
+    def on_status(self, peer: str, status: ApplyStatus) -> None:
+        """Record a member's status. Reply to a paused member, unless this replica already broadcasts its own status."""
+        self._statuses[peer] = status
+        if status.paused and not self._core.apply_paused:
+            self._core.wire.send(peer, self._status())
+
+    @property
+    def waiting_for(self) -> list[str]:
+        """The members that block an automatic abort: they have not reported the failure, or applied the entry
+        before.
+        """
+        return self._holdouts() if self._is_undecided() else []

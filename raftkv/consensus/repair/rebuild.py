@@ -1,0 +1,56 @@
+"""Rebuilds a replica's state from its own snapshot and log, after a failed apply left it partially updated.
+
+The work is done on a second state machine, in steps. Subscribers and blocked clients therefore see no old entry a
+second time, and the replica keeps answering its peers meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, Protocol
+
+from raftkv.consensus.journal import WriteAheadLog
+from raftkv.consensus.repair.aborts import Abortable, Aborts
+from raftkv.consensus.snapshots.manager import State
+from raftkv.consensus.snapshots.receiver import Staged
+
+STEP_ENTRIES: Final = 256
+STEP_BYTES: Final = 512 * 1024
+"""One step replays at most this much of the log."""
+
+
+class Machine(Abortable, State, Protocol):
+    """The replicated state machine."""
+
+    def discard(self) -> Staged:
+        """Detach the data after a failed apply and return it for the caller to release."""
+        ...
+
+    def scratch(self) -> Machine:
+        """Return an empty state machine that has no listeners."""
+        ...
+
+    def take_over(self, scratch: Any) -> None:
+        """Adopt the state of ``scratch``, which must not be used afterwards."""
+        ...
+
+
+def rebuild(
+    machine: Machine, snapshot: Iterable[bytes] | None, log: WriteAheadLog, entries: range, aborts: Aborts
+) -> Iterator[None]:
+    """Load ``snapshot`` and replay ``entries`` of ``log``, one step per item. ``machine`` changes in the last step."""
+    scratch = machine.scratch()
+    if snapshot is not None:
+        staged = scratch.stage()
+        for chunk in snapshot:
+            staged.feed(chunk)
+            yield
+        staged.finish()
+        scratch.adopt(staged)
+    first = entries.start
+    while first < entries.stop:
+        for payload, index, _ in log.entries(first, min(STEP_ENTRIES, entries.stop - first), STEP_BYTES):
+            aborts.replay(scratch, index, payload)
+            first = index + 1
+        yield
+    machine.take_over(scratch)

@@ -1,0 +1,157 @@
+"""Replaces a replica's untrusted state with a snapshot from another member.
+
+Only the state machine is replaced; the log, the term and the vote are kept. The replica pauses apply, keeps replicating
+and voting, and requests a snapshot from each source in turn. The file goes through the ordinary sender and receiver.
+The source need not be the leader, and the replica under repair may be.
+
+The snapshot must cover everything this replica has applied, so the applied index never decreases: reads stay monotonic,
+and no entry repeats its side effects (pub/sub messages, replies to blocked clients). The snapshot is installed only
+once its last entry is known to be committed here, so the local log continues from it and is never truncated.
+
+After a crash before the file is in place, the replica is unchanged and the fault is detected again. After a later crash
+the replica is repaired (:meth:`persistence.snapshots.SnapshotStore.replace`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.snapshots.manager import Snapshots
+from raftkv.consensus.snapshots.receiver import Staged
+from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.transport.messages import RepairReply, RepairRequest
+
+REQUEST_INTERVAL_S: Final = 0.05
+"""The request is repeated at this interval, so a source keeps no state for it and each reply proves that it
+is alive.
+"""
+SILENCE_S: Final = 2.0
+"""A source that has not replied for this long is skipped."""
+PREPARATION_S: Final = 120.0
+"""A source that accepts but sends nothing for this long is skipped, because its disk may be stalled."""
+
+
+class StateRepair:
+    """Both sides of a state repair: fetches a snapshot for this replica, and serves the requests of others."""
+
+    def __init__(self, core: Core, snapshots: Snapshots) -> None:
+        self._core = core
+        self._snapshots = snapshots
+        self._sources: deque[str] = deque()
+        """The candidate sources. Requests go to the first."""
+        self._index = 0
+        self._request_due = self._last_reply = self._last_receiving = 0.0
+        self.on_repaired: list[Callable[[str, int], None]] = []
+        """Called with the source and the snapshot's index when apply resumes."""
+
+    # ------------------------------------------------------------ the replica under repair
+    @property
+    def active(self) -> bool:
+        """Whether this replica is waiting for a snapshot that repairs it."""
+        return bool(self._sources)
+
+    def start(self, sources: Sequence[str], index: int, reason: str) -> None:
+        """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of ``sources``.
+
+        The sources must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
+        repair replaces the sources and may raise the index; a transfer that still qualifies continues.
+        """
+        core = self._core
+        others = deque(source for source in sources if source != core.node_id)
+        if not others or not reason:
+            msg = "a state repair needs another member as its source, and a reason"
+            raise ValueError(msg)
+        if self.active and self._sources[0] in others:
+            others.rotate(-others.index(self._sources[0]))
+        else:
+            self._restart_timers()
+        if not self.active:
+            core.count("state_repairs_started")
+            self._index, core.changed = 0, True
+        self._sources, self._index = others, max(self._index, index)
+        self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = self, True
+        core.apply_paused, core.state_invalid = reason, True
+
+    def cancel(self) -> None:
+        """Stop requesting a snapshot. Apply stays paused, and the caller restores the state in another way."""
+        self._sources.clear()
+        self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = None, False
+
+    @property
+    def _needed_index(self) -> int:
+        # A snapshot overlaps the log by two entries, and the log begins with entry 1.
+        return max(self._index, self._core.applied, 2)
+
+    def tick(self) -> None:
+        """Repeat the request, and move on from a source that does not deliver."""
+        if not self.active:
+            return
+        core, receiver = self._core, self._snapshots.receiver
+        now = core.monotonic()
+        if receiver.is_complete:
+            self._restart_timers()
+            return
+        if receiver.is_receiving:
+            self._last_receiving = now
+        if now - self._last_reply > SILENCE_S or now - self._last_receiving > PREPARATION_S:
+            self.try_next_source()
+        if now >= self._request_due:
+            self._request_due = now + REQUEST_INTERVAL_S
+            sent = core.wire.send(self._sources[0], RepairRequest(self._needed_index))
+            if not sent and not receiver.is_receiving:
+                self.try_next_source()
+
+    def on_reply(self, peer: str, message: RepairReply) -> None:
+        """Handle the current source's reply, moving on to the next source if it refused."""
+        if not self.active or peer != self._sources[0]:
+            return
+        if message.accepted:
+            self._last_reply = self._core.monotonic()
+        elif not self._snapshots.receiver.is_complete:
+            self.try_next_source()
+
+    def try_next_source(self) -> None:
+        """Move the current source to the end of the queue."""
+        self._sources.rotate(-1)
+        self._restart_timers()
+
+    def _restart_timers(self) -> None:
+        self._last_reply = self._last_receiving = self._core.monotonic()
+
+    def wants(self, peer: str, index: int) -> bool:
+        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        return peer == self._sources[0] and index >= self._needed_index
+
+    def can_install(self, index: int) -> bool:
+        """Whether the log continues from ``index``, and no snapshot of the wrong state can appear afterwards."""
+        return self._core.committed >= index and not self._snapshots.is_writing
+
+    def install(self, info: Info, staged: Staged) -> None:
+        """Adopt the snapshot, which is durable under its name, and resume apply."""
+        core, source = self._core, self._sources[0]
+        self._snapshots.adopt_repair(info, staged)
+        self._sources.clear()
+        self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = None, False
+        core.apply_paused, core.state_invalid, core.changed = "", False, True
+        core.count("state_repairs_completed")
+        for listener in self.on_repaired:
+            listener(source, info.meta.index)
+
+    # ------------------------------------------------------------ the source
+    def on_request(self, peer: str, message: RepairRequest) -> None:
+        """Send ``peer`` a snapshot, after writing one if the newest is too old; or refuse."""
+        self._core.wire.send(peer, RepairReply(self._serve(peer, message.index)))
+
+    def _serve(self, peer: str, index: int) -> bool:
+        core, snapshots = self._core, self._snapshots
+        if core.state_invalid:
+            return False
+        if snapshots.sender.offer(peer, index):
+            return True
+        if core.applied < index or snapshots.is_backing_off:
+            return False
+        snapshots.request()
+        return True

@@ -1,0 +1,241 @@
+"""Compares state digests across replicas and repairs the replicas in the minority.
+
+The leader opens a round by announcing its last log index. When a member has applied exactly that entry, it computes a
+digest of its whole state off the event loop and broadcasts it. Each member then tallies the digests itself. A digest
+shared by a majority of the voters is correct, even against the leader, and a member with a different digest repairs
+itself from that majority (:mod:`raftkv.consensus.repair.state_repair`). Rounds write nothing to the log, so they work on an
+idle cluster and are not repeated on replay.
+
+Without a majority no replica is known to be wrong, so none is overwritten or stopped. The disagreement is reported, and
+rounds repeat until a missing voter or an operator resolves it. Copies do not make a majority: a follower that has just
+loaded a diverged leader's snapshot must not help outvote the last good replica.
+
+Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal, Protocol, TypeAlias
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.repair.state_repair import StateRepair
+from raftkv.consensus.snapshots.manager import Snapshots
+from raftkv.consensus.transport.messages import DigestReport, DigestRequest
+
+PERIOD_S: Final = 480.0
+"""The maximum interval between rounds, which leaves two minutes out of every ten for a round to finish."""
+RETRY_S: Final = 10.0
+"""The minimum delay before the first round after startup, and after a round without full agreement."""
+INTERVAL_MIN_S: Final = 1.0
+INTERVAL_AFTER_FAILURE_S: Final = 120.0
+"""The minimum delay after the leader's own digest failed, because its cost is unknown and memory may be short."""
+CPU_SHARE: Final = 0.005
+"""Rounds earlier than PERIOD_S are spaced so that they take at most this share of a core."""
+ROUNDS_KEPT: Final = 8
+"""A slow member's digest still counts when this many later rounds have begun."""
+
+Outcome: TypeAlias = Literal["agreed", "other_diverged", "diverged", "no_majority"]
+
+
+class Digester(Protocol):
+    """Computes digests of the state machine without stopping the node (a forked process; inline in a simulation)."""
+
+    def start(self) -> None:
+        """Begin a digest of the state as it is now. Never raises."""
+        ...
+
+    def poll(self) -> int | None:
+        """Return the digest once. Return None while it is being computed, or if the computation failed."""
+        ...
+
+    @property
+    def running(self) -> bool: ...
+    @property
+    def cpu_s(self) -> float:
+        """The CPU time of the last digest."""
+        ...
+
+
+@dataclass(slots=True)
+class _Round:
+    index: int
+    digests: dict[str, int] = field(default_factory=dict)
+    """The digests by node id."""
+    copies: set[str] = field(default_factory=set)
+    """Members whose state is an unconfirmed copy of a leader's."""
+    outcome: Outcome | None = None
+
+
+class DigestVerifier:
+    """Runs digest comparison rounds on one member. Inactive until :meth:`enable` is called."""
+
+    def __init__(self, core: Core, snapshots: Snapshots, repair: StateRepair) -> None:
+        self._core = core
+        self._snapshots = snapshots
+        self._repair = repair
+        self._digester: Digester | None = None
+        self._takes_part: Callable[[str], bool] = lambda _peer: False
+        self._interval = 0
+        self._rounds: dict[tuple[int, int], _Round] = {}
+        """Recent rounds by (leader's term, round number)."""
+        self._opened = 0
+        self._own: tuple[int, int] | None = None
+        """The round for which the digester is running."""
+        self._is_unfinished = False
+        """Whether the last digest was started but has not produced a result."""
+        self._due: tuple[int, int] | None = None
+        self.due_index = 0
+        """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
+        self._last_began = self.verified_at = core.monotonic()
+        """When this replica last agreed with a majority; initially its start time."""
+        self._repairing = False
+        self.unresolved = ""
+        """A description of a disagreement without a majority; empty if there is none."""
+        self.on_outcome: Callable[[Outcome, int, Mapping[str, int]], None] = lambda _outcome, _index, _digests: None
+        """Called with the index and the digests by member when a round is decided, and when a late digest changes that."""
+        repair.on_repaired.append(self._on_repaired)
+
+    def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
+        """Compare every ``interval`` entries, as far as CPU_SHARE allows.
+
+        ``takes_part`` returns whether a member is connected and understands these messages and state repair.
+        """
+        self._digester, self._interval, self._takes_part = digester, interval, takes_part
+
+    def _peers(self) -> list[str]:
+        return [peer for peer in self._core.other_members if self._takes_part(peer)]
+
+    # ------------------------------------------------------------ opening rounds
+    def tick(self) -> None:
+        """Collect this replica's digest; on the leader, open a round when one is due."""
+        core, digester = self._core, self._digester
+        if digester is None:
+            return
+        if digester.running:
+            digest = digester.poll()
+            self._is_unfinished = digest is None
+            if digest is not None and self._own in self._rounds and not core.apply_paused:
+                copied = self._snapshots.is_unconfirmed_copy
+                report = DigestReport(*self._own, self._rounds[self._own].index, digest, copied)
+                for peer in self._peers():
+                    core.wire.send(peer, report)
+                self.on_report(core.node_id, report)
+        elif core.is_leader and not core.apply_paused and self._is_due(digester.cpu_s):
+            self.open_round()
+
+    def _is_due(self, cpu_s: float) -> bool:
+        core = self._core
+        elapsed = core.monotonic() - self._last_began
+        if elapsed >= PERIOD_S:
+            return True
+        rest_s = INTERVAL_AFTER_FAILURE_S if self._is_unfinished else INTERVAL_MIN_S
+        if elapsed < max(rest_s, cpu_s / CPU_SHARE) or not (peers := self._peers()):
+            return False
+        last = self._rounds[max(self._rounds)] if self._rounds else _Round(0)
+        if core.applied - last.index >= self._interval:
+            return True
+        found = {last.digests.get(member) for member in (core.node_id, *peers)}
+        return elapsed >= RETRY_S and (len(found) > 1 or None in found)
+
+    def open_round(self) -> None:
+        """On the leader, start a comparison round now."""
+        core = self._core
+        self._opened += 1
+        # No member can have applied more than the leader's log holds, and the request travels ahead of what follows.
+        request = DigestRequest(core.term, self._opened, core.log.last_index)
+        for peer in self._peers():
+            core.wire.send(peer, request)
+        self.on_request(core.node_id, request)
+
+    # ------------------------------------------------------------ taking part
+    def on_request(self, _peer: str, message: DigestRequest) -> None:
+        """Join a new round and schedule a digest at its index."""
+        core, name = self._core, (message.term, message.round)
+        if self._digester is None or (self._due is not None and name <= self._due):
+            return
+        if self._due in self._rounds:
+            self._decide(self._rounds[self._due], is_over=True)
+        self._last_began = core.monotonic()
+        self._round(name, message.index)
+        self._due, self.due_index = name, message.index
+        if core.applied == message.index:
+            self.take_digest()
+
+    def take_digest(self) -> None:
+        """Start the digest. The state machine must have applied exactly :attr:`due_index`."""
+        self.due_index = 0
+        if self._digester is not None and not self._digester.running and not self._core.apply_paused:
+            self._own, self._is_unfinished = self._due, True
+            self._digester.start()
+
+    def on_report(self, peer: str, message: DigestReport) -> None:
+        """Record a member's digest, which may arrive before the request."""
+        one = self._round((message.term, message.round), message.index)
+        one.digests[peer] = message.digest
+        if message.copied:
+            one.copies.add(peer)
+        self._decide(one, is_over=False)
+
+    def _round(self, name: tuple[int, int], index: int) -> _Round:
+        one = self._rounds.setdefault(name, _Round(index))
+        if len(self._rounds) > ROUNDS_KEPT:
+            del self._rounds[min(self._rounds)]
+        return one
+
+    # ------------------------------------------------------------ counting
+    def _decide(self, one: _Round, *, is_over: bool) -> None:
+        core = self._core
+        votes = Counter(one.digests[voter] for voter in core.voters if voter in one.digests)
+        majority_digest = next((digest for digest, count in votes.items() if 2 * count > len(core.voters)), None)
+        witnesses = Counter(one.digests[voter] for voter in core.voters if voter in one.digests.keys() - one.copies)
+        if majority_digest is not None and all(
+            count < witnesses[majority_digest] for other, count in witnesses.items() if other != majority_digest
+        ):
+            is_confirmed = witnesses[majority_digest] > 1 or votes[majority_digest] == len(core.voters)
+            if is_confirmed and core.node_id in one.copies and one.digests[core.node_id] == majority_digest:
+                self._snapshots.is_unconfirmed_copy = False
+            self._follow_majority(one, majority_digest)
+            return
+        awaited = [voter for voter in core.voters if voter == core.node_id or self._takes_part(voter)]
+        if len(votes) > 1 and (is_over or all(voter in one.digests for voter in awaited)):
+            self.unresolved = f"no majority at entry {one.index}: {describe(one.digests)}"
+            if one.copies:
+                self.unresolved += f"; copied from a leader: {' '.join(sorted(one.copies))}"
+            self._conclude(one, "no_majority")
+
+    def _follow_majority(self, one: _Round, majority_digest: int) -> None:
+        core, own = self._core, one.digests.get(self._core.node_id)
+        self.unresolved = ""
+        if own == majority_digest:
+            if one.outcome in {None, "no_majority"}:
+                self.verified_at = core.monotonic()
+            self._conclude(one, "agreed" if len(set(one.digests.values())) == 1 else "other_diverged")
+            return
+        # Later rounds update the sources of a running repair, since members may leave. Other pause reasons take
+        # precedence.
+        if self._repairing or (own is not None and not core.apply_paused):
+            self._repairing = True
+            sources = sorted(member for member, digest in one.digests.items() if digest == majority_digest)
+            reason = core.apply_paused or f"its state differs from the majority's at entry {one.index}"
+            self._repair.start(sources, one.index, reason)
+        if own is not None:
+            self._conclude(one, "diverged")
+
+    def _conclude(self, one: _Round, outcome: Outcome) -> None:
+        if outcome != one.outcome:
+            one.outcome = outcome
+            self._core.count(f"digests_{outcome}")
+            self.on_outcome(outcome, one.index, one.digests)
+
+    def _on_repaired(self, _source: str, _index: int) -> None:
+        """Discard all rounds, because their digests describe the replaced state."""
+        self._repairing, self._own = False, None
+        self._rounds.clear()
+
+
+def describe(digests: Mapping[str, int]) -> str:
+    """Format the digests as ``n1=00ab... n2=...``, sorted by member."""
+    return " ".join(f"{member}={digest:016x}" for member, digest in sorted(digests.items()))

@@ -1,0 +1,1 @@
+"""Snapshots and log compaction, and the transfer of snapshots to followers."""

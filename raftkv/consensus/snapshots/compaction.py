@@ -1,0 +1,115 @@
+"""Log compaction policy: when to take a snapshot, and how much of the log before it to retain.
+
+Entries covered by the newest snapshot can be deleted unless a *hold* retains them. A hold is a function that returns
+the first log index it needs. Each hold has a byte limit, so none can retain the log indefinitely. Holds apply on every
+node, because any node may become leader, but only a leader knows its followers' progress.
+
+| hold | retains | limit |
+|---|---|---|
+| tail | as much as the limit allows, for members that were offline | ``retain_bytes`` |
+| fallback | entries after the previous snapshot, for recovery if the newest snapshot is corrupt | ``log_bytes`` |
+| followers | entries that the slowest live follower lacks, or that follow the snapshot being sent to it | ``hold_bytes`` |
+
+:meth:`Retention.hold` adds further holds. Only whole segments are deleted, so slightly more may be retained.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.journal import NOTHING_KEPT
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.snapshots.manager import Snapshots
+
+LIVE_S: Final = 60.0
+"""A follower counts as live for this long after its last message, so that a restart does not force a snapshot
+transfer.
+"""
+
+PRECAUTIONARY_HOLDS: Final = frozenset({"tail", "fallback"})
+"""The holds that an explicit COMPACT ignores."""
+
+
+@dataclass(frozen=True, slots=True)
+class CompactionPolicy:
+    """Thresholds for taking snapshots and limits on log retention."""
+
+    log_bytes: int = 256 * 1024 * 1024
+    """A snapshot starts when the log has grown by this many bytes, or by ``entries`` entries, since the last one."""
+    entries: int = 1_000_000
+    retain_bytes: int = 64 * 1024 * 1024
+    hold_bytes: int = 256 * 1024 * 1024
+
+
+class Retention:
+    """Requests snapshots and decides which log entries must be retained."""
+
+    def __init__(self, core: Core, policy: CompactionPolicy, snapshots: Snapshots, replication: Replication) -> None:
+        self._core = core
+        self._policy = policy
+        self._snapshots = snapshots
+        self._replication = replication
+        self._holds: dict[str, tuple[Callable[[], int], int]] = {}
+        self.hold("tail", lambda: 1, policy.retain_bytes)
+        self.hold("fallback", self._fallback, policy.log_bytes)
+        self.hold("followers", self._slowest_follower, policy.hold_bytes)
+
+    def hold(self, name: str, first_needed: Callable[[], int], bytes_max: int) -> None:
+        """Retain entries from ``first_needed()`` onwards, but at most the last ``bytes_max`` bytes of the log.
+
+        ``first_needed`` returns NOTHING_KEPT when it needs no entries. An existing hold of the same name is replaced.
+        """
+        self._holds[name] = (first_needed, bytes_max)
+
+    def release(self, name: str) -> None:
+        """Remove the hold ``name``."""
+        self._holds.pop(name, None)
+
+    def first_kept(self) -> int:
+        """Return the first index that any hold retains, or an index beyond the end of the log if there is none."""
+        return self._first_kept(frozenset())
+
+    def first_needed(self) -> int:
+        """Return the first index that COMPACT retains. The precautionary tail and fallback holds are ignored."""
+        return self._first_kept(PRECAUTIONARY_HOLDS)
+
+    def _first_kept(self, excluded: frozenset[str]) -> int:
+        log = self._core.log
+        reasons = (reason for name, reason in self._holds.items() if name not in excluded)
+        return min((max(needed(), log.first_within(limit)) for needed, limit in reasons), default=NOTHING_KEPT)
+
+    def holds(self) -> dict[str, int]:
+        """Return the first index that each hold needs, ignoring its byte limit (NOTHING_KEPT if it needs none)."""
+        return {name: needed() for name, (needed, _) in self._holds.items()}
+
+    def tick(self) -> None:
+        """Request a snapshot if a threshold has been reached or the last attempt failed."""
+        core, policy, snapshots = self._core, self._policy, self._snapshots
+        if snapshots.is_pending or snapshots.is_backing_off or core.apply_paused:
+            return
+        grown = core.applied - snapshots.index >= policy.entries
+        if grown or snapshots.failed or core.log.bytes_from(snapshots.index + 1) >= policy.log_bytes:
+            snapshots.request()
+
+    def _fallback(self) -> int:
+        return max(1, self._snapshots.previous_index - 1)  # the engine also needs the entry before the snapshot's last
+
+    def _slowest_follower(self) -> int:
+        core, replication = self._core, self._replication
+        if not core.is_leader:
+            return NOTHING_KEPT
+        now = core.monotonic()
+        live = {peer for peer, last_contact in replication.contact.items() if now - last_contact < LIVE_S}
+        needed = NOTHING_KEPT
+        for peer, progress in replication.progress.items():
+            if peer not in live:
+                continue
+            if progress.needs_snapshot:
+                behind = self._snapshots.sender.index(peer)
+            else:
+                behind = progress.match_index or progress.next_index - 1
+            needed = min(needed, max(1, behind))  # the consistency check needs the preceding entry
+        return needed

@@ -1,0 +1,355 @@
+"""The follower's side of a snapshot transfer: receives the file and loads it alongside the live state.
+
+The node's state does not change until the whole file is received, verified, loaded and durable. Each chunk is written
+to the file and acknowledged immediately. Ticks then verify and decompress the file and build a second state from it, a
+few milliseconds at a time. Finally the file is renamed into place, and the engine, log and state machine switch to it
+in one step.
+
+A partial file survives link failures, leader changes and restarts. A transfer resumes only with the identical file:
+every chunk and acknowledgement identifies it by size and seal, and cumulative chunk checksums verify it. An obsolete
+partial file is deleted.
+
+A disk error ends the transfer but leaves the node running and unchanged. Retries back off exponentially, and a transfer
+does not start if the disk has no space for the file.
+
+State repair snapshots (:mod:`raftkv.consensus.repair.state_repair`) arrive the same way, from any member. A leader's snapshot
+takes precedence over them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+from persistence.errors import CorruptSnapshotError
+from persistence.reserve import is_disk_full
+from persistence.snapshot_file import snapshot_name
+from raftkv.consensus.core import Core
+from raftkv.consensus.snapshots.sender import Info
+from raftkv.consensus.transport.messages import REPAIR_TERM, SnapshotAck, SnapshotChunk
+from raftkv.errors import InvariantError
+
+SLICE_BYTES: Final = 64 * 1024
+"""The bytes loaded per tick, which take a few milliseconds with the smallest keys."""
+RELEASE_SLOTS: Final = 64
+"""The slots of the replaced state that are freed per tick."""
+RETRY_S: Final = 1.0
+RETRY_S_MAX: Final = 60.0
+"""The backoff after a failed snapshot write doubles from RETRY_S up to this limit."""
+
+BackgroundRunner = Callable[[Callable[[], None]], Callable[[], bool]]
+"""Starts slow work off the event loop. The returned function reports whether the work is done, or re-raises
+its error.
+"""
+
+
+def run_inline(work: Callable[[], None]) -> Callable[[], bool]:
+    """A :data:`BackgroundRunner` that runs ``work`` synchronously."""
+    work()
+    return lambda: True
+
+
+class Incoming(Protocol):
+    """A snapshot file being received (:class:`persistence.incoming.IncomingSnapshot`)."""
+
+    @property
+    def offset(self) -> int: ...
+    @property
+    def resumed_bytes(self) -> int: ...
+    @property
+    def is_complete(self) -> bool: ...
+    def write(self, offset: int, data: bytes) -> None: ...
+    def advance(self, sink: Callable[[bytes], object], limit: int) -> bool: ...
+    def sync(self) -> None: ...
+    def publish(self, *, replacing: bool = False) -> Info: ...
+    def abort(self) -> None: ...
+
+
+class Staged(Protocol):
+    """A state being loaded alongside the live one (:class:`raftkv.machine.snapshot.StagedSnapshot`)."""
+
+    def feed(self, chunk: bytes) -> None: ...
+    def finish(self) -> None: ...
+    def release(self, slots: int) -> bool: ...
+
+
+class Repair(Protocol):
+    """A state repair that is in progress, as the receiver sees it."""
+
+    def wants(self, peer: str, index: int) -> bool:
+        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        ...
+
+    def can_install(self, index: int) -> bool: ...
+    def install(self, info: Info, staged: Staged) -> None: ...
+    def try_next_source(self) -> None: ...
+
+
+class _Transfer:
+    """An incoming snapshot: its file, the state being built from it, and the sender and term."""
+
+    def __init__(self, message: SnapshotChunk, incoming: Incoming, staged: Staged) -> None:
+        self.index, self.last_term = message.index, message.last_term
+        self.total_bytes, self.seal = message.total_bytes, message.seal
+        self.incoming = incoming
+        self.staged = staged
+        self.peer, self.term = "", message.term
+        self.syncing: Callable[[], bool] | None = None
+        """Set while the complete file is being made durable."""
+        self.is_durable = False
+
+    @property
+    def is_repair(self) -> bool:
+        """Whether the file belongs to a state repair."""
+        return self.term == REPAIR_TERM
+
+    def matches(self, message: SnapshotChunk) -> bool:
+        """Return whether the chunk belongs to this transfer's file."""
+        return (self.index, self.last_term, self.total_bytes, self.seal) == (
+            message.index, message.last_term, message.total_bytes, message.seal,
+        )  # fmt: skip
+
+
+class SnapshotReceiver:
+    """Receives at most one snapshot at a time, from the leader or from the source of a state repair."""
+
+    def __init__(
+        self,
+        core: Core,
+        receive: Callable[[str, int, bytes], Incoming],
+        stage: Callable[[], Staged],
+        install: Callable[[str, int, Info, Staged], None],
+        background: BackgroundRunner,
+    ) -> None:
+        """``install(peer, term, info, staged)`` switches the node to the snapshot, or halts it."""
+        self._core = core
+        self._receive = receive
+        self._stage = stage
+        self._install = install
+        self._background = background
+        self._transfer: _Transfer | None = None
+        self._released: Staged | None = None
+        self._has_data_to_load = False
+        self._pause_s = 0.0
+        self._not_before = -1e9
+        self._refused: tuple[int, int, int] | None = None
+        """The index, term and size of the snapshot that could not be written."""
+        self.failure: OSError | None = None
+        """The disk error for a snapshot that this node still needs, or None."""
+        self.on_end: Callable[[str, int, OSError | None], None] | None = None
+        """Called with (file name, size, error) when a snapshot is installed or fails with a new kind of error."""
+        self.installed_total = 0
+        self.repair: Repair | None = None
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a transfer is in progress."""
+        return self._transfer is not None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all bytes of the snapshot have arrived, so that its sender is no longer needed."""
+        return self._transfer is not None and self._transfer.incoming.offset == self._transfer.total_bytes
+
+    @property
+    def shortage(self) -> str:
+        """A description of the needed snapshot that does not fit on the disk or in the quota; otherwise empty."""
+        if self.failure is None or self._refused is None or not is_disk_full(self.failure):
+            return ""
+        return f"a snapshot of {self._refused[2]} bytes from the leader: {self.failure.strerror}"
+
+    @property
+    def has_more_to_do(self) -> bool:
+        """Whether the next tick should run immediately."""
+        return self._has_data_to_load or self._released is not None
+
+    # ------------------------------------------------------------ chunks
+    def on_chunk(self, peer: str, message: SnapshotChunk) -> None:
+        """Store and acknowledge a chunk. The caller has checked that ``peer`` is the leader of this term."""
+        if not self._is_needed(message.index, message.last_term):
+            self._not_needed(peer, message)
+            return
+        self._store_chunk(peer, message)
+
+    def on_repair_chunk(self, peer: str, message: SnapshotChunk) -> None:
+        """Handle a chunk from the source of a state repair. The sender of an unwanted file is told to stop."""
+        if self.repair is None or not self.repair.wants(peer, message.index):
+            self._core.wire.send(peer, _installed(REPAIR_TERM, message.index, message.seal, message.total_bytes))
+        elif self._transfer is None or self._transfer.is_repair:
+            self._store_chunk(peer, message)
+
+    def _store_chunk(self, peer: str, message: SnapshotChunk) -> None:
+        transfer = self._transfer_of(message)
+        if transfer is None:
+            return
+        transfer.peer, transfer.term = peer, message.term
+        incoming = transfer.incoming
+        if message.offset == incoming.offset:
+            try:
+                incoming.write(message.offset, message.data)
+            except OSError as error:
+                self._abandon(message, error)
+                return
+            self._has_data_to_load = True
+        self._acknowledge(transfer)
+        self._core.changed = True
+
+    def _is_needed(self, index: int, last_term: int) -> bool:
+        """Return whether the snapshot is ahead of the local log and commit index. Otherwise it would replace newer
+        entries.
+        """
+        return index > self._core.committed and self._core.log.term_at(index) != last_term
+
+    def _not_needed(self, peer: str, message: SnapshotChunk) -> None:
+        core = self._core
+        core.count("snapshots_not_needed")
+        if message.index > core.committed:
+            core.deliver(peer, empty_append(message.term, message.index))
+        core.wire.send(peer, _installed(message.term, message.index, message.seal, message.total_bytes))
+
+    def _transfer_of(self, message: SnapshotChunk) -> _Transfer | None:
+        """Return the transfer for this file, starting one if needed. Return None if it cannot start yet; the sender
+        retries.
+        """
+        transfer = self._transfer
+        if transfer is not None:
+            if transfer.matches(message):
+                return transfer
+            if transfer.syncing is not None:
+                return None  # its file is in use
+            self._drop()
+        if self._core.monotonic() < self._not_before:
+            return None
+        name = snapshot_name(message.index, message.last_term)
+        try:
+            incoming = self._receive(name, message.total_bytes, message.seal)
+        except OSError as error:
+            self._abandon(message, error)
+            return None
+        if incoming.resumed_bytes:
+            self._core.count("snapshots_resumed")
+            self._has_data_to_load = True
+        self._transfer = _Transfer(message, incoming, self._stage())
+        return self._transfer
+
+    def _acknowledge(self, transfer: _Transfer, *, damaged: bool = False) -> None:
+        offset = transfer.incoming.offset
+        ack = SnapshotAck(transfer.term, transfer.index, transfer.seal, offset, installed=False, damaged=damaged)
+        self._core.wire.send(transfer.peer, ack)
+
+    def _abandon(self, one: SnapshotChunk | _Transfer, error: OSError) -> None:
+        """Abandon the transfer after a disk error and back off. The local state is unchanged, and the leader
+        retries.
+        """
+        core, known = self._core, self.failure
+        core.count("snapshots_not_written")
+        core.counters["last_snapshot_errno"] = error.errno or 0
+        # A transfer that never started cost nothing, so it is retried soon.
+        self._pause_s = min(RETRY_S_MAX, 2 * self._pause_s or RETRY_S) if self._transfer is not None else RETRY_S
+        self._not_before = core.monotonic() + self._pause_s
+        self._drop()
+        self._refused = (one.index, one.last_term, one.total_bytes)
+        if known is None or known.errno != error.errno:  # report each kind of error once
+            self.failure = error
+            self._notify_end(one, error)
+
+    def _notify_end(self, one: SnapshotChunk | _Transfer, error: OSError | None) -> None:
+        if self.on_end is not None:
+            self.on_end(snapshot_name(one.index, one.last_term), one.total_bytes, error)
+
+    def _clear_failure(self) -> None:
+        self.failure = self._refused = None
+        self._pause_s, self._not_before = 0.0, -1e9
+
+    def _drop(self) -> None:
+        transfer, self._transfer = self._transfer, None
+        self._has_data_to_load = False
+        try:
+            if transfer is not None:
+                transfer.incoming.abort()
+        except OSError:
+            self._core.count("snapshot_parts_left")  # the next transfer, or the next start, deletes it
+
+    # ------------------------------------------------------------ slices
+    def tick(self) -> None:
+        """Do one slice of loading the snapshot and freeing the replaced state."""
+        if self._released is not None and not self._released.release(RELEASE_SLOTS):
+            self._released = None
+        refused, transfer = self._refused, self._transfer
+        if refused is not None and self.repair is None and not self._is_needed(refused[0], refused[1]):
+            self._clear_failure()
+        if transfer is None:
+            return
+        try:
+            if transfer.syncing is not None and transfer.syncing():
+                transfer.syncing, transfer.is_durable = None, True
+            if transfer.syncing is None:
+                self._advance(transfer)
+        except OSError as error:
+            self._abandon(transfer, error)
+
+    def _advance(self, transfer: _Transfer) -> None:
+        core, repair = self._core, self.repair
+        if transfer.is_repair:
+            needed = repair is not None and repair.wants(transfer.peer, transfer.index)
+        else:
+            needed = self._is_needed(transfer.index, transfer.last_term)
+        if not needed:
+            self._drop()
+        elif not transfer.is_durable:
+            if self._has_data_to_load:
+                self._load_slice(transfer)
+        elif transfer.is_repair:
+            if repair is not None and repair.can_install(transfer.index):
+                self._finish(transfer)
+        elif (core.term, core.engine.leader_id) == (transfer.term, transfer.peer):
+            self._finish(transfer)
+        # Otherwise wait: the next leader's first chunk shows whether it has the same file.
+
+    def _load_slice(self, transfer: _Transfer) -> None:
+        incoming, core = transfer.incoming, self._core
+        try:
+            self._has_data_to_load = incoming.advance(transfer.staged.feed, SLICE_BYTES)
+            if incoming.is_complete:
+                transfer.staged.finish()
+                transfer.syncing = self._background(incoming.sync)
+        except CorruptSnapshotError:
+            core.count("snapshots_damaged")
+            transfer.staged = self._stage()
+            self._has_data_to_load = True
+            self._acknowledge(transfer, damaged=True)
+        except InvariantError as error:
+            self._has_data_to_load = False
+            if transfer.is_repair and self.repair is not None:
+                core.count("snapshots_damaged")
+                self._drop()
+                self.repair.try_next_source()
+                return
+            core.halt(f"snapshot {snapshot_name(transfer.index, transfer.last_term)} cannot be loaded: {error.message}")
+
+    def _finish(self, transfer: _Transfer) -> None:
+        core = self._core
+        repair = self.repair if transfer.is_repair else None
+        info = transfer.incoming.publish(replacing=repair is not None)
+        self._transfer = None
+        if repair is None:
+            self._install(transfer.peer, transfer.term, info, transfer.staged)
+        else:
+            repair.install(info, transfer.staged)
+        self._released = transfer.staged
+        if not core.halted:
+            self.installed_total += 1
+            self._clear_failure()
+            if repair is None:
+                self._notify_end(transfer, None)
+            message = _installed(transfer.term, transfer.index, transfer.seal, transfer.total_bytes)
+            core.wire.send(transfer.peer, message)
+
+
+def _installed(term: int, index: int, seal: bytes, offset: int) -> SnapshotAck:
+    return SnapshotAck(term, index, seal, offset, installed=True, damaged=False)
+
+
+def empty_append(term: int, commit: int) -> dict[str, Any]:
+    """Build an engine message that carries a term and a commit index, but no entries."""
+    return {"type": "append_entries", "term": term, "commit_index": commit}

@@ -1,0 +1,1 @@
+"""Connections between members: the handshake, message framing and send queues."""

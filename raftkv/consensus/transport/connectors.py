@@ -1,0 +1,61 @@
+"""Opens and accepts peer connections, over plain TCP or over mutual TLS with node ids in the certificates."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.tls.errors import is_plain
+from raftkv.tls.names import member_name_error
+from raftkv.tls.port import TlsPort
+from raftkv.tls.transport import TlsTransport, open_connection
+
+HANDSHAKES_MAX: Final = 32
+"""The limit on concurrent TLS handshakes. A member that is turned away dials again."""
+
+
+class Connector:
+    """Opens and accepts plain TCP connections."""
+
+    def accept(self, make: Callable[[], asyncio.Protocol], _refusal: bytes, /) -> asyncio.Protocol:
+        """Return the protocol for an incoming connection. The bytes are the reply to a peer that lacks required TLS."""
+        return make()
+
+    async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a connection. Raises OSError."""
+        return await asyncio.open_connection(host, port)
+
+    def certificate_error(self, _writer: asyncio.StreamWriter, _peer: str, /) -> str:
+        """Return why the connection's certificate does not identify this peer, or an empty string if it is
+        acceptable.
+        """
+        return ""
+
+
+class TlsConnector(Connector):
+    """Opens and accepts TLS connections. Unless TLS is required, falls back to plain TCP, but never for a bad
+    certificate.
+    """
+
+    def __init__(self, port: TlsPort, dialling: Callable[[], ssl.SSLContext], domain: str) -> None:
+        self._port = port
+        self._dialling = dialling
+        self._domain = domain
+
+    def accept(self, make: Callable[[], asyncio.Protocol], refusal: bytes, /) -> asyncio.Protocol:
+        return self._port.accept(make, refusal, HANDSHAKES_MAX)
+
+    async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        try:
+            return await open_connection(host, port, self._dialling())
+        except ssl.SSLError as error:
+            if self._port.required or not is_plain(error):
+                raise
+        return await super().dial(host, port)
+
+    def certificate_error(self, writer: asyncio.StreamWriter, peer: str, /) -> str:
+        if self._port.required or isinstance(writer.transport, TlsTransport):
+            return member_name_error(writer.get_extra_info("peercert"), peer, self._domain)
+        return ""

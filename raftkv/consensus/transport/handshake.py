@@ -1,0 +1,84 @@
+"""Messages and errors of the peer handshake (:mod:`raftkv.consensus.transport.links`)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import struct
+from typing import Any, Final
+
+from raftkv.errors import RaftKVError
+from raftkv.versions import V1, V3
+
+HANDSHAKE_BYTES_MAX: Final = 4096
+REPAIRING: Final = "repairing"
+"""The refusal that a node with a corrupted disk gets until the leader readmits it."""
+V3_FLAGS: Final = ("analytics", "channels", "parting", "users", "memory")
+"""Releases before cluster version 4 announce no version. Those that support version 3 send and expect these flags."""
+
+_LENGTH: Final = struct.Struct("!I")
+
+
+class HandshakeError(RaftKVError):
+    """The peer handshake failed. ``refusal`` is the peer's reason for not admitting this node, if it gave one."""
+
+    def __init__(self, message: str, refusal: str = "") -> None:
+        super().__init__(message)
+        self.refusal = refusal
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the error resolves itself, because a member with a corrupted disk is about to be readmitted."""
+        return self.refusal == REPAIRING
+
+
+class NotAdmittedError(HandshakeError):
+    """The peer is no longer admitted to the cluster. ``verdict`` is the reason."""
+
+    def __init__(self, peer: str, verdict: str) -> None:
+        problem = "has no place in the cluster" if verdict != REPAIRING else "takes the place of a damaged one"
+        super().__init__(f"node {peer!r} comes with a disk that {problem}: {verdict}")
+        self.verdict = verdict
+
+    @property
+    def is_transient(self) -> bool:
+        return self.verdict == REPAIRING
+
+
+def versions_of(hello: dict[str, Any]) -> tuple[int, int]:
+    """Return the highest cluster version that a peer supports, and the highest that it allows the cluster to use."""
+    version, limit, flags = map(hello.get, ("supports", "limit", "speaks"))
+    if isinstance(version, int) and isinstance(limit, int) and V1 <= limit <= version:
+        return version, limit
+    version = V3 if flags == list(V3_FLAGS) else V1
+    return version, version
+
+
+def pack_message(value: dict[str, Any]) -> bytes:
+    """Encode a handshake message as length-prefixed JSON."""
+    body = json.dumps(value).encode()
+    return _LENGTH.pack(len(body)) + body
+
+
+async def read_message(
+    reader: asyncio.StreamReader, *, proven: bool = False, with_proof: bool = False
+) -> dict[str, Any]:
+    """Read a handshake message. Raises HandshakeError for an error message, unless ``with_proof`` and it has a proof.
+
+    A refusal can stop this node, so it is honoured only if the peer has ``proven`` that it knows the secret.
+    """
+    (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
+    if length > HANDSHAKE_BYTES_MAX:
+        msg = f"handshake message of {length} bytes, allowed are {HANDSHAKE_BYTES_MAX}"
+        raise HandshakeError(msg)
+    try:
+        value = json.loads(await reader.readexactly(length))
+    except RecursionError as error:
+        msg = "handshake message is nested too deep"
+        raise HandshakeError(msg) from error
+    if not isinstance(value, dict):
+        msg = "handshake message is not an object"
+        raise HandshakeError(msg)
+    if "error" in value and not (with_proof and "proof" in value):
+        raise HandshakeError(str(value["error"]), str(value.get("refusal", "")) if proven else "")
+    return value

@@ -1,0 +1,215 @@
+"""The sending end of a peer link: two priority lanes on one connection, so that urgent frames overtake large ones.
+
+TCP delivers in order, so a multi-megabyte entry could delay a heartbeat beyond the election timeout. etcd avoids this
+head-of-line blocking with a second connection. This module uses two lanes:
+
+* *urgent*: heartbeats, replies, votes, probes and term notices, which are written immediately.
+* *bulk*: appends with entries, snapshot chunks and forwarded batches, which are written in order. A frame above
+  ``FRAGMENT_BYTES`` is fragmented, and each fragment is written once the transport has accepted the previous one.
+
+Append replies also bypass the event loop: the log's sync thread sends them as soon as the entries are durable
+(:meth:`Outbound.send_threadsafe`).
+
+An urgent frame therefore waits for about one fragment in this process and one in the kernel (``TCP_NOTSENT_LOWAT``),
+however much is queued. While nothing is queued, small bulk frames are written immediately too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections import deque
+from collections.abc import Iterator, Sequence
+from threading import RLock
+from typing import Final
+
+from raftkv.consensus.transport.messages import (
+    FRAGMENT_BYTES,
+    AppendEntries,
+    Application,
+    Buffer,
+    Message,
+    encode,
+    fragments,
+    frame_bytes,
+)
+from raftkv.tls.transport import TlsTransport
+
+BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The limit on unsent bytes per link. Above it, consensus messages are dropped and forwarded commands are refused.
+Replies to forwarded commands get twice the limit: one large entry can fill the link to a follower while the other
+voters commit the write that the follower's client is waiting for.
+"""
+HIGH_WATER_BYTES: Final = FRAGMENT_BYTES // 2
+"""Once the transport buffers this many bytes, no bulk data is written until the buffer has drained."""
+FRAGMENTS_PER_ITERATION: Final = 8
+"""Fragments written per event loop iteration, so that a very fast link cannot starve other work."""
+NOT_SENT_BYTES: Final = FRAGMENT_BYTES
+"""The approximate limit on unsent data in the kernel, which buffers megabytes by default."""
+
+
+class Outbound(asyncio.Protocol):
+    """A send-only connection to a peer. The future ``closed`` completes when the connection closes."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Take over the connection from its streams. Raises ConnectionResetError if it is already closed."""
+        if reader.at_eof() or writer.transport.is_closing():
+            raise ConnectionResetError
+        self._loop = asyncio.get_running_loop()
+        self._writer = writer
+        self._tls = tls = writer.transport if isinstance(writer.transport, TlsTransport) else None
+        """Used only to encrypt, on whichever thread is writing. The ciphertext is written to the raw transport."""
+        self.transport = writer.transport if tls is None else tls.raw
+        self.closed: asyncio.Future[None] = self._loop.create_future()
+        self.direct = True
+        """Whether bulk frames can skip the queue, because it is empty and the transport is not paused."""
+        self._queue: deque[tuple[int, Iterator[list[Buffer]]]] = deque()
+        """The size and the unwritten fragments of each queued bulk frame."""
+        self.queued_bytes = 0
+        self._paused = False
+        self._scheduled = False
+        self.transport.set_protocol(self)
+        self.transport.set_write_buffer_limits(high=HIGH_WATER_BYTES, low=0)
+        self._write_lock = RLock()
+        """Held while writing, so that frames never interleave. The transport may flush its buffer at any time, so other
+        threads write only while that buffer is empty.
+        """
+        self._rest = b""
+        """The remainder of a frame that another thread could write only partially."""
+        self._thread_socket: socket.socket | None = None
+        """A duplicate of the socket for other threads. This class closes it, so its descriptor cannot be
+        reused early.
+        """
+        raw = writer.get_extra_info("socket")
+        if raw is not None:
+            self._thread_socket = socket.socket(fileno=os.dup(raw.fileno()))
+            if hasattr(socket, "TCP_NOTSENT_LOWAT"):  # Linux, macOS
+                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, NOT_SENT_BYTES)
+
+    def send(self, message: Message) -> bool:
+        """Write or queue ``message``. Return False if the link is closed or full."""
+        transport = self.transport
+        if transport.is_closing():  # connection_lost has not run yet, and writing to a closed transport raises
+            return False
+        unsent = transport.get_write_buffer_size()
+        limit = BUFFER_BYTES_MAX * (2 if type(message) is Application and message.is_reply else 1)
+        if unsent > limit:
+            return False
+        parts = encode(message)
+        if len(parts) == 1 or (self.direct and frame_bytes(parts) <= FRAGMENT_BYTES) or _is_probe(message):
+            self._write(parts)
+        elif unsent + self.queued_bytes > limit:
+            return False
+        else:
+            self._enqueue(parts)
+        return True
+
+    def _write(self, pieces: Sequence[Buffer]) -> None:
+        """Write to the transport. Every write from the event loop goes through this method."""
+        with self._write_lock:
+            if self._tls is not None and pieces:
+                pieces = [self._tls.encrypt(b"".join(pieces))]
+            if self._rest:
+                pieces, self._rest = [self._rest, *pieces], b""
+            if len(pieces) == 1:
+                self.transport.write(pieces[0])
+            else:
+                self.transport.writelines(pieces)
+
+    # ------------------------------------------------------------ writes from other threads
+    def send_threadsafe(self, message: Message) -> bool:
+        """Write a small message from another thread. Return False if it was not sent and the event loop must
+        send it.
+        """
+        (frame,) = encode(message)
+        with self._write_lock:
+            # The transport counts bytes until the kernel accepts them, so a size of 0 is reliable on any thread.
+            if self._thread_socket is None or self._rest or self.transport.get_write_buffer_size():
+                return False
+            if self._tls is not None:
+                frame = self._tls.encrypt(frame)
+            try:
+                sent = self._thread_socket.send(frame, socket.MSG_DONTWAIT)
+            except OSError:  # the kernel buffer is full or the connection is closed; the event loop finds out which
+                if self._tls is None:
+                    return False
+                sent = 0  # an encrypted TLS record must be sent
+            if sent < len(frame):
+                self._rest = frame[sent:]
+                self._loop.call_soon_threadsafe(self._write_rest)
+            return True
+
+    def _write_rest(self) -> None:
+        if self._rest and not self.transport.is_closing():
+            self._write(())
+
+    def _close_thread_socket(self) -> None:
+        with self._write_lock:
+            if self._thread_socket is not None:
+                self._thread_socket.close()
+                self._thread_socket = None
+
+    def close(self) -> None:
+        """Close the connection and drop queued frames."""
+        self._drop()
+        self._close_thread_socket()
+        self._writer.close()
+
+    # ------------------------------------------------------------ bulk
+    def _enqueue(self, parts: list[bytes]) -> None:
+        size = frame_bytes(parts)
+        self.direct = False
+        self.queued_bytes += size
+        self._queue.append((size, fragments(parts) if size > FRAGMENT_BYTES else iter([[*parts]])))
+        if not self._scheduled:
+            self._pump()
+
+    def _pump(self) -> None:
+        """Write as many fragments as the transport accepts, up to the limit for one event loop iteration."""
+        queue, left = self._queue, FRAGMENTS_PER_ITERATION
+        self._scheduled = False
+        while queue and left and not self._paused:
+            if self.transport.is_closing():
+                self._drop()
+                return
+            size, rest = queue[0]
+            piece = next(rest, None)
+            if piece is None:
+                queue.popleft()
+                self.queued_bytes -= size
+            else:
+                left -= 1
+                self._write(piece)
+        if queue and not self._paused:
+            self._scheduled = True
+            self._loop.call_soon(self._pump)
+        self.direct = not queue and not self._paused
+
+    def _drop(self) -> None:
+        self._queue.clear()
+        self.queued_bytes = 0
+
+    # ------------------------------------------------------------ transport callbacks
+    def pause_writing(self) -> None:
+        self._paused = True
+        self.direct = False
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        if not self._scheduled:
+            self._pump()
+
+    def data_received(self, _data: bytes) -> None:
+        self.transport.abort()  # peers never send on this connection
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._drop()
+        self._close_thread_socket()
+        if not self.closed.done():
+            self.closed.set_result(None)
+
+
+def _is_probe(message: Message) -> bool:
+    """Return whether ``message`` is an append without entries, which serves as a heartbeat and is urgent."""
+    return type(message) is AppendEntries and not message.entries

@@ -1,0 +1,569 @@
+r"""Peer links on asyncio: one TCP connection in each direction between each pair of members.
+
+A node sends on the connections that it opened and receives on those that it accepted, so simultaneous dials need no
+tie-breaking. Before any consensus frame is read, both sides identify themselves and prove that they know the peer
+secret (HMAC-SHA256 over both nonces):
+
+    dialler   "RAFTKV1\n" | u32 length | JSON {version, cluster, to, purpose, nonce} and its :class:`NodeIdentity`
+    acceptor  u32 length | JSON {nonce, proof} and its identity, or {error}
+    dialler   u32 length | JSON {proof}, and {error, refusal} if it does not admit the acceptor
+    acceptor  u32 length | JSON {ok} or {error, refusal}
+
+Any node that knows the secret may connect, even a non-member, because a lagging node does not know the newest members
+(consensus.md, fault 7e). :class:`PeerAdmission` checks that the peer still has the disk that it joined with.
+
+Nothing is pickled and every length is bounded. A full link drops messages, and Raft retransmits what is still needed.
+:mod:`raftkv.consensus.transport.lanes` schedules outgoing frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import re
+import socket
+from collections.abc import Callable
+from dataclasses import dataclass
+from random import Random
+from typing import Any, Final, Protocol, cast
+
+from raftkv.consensus.transport.connectors import Connector
+from raftkv.consensus.transport.handshake import (
+    V3_FLAGS,
+    HandshakeError,
+    NotAdmittedError,
+    pack_message,
+    read_message,
+    versions_of,
+)
+from raftkv.consensus.transport.lanes import Outbound
+from raftkv.consensus.transport.messages import Application, FrameReader, Message
+from raftkv.errors import ProtocolError
+from raftkv.replicator import Report
+from raftkv.tls.errors import explain, is_tls_failure
+from raftkv.tls.port import HANDSHAKE_BYTE
+from raftkv.util.setting_types import listening_hosts, split_address
+from raftkv.versions import LATEST, V1
+
+MAGIC: Final = b"RAFTKV1\n"
+PROTOCOL_VERSION: Final = 3
+HANDSHAKE_S: Final = 2.0
+READ_BYTES: Final = 256 * 1024
+KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
+"""TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
+Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
+"""
+REDIAL_MIN_S: Final = 0.05
+REDIAL_MAX_S: Final = 1.0
+_NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}")
+
+
+@dataclass(frozen=True, slots=True)
+class NodeIdentity:
+    """The identity that a member sends to its peers in the handshake."""
+
+    cluster_id: str
+    node_id: str
+    boot_id: str
+    """A fresh id for every process start, which distinguishes a restart from a second node with the same node id."""
+    client_address: str
+    http_address: str
+    peer_address: str = ""
+    """The host:port that other members dial, which may differ from the listening address."""
+    disk: str = ""
+    """The id of the data directory."""
+    former: tuple[str, ...] = ()
+    """The disk ids that the data directory had before it was corrupted."""
+    version: int = LATEST
+    """The highest cluster version that this node supports."""
+    version_limit: int = LATEST
+    """The highest cluster version that this node allows the cluster to use."""
+
+
+class PeerAdmission(Protocol):
+    """Decides which peers may connect. Implemented by :class:`raftkv.consensus.membership.manager.Membership`."""
+
+    def on_handshake(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> str: ...
+    def on_refused(self, peer: str, reason: str) -> None: ...
+    @property
+    def voter_configuration_index(self) -> int: ...
+
+
+@dataclass(slots=True)
+class PeerInfo:
+    """The details that a peer reported in its handshake."""
+
+    client_address: str = ""
+    http_address: str = ""
+    boot_id: str = ""
+    peer_address: str = ""
+    version: int = 0
+    """As in :class:`NodeIdentity`; 0 until the member has connected."""
+    version_limit: int = 0
+    from_version_1: bool = False
+
+
+class _InboundProtocol(asyncio.Protocol):
+    """Decodes the inbound frames of an authenticated peer."""
+
+    def __init__(self, links: Links, peer: str) -> None:
+        self._links = links
+        self._peer = peer
+        self._frames = FrameReader()
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        links, peer = self._links, self._peer
+        try:
+            messages = self._frames.feed(data)
+            if not messages:
+                links.on_bytes(peer)
+            for message in messages:
+                if type(message) is Application:
+                    links.on_bytes(peer)
+                    links.on_application(peer, message.data)
+                else:
+                    links.on_message(peer, message)
+        except ProtocolError as error:
+            links.report.warning("peer sent a bad frame", peer=peer, error=error.message)
+            if self._transport is not None:
+                self._transport.abort()
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        self._links.inbound_lost(self._peer, self)
+
+
+class Links:
+    """Manages all peer connections of one node. Callbacks run on the event loop."""
+
+    def __init__(
+        self,
+        me: NodeIdentity,
+        known: dict[str, str],
+        secret: bytes,
+        rng: Random,
+        report: Report,
+    ) -> None:
+        """``known`` maps node ids to fallback addresses, in addition to those in the cluster configuration."""
+        self.me = me
+        self.admission: PeerAdmission
+        """Must be set before :meth:`start`."""
+        self.routes: dict[str, str] = {}
+        """Local overrides of the addresses to dial, not shown in any status. Set before :meth:`start`."""
+        self.connector = Connector()
+        """Opens plain or TLS connections. Set before :meth:`start`."""
+        self.cluster_version: Callable[[], int] = lambda: V1
+        """Returns the current cluster version. Peers that do not support it are refused."""
+        self.from_version_1 = False
+        """Passed on to peers: this cluster has had a member of the release that supports only version 1."""
+        self._known = known
+        self._members: dict[str, str] = {}
+        self._secret = secret
+        self._rng = rng
+        self.report = report
+        self.info: dict[str, PeerInfo] = {}
+        self._out: dict[str, Outbound] = {}
+        self._inbound: dict[str, tuple[str, _InboundProtocol, asyncio.StreamWriter]] = {}
+        self._refusals: dict[str, int] = {}
+        """The number of consecutive refused connection attempts per peer."""
+        self._dialled_in: dict[str, asyncio.Event] = {}
+        """Events that are set when a peer dials this node."""
+        self._diallers: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        """The dial task per peer, and its purpose: "member", or "back" for a non-member that needs replies."""
+        self._callers: set[str] = set()
+        """Peers that dialled this node on their own initiative, not just to reply."""
+        self._server: asyncio.Server | None = None
+        self._refused_last = ""
+        self._accepting: set[asyncio.Task[None]] = set()
+        self.dropped = 0
+        self.on_message: Callable[[str, Message], None] = _ignore
+        self.on_application: Callable[[str, bytes], None] = _ignore
+        self.on_link: Callable[[str, bool], None] = _ignore
+        """Called when the outbound connection to a peer opens or closes."""
+        self._severed: set[str] = set()
+        """Members from which this node is deliberately partitioned (fault injection)."""
+        self.on_inbound: Callable[[str, bool], None] = _ignore
+        """Called when the inbound connection from a peer opens or closes. Messages in flight are lost on close."""
+        self.on_bytes: Callable[[str], None] = _ignore
+        """Called when a peer sends data other than a complete consensus message: a partial frame or
+        application data.
+        """
+
+    # ------------------------------------------------------------ lifecycle
+    async def start(self, host: str, port: int) -> None:
+        """Listen and dial the members. Raises OSError when the address is taken."""
+        self._server = await asyncio.get_running_loop().create_server(
+            self._protocol_factory, listening_hosts(host), port
+        )
+        self.set_members(self._members)
+
+    def set_members(self, members: dict[str, str]) -> None:
+        """Set the peers and their addresses. Stop dialling all other nodes, except those that need replies."""
+        self._members = members
+        if self._server is None:
+            return
+        for peer in {*self._diallers, *members}:
+            self._update_dialler(peer)
+
+    def _update_dialler(self, peer: str) -> None:
+        """Start or stop dialling ``peer``. Members are dialled, as are non-members that dialled in and need replies."""
+        wanted = "member" if peer in self._members else "back" if peer in self._callers else ""
+        purpose, task = self._diallers.get(peer, ("", None))
+        if wanted == purpose:
+            return
+        if task is not None:
+            task.cancel()
+            del self._diallers[peer]
+        if not wanted:
+            self.info.pop(peer, None)  # if the peer is added again, the new configuration has its address
+        else:
+            self.info.setdefault(peer, PeerInfo())
+            self._dialled_in.setdefault(peer, asyncio.Event())
+            self._diallers[peer] = (wanted, asyncio.create_task(self._dial_loop(peer, wanted)))
+
+    async def stop(self) -> None:
+        """Close the listener and all connections."""
+        tasks = [*(task for _, task in self._diallers.values()), *self._accepting]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._server is not None:
+            self._server.close()
+        for link in list(self._out.values()):
+            link.close()
+        for _, _, writer in list(self._inbound.values()):
+            writer.close()
+
+    def drop(self, peer: str) -> None:
+        """Close both connections with ``peer``, forcing a reconnect and a new handshake."""
+        link, inbound = self._out.get(peer), self._inbound.get(peer)
+        if link is not None:
+            link.close()
+        if inbound is not None:
+            inbound[2].transport.abort()
+
+    def drop_older(self) -> None:
+        """Disconnect peers that do not support the cluster version. The next handshake reports the reason to them."""
+        for peer in [peer for peer, info in self.info.items() if info.version < self.cluster_version()]:
+            self.drop(peer)
+
+    def sever(self, peers: set[str]) -> None:
+        """Block connections with ``peers`` in both directions, until a later call omits them."""
+        healed, self._severed = self._severed - peers, peers
+        for peer in peers:
+            self.drop(peer)
+        for peer in healed & self._dialled_in.keys():
+            self._dialled_in[peer].set()
+
+    # ------------------------------------------------------------ out
+    def send(self, peer: str, message: Message) -> bool:
+        """Queue a message. Return False if there is no link or its buffer is full."""
+        link = self._out.get(peer)
+        if link is None:
+            return False
+        sent = link.send(message)
+        if not sent and not link.transport.is_closing():
+            self.dropped += 1
+        return sent
+
+    def send_threadsafe(self, peer: str, message: Message) -> bool:
+        """Write a small message from another thread. Return False if the event loop must send it instead."""
+        link = self._out.get(peer)
+        return link is not None and link.send_threadsafe(message)
+
+    def addresses(self, peer: str) -> list[str]:
+        """Return the addresses of ``peer``, best first: from its handshake, the configuration, then the settings."""
+        info = self.info.get(peer)
+        reported = info.peer_address if info is not None else ""
+        return list(dict.fromkeys(filter(None, (reported, self._members.get(peer, ""), self._known.get(peer, "")))))
+
+    def connected(self, peer: str) -> bool:
+        """Return whether the outbound connection to ``peer`` is open."""
+        link = self._out.get(peer)
+        return link is not None and not link.transport.is_closing()
+
+    def both_ways(self, peer: str) -> bool:
+        """Return whether the connections to and from ``peer`` are both open."""
+        return peer in self._inbound and self.connected(peer)
+
+    def linked(self, peer: str) -> bool:
+        """Return whether either connection with ``peer`` is open, so that :attr:`info` describes its running
+        process.
+        """
+        return peer in self._inbound or self.connected(peer)
+
+    def has_exited(self, peer: str) -> bool:
+        """Return whether the process of ``peer`` has exited, judging by refused connections at all its addresses."""
+        refusals = self._refusals.get(peer, 0)
+        return 0 < len(self.addresses(peer)) <= refusals and peer not in self._inbound
+
+    async def _dial_loop(self, peer: str, purpose: str) -> None:
+        delay = REDIAL_MIN_S
+        last = ""
+        attempt = 0
+        while True:
+            try:
+                link = await self._dial(peer, purpose, attempt)
+            except (TimeoutError, OSError, asyncio.IncompleteReadError, HandshakeError, ValueError) as error:
+                attempt += 1
+                last = self._on_dial_failed(peer, error, last)
+                called = await self._wait_to_redial(peer, delay * (0.5 + self._rng.random()))
+                delay = REDIAL_MIN_S if called else min(delay * 2, REDIAL_MAX_S)
+                continue
+            delay, last = REDIAL_MIN_S, ""
+            self._out[peer] = link
+            self._refusals.pop(peer, None)
+            self.on_link(peer, True)
+            try:
+                await link.closed
+            finally:
+                self._out.pop(peer, None)
+                link.close()
+                self.on_link(peer, False)
+
+    def _on_dial_failed(self, peer: str, error: Exception, last: str) -> str:
+        """Record and log a failed dial, unless its error text equals ``last``. Return the error text."""
+        self._refusals[peer] = self._refusals.get(peer, 0) + 1 if isinstance(error, ConnectionRefusedError) else 0
+        log, text = self.report.info, f"{type(error).__name__}: {error}"
+        if isinstance(error, HandshakeError):
+            if error.refusal:
+                self.admission.on_refused(peer, error.refusal)
+            log, text = log if error.is_transient else self.report.warning, error.message
+        elif is_tls_failure(error):
+            log, text = self.report.warning, explain(error)
+        if text != last and not isinstance(error, ConnectionError):
+            log("peer link refused", peer=peer, error=text)
+        return text
+
+    async def _wait_to_redial(self, peer: str, seconds: float) -> bool:
+        """Wait before redialling. Return True early if ``peer`` dials in, because it is up and needs replies."""
+        called = self._dialled_in[peer]
+        try:
+            async with asyncio.timeout(seconds):
+                await called.wait()
+        except TimeoutError:
+            return False
+        called.clear()
+        return True
+
+    async def _dial(self, peer: str, purpose: str, attempt: int) -> Outbound:
+        if peer in self._severed:
+            msg = f"this node is cut off from {peer} (FAULT CUT)"
+            raise HandshakeError(msg)
+        route = self.routes.get(peer, "")
+        addresses = [route] if route else self.addresses(peer)
+        if not addresses:
+            msg = f"no address of {peer} is known"
+            raise HandshakeError(msg)
+        address = addresses[attempt % len(addresses)]
+        host, port = split_address(address)
+        async with asyncio.timeout(HANDSHAKE_S):
+            reader, writer = await self.connector.dial(host, port)
+            try:
+                await self._handshake_outbound(peer, purpose, address, reader, writer)
+                _set_socket_options(writer)
+                return Outbound(reader, writer)
+            except BaseException:
+                writer.close()
+                raise
+
+    async def _handshake_outbound(
+        self, peer: str, purpose: str, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._check_certificate(writer, peer)
+        nonce = self._nonce()
+        hello = self._hello() | {"version": PROTOCOL_VERSION, "cluster": self.me.cluster_id, "to": peer, "nonce": nonce}
+        hello["purpose"] = purpose
+        writer.write(MAGIC + pack_message(hello))
+        reply = await read_message(reader)
+        if reply.get("node") != peer:
+            msg = f"{address} is node {reply.get('node')!r}, not {peer!r}"
+            raise HandshakeError(msg)
+        peer_nonce = str(reply.get("nonce", ""))
+        self._check_proof(reply, "acceptor", nonce, peer_nonce)
+        proof = {"proof": self._proof("dialler", nonce, peer_nonce)}
+        try:
+            self._admit(peer, reply)
+        except HandshakeError as error:
+            verdict = error.verdict if isinstance(error, NotAdmittedError) else ""
+            writer.write(pack_message(proof | {"error": error.message, "refusal": verdict}))
+            raise
+        writer.write(pack_message(proof))
+        await read_message(reader, proven=True)
+
+    # ------------------------------------------------------------ in
+    def _protocol_factory(self) -> asyncio.Protocol:
+        return self.connector.accept(
+            lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
+            pack_message({"error": "it requires TLS of members (tls_peers), and this node connected without TLS"}),
+        )
+
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.current_task()
+        if task is not None:
+            self._accepting.add(task)
+            task.add_done_callback(self._accepting.discard)
+        try:
+            async with asyncio.timeout(HANDSHAKE_S):
+                peer, boot, back = await self._handshake_inbound(reader, writer)
+        except HandshakeError as error:
+            if error.message != self._refused_last:
+                self._refused_last = error.message
+                log = self.report.info if error.is_transient else self.report.warning
+                log("peer refused", address=str(writer.get_extra_info("peername")), error=error.message)
+            verdict = error.verdict if isinstance(error, NotAdmittedError) else ""
+            writer.write(pack_message({"error": error.message, "refusal": verdict}))
+            writer.close()
+            return
+        except (TimeoutError, OSError, asyncio.IncompleteReadError, ValueError):
+            writer.close()
+            return
+        except asyncio.CancelledError:  # by stop(); asyncio's streams report a cancelled task as an error of the loop
+            writer.close()
+            return
+        _set_socket_options(writer)
+        protocol = _InboundProtocol(self, peer)
+        transport = cast("asyncio.Transport", writer.transport)
+        protocol.connection_made(transport)
+        old = self._inbound.get(peer)
+        if old is not None:
+            old[2].transport.abort()
+            self.on_inbound(peer, False)
+        self._inbound[peer] = (boot, protocol, writer)
+        self.on_inbound(peer, True)
+        if back:
+            self._callers.discard(peer)
+        else:
+            self._callers.add(peer)
+        self._update_dialler(peer)
+        if peer in self._dialled_in:
+            self._dialled_in[peer].set()
+        early = bytes(cast("Any", reader)._buffer)
+        transport.set_protocol(protocol)
+        if early:
+            protocol.data_received(early)
+        transport.resume_reading()
+
+    async def _handshake_inbound(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> tuple[str, str, bool]:
+        """Run the acceptor's handshake. Return (node id, boot id, whether the peer dialled only to reply)."""
+        magic = await reader.readexactly(len(MAGIC))
+        if magic[0] == HANDSHAKE_BYTE:
+            msg = "it came with TLS, and this node has tls_peers = no"
+            raise HandshakeError(msg)
+        if magic != MAGIC:
+            msg = "not a raftkv peer (wrong magic); clients use the other port"
+            raise HandshakeError(msg)
+        hello = await read_message(reader)
+        peer, boot = str(hello.get("node")), str(hello.get("boot"))
+        self._check_hello(hello, peer, boot)
+        self._check_certificate(writer, peer)
+        peer_nonce, nonce = str(hello.get("nonce", "")), self._nonce()
+        proof = self._proof("acceptor", peer_nonce, nonce)
+        writer.write(pack_message(self._hello() | {"nonce": nonce, "proof": proof}))
+        reply = await read_message(reader, with_proof=True)
+        self._check_proof(reply, "dialler", peer_nonce, nonce)
+        if "error" in reply:
+            refusal = str(reply.get("refusal", ""))
+            self.admission.on_refused(peer, refusal)
+            raise HandshakeError(str(reply["error"]), refusal)
+        self._admit(peer, hello)
+        writer.write(pack_message({"ok": True}))
+        return peer, boot, hello.get("purpose") == "back"
+
+    def _check_hello(self, hello: dict[str, Any], peer: str, boot: str) -> None:
+        if hello.get("version") != PROTOCOL_VERSION:
+            msg = f"peer protocol version {hello.get('version')!r}, this node speaks {PROTOCOL_VERSION}"
+            raise HandshakeError(msg)
+        if hello.get("cluster") != self.me.cluster_id:
+            msg = (
+                f"cluster id {hello.get('cluster')!r}, but node {self.me.node_id!r} belongs to {self.me.cluster_id!r}: data of "
+                "another cluster, or of before a recovery, does not mix with it"
+            )
+            raise HandshakeError(msg)
+        if hello.get("to") != self.me.node_id:
+            msg = f"meant for node {hello.get('to')!r}, this is {self.me.node_id!r}"
+            raise HandshakeError(msg)
+        if not _NODE_ID.fullmatch(peer):
+            msg = f"{peer[:128]!r} is not a node id"
+            raise HandshakeError(msg)
+        if peer in self._severed:
+            msg = f"{self.me.node_id} is cut off from {peer} (FAULT CUT)"
+            raise HandshakeError(msg)
+        if peer == self.me.node_id:
+            msg = f"node id {peer!r} is this node's own: two nodes were started with the same --id"
+            raise HandshakeError(msg)
+        old = self._inbound.get(peer)
+        if old is not None and old[0] != boot and not old[2].transport.is_closing():
+            msg = f"another process is connected as node {peer!r}: two nodes were started with the same --id"
+            raise HandshakeError(msg)
+
+    def inbound_lost(self, peer: str, protocol: _InboundProtocol) -> None:
+        """Handle the closing of an inbound connection."""
+        current = self._inbound.get(peer)
+        if current is not None and current[1] is protocol:
+            del self._inbound[peer]
+            self._callers.discard(peer)
+            self.on_inbound(peer, False)
+            self._update_dialler(peer)
+
+    # ------------------------------------------------------------ proof
+    def _hello(self) -> dict[str, Any]:
+        me = self.me
+        return {
+            "node": me.node_id, "boot": me.boot_id, "client": me.client_address, "http": me.http_address,
+            "peer": me.peer_address, "disk": me.disk, "configuration": self.admission.voter_configuration_index,
+            "former": me.former, "speaks": V3_FLAGS, "supports": me.version, "limit": me.version_limit,
+            "from_version_1": self.from_version_1,
+        }  # fmt: skip
+
+    def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
+        if doubt := self.connector.certificate_error(writer, peer):
+            raise HandshakeError(doubt)
+
+    def _nonce(self) -> str:
+        return f"{self._rng.getrandbits(256):064x}"
+
+    def _proof(self, side: str, dialler_nonce: str, acceptor_nonce: str) -> str:
+        text = f"{side}\0{self.me.cluster_id}\0{dialler_nonce}\0{acceptor_nonce}".encode()
+        return hmac.new(self._secret, text, "sha256").hexdigest()
+
+    def _check_proof(self, reply: dict[str, Any], side: str, dialler_nonce: str, acceptor_nonce: str) -> None:
+        expected = self._proof(side, dialler_nonce, acceptor_nonce)
+        if not hmac.compare_digest(str(reply.get("proof", "")).encode(), expected.encode()):
+            msg = "the peer secret differs: set the same peer_secret on every node"
+            raise HandshakeError(msg)
+
+    def _admit(self, peer: str, hello: dict[str, Any]) -> None:
+        """Record an authenticated peer's details. Raises HandshakeError if its disk id or version is not accepted."""
+        client, http, boot, address, disk = (
+            str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
+        )
+        index = hello.get("configuration")
+        former = tuple(map(str, reported)) if isinstance(reported := hello.get("former"), list) else ()
+        verdict = self.admission.on_handshake(peer, disk, address, index if isinstance(index, int) else 0, former)
+        if verdict:
+            raise NotAdmittedError(peer, verdict)
+        version, limit = versions_of(hello)
+        self.info[peer] = PeerInfo(client, http, boot, address, version, limit, hello.get("from_version_1") is True)
+        if version < (needed := self.cluster_version()):
+            msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
+            raise HandshakeError(msg)
+
+
+def _set_socket_options(writer: asyncio.StreamWriter) -> None:
+    raw = writer.get_extra_info("socket")
+    if raw is not None:
+        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in KEEPALIVE_OPTIONS.items():
+            if hasattr(socket, name):  # Linux
+                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def _ignore(*_: object) -> None:
+    return None

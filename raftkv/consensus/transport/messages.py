@@ -1,0 +1,520 @@
+"""Peer messages and their wire format.
+
+A frame is ``u32 length | u8 kind | body`` (network order). No message depends on another one arriving: any message may
+be lost, duplicated or reordered, on one connection or across reconnects.
+
+A large frame may be split into fragments, so that other frames can be interleaved. Each fragment is itself a frame with
+the body ``u32 head | u32 total | u32 offset | bytes``, carrying bytes ``[offset, offset + n)`` of the ``total`` bytes
+of kind and body. A frame's fragments are sent in order and never mixed with another frame's fragments. The first
+``head`` bytes are everything before the final payload. No fragment spans that boundary, so the payload can be
+reassembled in its own buffer.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from io import BytesIO
+from operator import attrgetter
+from typing import Any, Final, TypeAlias
+
+from raftkv.errors import ProtocolError
+
+Entry: TypeAlias = tuple[bytes, int, int]
+"""(payload, index, term), the engine's own order."""
+
+MAX_FRAME_BYTES: Final = 640 * 1024 * 1024
+"""The largest accepted frame: one maximum-size command plus its envelope. A larger frame closes the link."""
+ENTRY_BYTES_MAX: Final = MAX_FRAME_BYTES - 1024 * 1024
+"""The largest log entry or forwarded request, chosen so that it fits in one frame with its headers. A larger entry
+could be appended to the leader's log but never replicated.
+"""
+FRAGMENT_BYTES: Final = 128 * 1024
+"""The payload size of one fragment. A 10 Mbit/s link sends it in a tenth of a second."""
+
+Buffer: TypeAlias = bytes | memoryview
+
+
+@dataclass(frozen=True, slots=True)
+class AppendEntries:
+    """Leader to follower: entries after ``prev_index``, or none as a heartbeat (Raft, figure 2)."""
+
+    term: int
+    sequence: int
+    """Numbers the leader's appends on this link. The reply echoes it, so that stale replies can be recognised."""
+    commit: int
+    prev_index: int
+    prev_term: int
+    entries: Sequence[Entry]
+    """Contiguous, the first at ``prev_index + 1``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Heartbeat:
+    """Leader to a follower that is receiving entries or a snapshot: asserts leadership without a log position.
+
+    A heartbeat may therefore overtake data in flight, whereas an empty append would name an index that the follower
+    lacks.
+    """
+
+    term: int
+    sequence: int
+    commit: int
+    """An index that is committed and that this follower has acknowledged in this term, so it is safe to apply."""
+
+
+@dataclass(frozen=True, slots=True)
+class AppendReply:
+    """Follower to leader: the reply to an append, sent only after the entries it covers are durable."""
+
+    term: int
+    """The term of the append being replied to."""
+    sequence: int
+    next_index: int
+    """On success, the first index that the follower lacks. Otherwise, the index from which to resend."""
+    reset: bool
+    success: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RequestVote:
+    """Candidate to all voters: requests a vote. Sent only after the candidate's own vote is durable."""
+
+    term: int
+    last_index: int
+    last_term: int
+    transfer: bool
+    """Whether the election is part of a leadership transfer, which overrides leader stickiness."""
+
+
+@dataclass(frozen=True, slots=True)
+class Vote:
+    """A granted vote, sent only after it is durable."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class PreVote:
+    """Asks whether the receiver would vote for the sender in ``term``, without changing its state (Raft thesis 9.6)."""
+
+    term: int
+    last_index: int
+    last_term: int
+
+
+@dataclass(frozen=True, slots=True)
+class PreVoteGranted:
+    """Grants the pre-vote for ``term``."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class TermNotice:
+    """Notifies a peer that its term is stale, so that a sender with the higher ``term`` can rejoin the cluster."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class TimeoutNow:
+    """Leader to follower: start an election at once (leadership transfer, Raft thesis 3.10)."""
+
+    term: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadProbe:
+    """Leader to follower: requests confirmation of leadership in ``term`` (ReadIndex, Raft thesis 6.4)."""
+
+    term: int
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadProbeAck:
+    """Follower to leader: confirms leadership in ``term`` for the probe round ``round``."""
+
+    term: int
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadIndexRequest:
+    """Follower to leader: requests a read index for linearizable reads."""
+
+    request: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReadIndexReply:
+    """The read ``index`` and the leader's time. Index 0 means that the sender is not the leader or has lost
+    its quorum.
+    """
+
+    request: int
+    index: int
+    now_ms: int
+
+
+SEAL_BYTES: Final = 20
+"""The size of a seal: the checksums that distinguish different files of the same snapshot
+(:mod:`persistence.snapshot_file`).
+"""
+REPAIR_TERM: Final = 0
+"""The term used in the chunks and acks of a state repair, whose source need not be the leader. No leader has term 0."""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotChunk:
+    """Bytes ``[offset, offset + len(data))`` of a file of the snapshot that ends at (index, last_term)."""
+
+    term: int
+    index: int
+    last_term: int
+    total_bytes: int
+    """The file size, which together with the seal identifies the file."""
+    seal: bytes
+    offset: int
+    data: bytes
+    """Never empty, and never beyond ``total_bytes``."""
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotAck:
+    """Acknowledges ``offset`` bytes of the snapshot file with this seal, and requests the next chunk."""
+
+    term: int
+    index: int
+    seal: bytes
+    offset: int
+    installed: bool
+    """Whether the follower has installed the snapshot and needs no more chunks."""
+    damaged: bool
+    """Whether the received data failed verification and was discarded."""
+
+
+@dataclass(frozen=True, slots=True)
+class RepairRequest:
+    """Asks any member for a snapshot that covers ``index`` (:mod:`raftkv.consensus.repair.state_repair`). Sent repeatedly."""
+
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class RepairReply:
+    """Whether the member is writing or sending the snapshot that a :class:`RepairRequest` asked for."""
+
+    accepted: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyStatus:
+    """Broadcast by a member whose apply is paused, and sent in reply (:mod:`raftkv.consensus.repair.apply_recovery`)."""
+
+    applied: int
+    paused: bool
+    valid: bool
+    """Whether the sender's state is correct as of ``applied``, so that it can repair other members."""
+    failed_entry: int
+    """The entry that the sender has given up on, or 0. The remaining fields describe that failure."""
+    aborts: int
+    """How many abort records for the entry the sender honoured in its last attempt."""
+    group: int
+    command: int
+    applied_before: bool
+    """The sender applied the entry successfully in the past, so it may have been acknowledged."""
+
+
+@dataclass(frozen=True, slots=True)
+class DigestRequest:
+    """Leader to all: requests a state digest as of entry ``index`` (:mod:`raftkv.consensus.repair.verification`)."""
+
+    term: int
+    round: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class DigestReport:
+    """Any member to all: the reply to the :class:`DigestRequest` with the same term, round and index."""
+
+    term: int
+    round: int
+    index: int
+    digest: int
+    copied: bool
+    """Whether the sender's state is an unconfirmed copy of a leader's snapshot, and so not independent evidence."""
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    """Opaque bytes from the server layer (forwarded commands and their replies)."""
+
+    data: bytes
+    is_reply: bool = field(default=False, compare=False)
+    """Whether this is a reply, which is never retransmitted. Used only by the sending link, and not encoded."""
+
+
+Message: TypeAlias = (
+    AppendEntries | Heartbeat | AppendReply | RequestVote | Vote | PreVote | PreVoteGranted | TermNotice | TimeoutNow
+    | ReadProbe | ReadProbeAck | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck | Application
+    | RepairRequest | RepairReply | DigestRequest | DigestReport | ApplyStatus
+)  # fmt: skip
+
+_LENGTH: Final = struct.Struct("!I")
+_HEAD: Final = struct.Struct("!IB")
+_FRAGMENT: Final = struct.Struct("!III")
+_APPEND: Final = struct.Struct("!QQQQQI")
+_ENTRY: Final = struct.Struct("!QI")
+_CHUNK: Final = struct.Struct(f"!QQQQ{SEAL_BYTES}sQ")
+
+_KIND_APPEND: Final = 1
+_KIND_CHUNK: Final = 2
+_KIND_APPLICATION: Final = 3
+_KIND_FRAGMENT: Final = 4
+
+_FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, ...]]]] = {
+    10: (Heartbeat, struct.Struct("!QQQ"), ("term", "sequence", "commit")),
+    11: (AppendReply, struct.Struct("!QQQ??"), ("term", "sequence", "next_index", "reset", "success")),
+    12: (RequestVote, struct.Struct("!QQQ?"), ("term", "last_index", "last_term", "transfer")),
+    13: (Vote, struct.Struct("!Q"), ("term",)),
+    14: (PreVote, struct.Struct("!QQQ"), ("term", "last_index", "last_term")),
+    15: (PreVoteGranted, struct.Struct("!Q"), ("term",)),
+    16: (TermNotice, struct.Struct("!Q"), ("term",)),
+    17: (TimeoutNow, struct.Struct("!Q"), ("term",)),
+    18: (ReadProbe, struct.Struct("!QQ"), ("term", "round")),
+    19: (ReadProbeAck, struct.Struct("!QQ"), ("term", "round")),
+    20: (ReadIndexRequest, struct.Struct("!Q"), ("request",)),
+    21: (ReadIndexReply, struct.Struct("!QQQ"), ("request", "index", "now_ms")),
+    22: (
+        SnapshotAck,
+        struct.Struct(f"!QQ{SEAL_BYTES}sQ??"),
+        ("term", "index", "seal", "offset", "installed", "damaged"),
+    ),
+    23: (RepairRequest, struct.Struct("!Q"), ("index",)),
+    24: (RepairReply, struct.Struct("!?"), ("accepted",)),
+    25: (DigestRequest, struct.Struct("!QQQ"), ("term", "round", "index")),
+    26: (DigestReport, struct.Struct("!QQQQ?"), ("term", "round", "index", "digest", "copied")),
+    27: (
+        ApplyStatus,
+        struct.Struct("!Q??QQqq?"),
+        ("applied", "paused", "valid", "failed_entry", "aborts", "group", "command", "applied_before"),
+    ),
+}
+
+
+def _values(names: tuple[str, ...]) -> Callable[[Message], tuple[Any, ...]]:
+    """Return a function that extracts the named fields as a tuple. attrgetter would not wrap a single field."""
+    return attrgetter(*names) if len(names) > 1 else lambda message: (getattr(message, names[0]),)
+
+
+_ENCODING_OF: Final[dict[object, tuple[bytes, struct.Struct, Callable[[Message], tuple[Any, ...]]]]] = {
+    made: (_HEAD.pack(1 + form.size, kind), form, _values(names)) for kind, (made, form, names) in _FIXED.items()
+}
+
+
+def encode(message: Message) -> list[bytes]:
+    """Encode ``message`` as a frame, returned as consecutive buffers so that large payloads are not copied."""
+    fixed = _ENCODING_OF.get(type(message))
+    if fixed is not None:
+        head, form, values = fixed
+        return [head + form.pack(*values(message))]
+    if isinstance(message, AppendEntries):
+        return _encode_append(message)
+    if isinstance(message, Application):
+        return [_HEAD.pack(1 + len(message.data), _KIND_APPLICATION), message.data]
+    assert isinstance(message, SnapshotChunk)
+    chunk = _CHUNK.pack(
+        message.term, message.index, message.last_term, message.total_bytes, message.seal, message.offset
+    )
+    return [_HEAD.pack(1 + len(chunk) + len(message.data), _KIND_CHUNK), chunk, message.data]
+
+
+def _encode_append(message: AppendEntries) -> list[bytes]:
+    entries = message.entries
+    fixed = _APPEND.pack(
+        message.term, message.sequence, message.commit, message.prev_index, message.prev_term, len(entries)
+    )
+    parts = [b"", fixed]
+    size = 1 + len(fixed)
+    for payload, _, term in entries:
+        parts += (_ENTRY.pack(term, len(payload)), payload)
+        size += _ENTRY.size + len(payload)
+    parts[0] = _HEAD.pack(size, _KIND_APPEND)
+    return parts
+
+
+def frame_bytes(parts: Sequence[bytes]) -> int:
+    """Return the length of an encoded frame, excluding the four-byte length prefix."""
+    length: int = _LENGTH.unpack_from(parts[0])[0]
+    return length
+
+
+def fragments(parts: Sequence[bytes]) -> Iterator[list[Buffer]]:
+    """Split an encoded frame into fragments without copying. Each fragment is a list of consecutive buffers."""
+    total = frame_bytes(parts)
+    head = total - len(parts[-1])
+    yield from _region((parts[0][_LENGTH.size :], *parts[1:-1]), head, total, 0)
+    yield from _region(parts[-1:], head, total, head)
+
+
+def _region(parts: Sequence[bytes], head: int, total: int, offset: int) -> Iterator[list[Buffer]]:
+    piece: list[Buffer] = []
+    size = 0
+    for part in parts:
+        rest = memoryview(part)
+        while rest:
+            taken = rest[: FRAGMENT_BYTES - size]
+            rest = rest[len(taken) :]
+            piece.append(taken)
+            size += len(taken)
+            if size == FRAGMENT_BYTES:
+                yield _fragment(head, total, offset, size, piece)
+                offset += size
+                piece, size = [], 0
+    if piece:
+        yield _fragment(head, total, offset, size, piece)
+
+
+def _fragment(head: int, total: int, offset: int, size: int, piece: list[Buffer]) -> list[Buffer]:
+    return [_HEAD.pack(1 + _FRAGMENT.size + size, _KIND_FRAGMENT) + _FRAGMENT.pack(head, total, offset), *piece]
+
+
+def decode(frame: memoryview | bytes, tail: bytes = b"") -> Message:
+    """Decode a frame without its length prefix. Raises ProtocolError if it is malformed.
+
+    ``tail`` holds the end of the frame if that was reassembled separately. A payload equal to ``tail`` is not copied.
+    """
+    if not frame:
+        msg = "empty peer frame"
+        raise ProtocolError(msg)
+    kind = frame[0]
+    body = memoryview(frame)[1:]
+    try:
+        if kind == _KIND_APPEND:
+            return _decode_append(body, tail)
+        if kind == _KIND_APPLICATION:
+            return Application(_last(body, 0, tail))
+        if kind == _KIND_CHUNK:
+            return _decode_chunk(body, tail)
+        message_type, form, _ = _FIXED[kind]
+        return message_type(*form.unpack(bytes(body) + tail if tail else body))
+    except (struct.error, KeyError) as error:
+        msg = f"peer frame of kind {kind} with {len(body) + len(tail)} bytes is malformed ({error})"
+        raise ProtocolError(msg) from error
+
+
+def _last(body: memoryview, at: int, tail: bytes) -> bytes:
+    """Return ``body[at:] + tail``, without copying ``tail`` when nothing precedes it."""
+    return tail if at == len(body) else bytes(body[at:]) + tail
+
+
+def _decode_chunk(body: memoryview, tail: bytes) -> SnapshotChunk:
+    term, index, last_term, total_bytes, seal, offset = _CHUNK.unpack_from(body)
+    data = _last(body, _CHUNK.size, tail)
+    if not data or offset + len(data) > total_bytes:
+        msg = f"snapshot piece of {len(data)} bytes at {offset} is not in a file of {total_bytes}"
+        raise ProtocolError(msg)
+    return SnapshotChunk(term, index, last_term, total_bytes, seal, offset, data)
+
+
+def _decode_append(body: memoryview, tail: bytes) -> AppendEntries:
+    term, sequence, commit, prev_index, prev_term, count = _APPEND.unpack_from(body)
+    at, size = _APPEND.size, len(body) + len(tail)
+    entries: list[Entry] = []
+    index = prev_index
+    for _ in range(count):
+        entry_term, length = _ENTRY.unpack_from(body, at)
+        at += _ENTRY.size
+        end = at + length
+        if end > len(body) and end != size:
+            msg = "append frame ends inside an entry"
+            raise ProtocolError(msg)
+        index += 1
+        entries.append((_last(body, at, tail) if end == size else bytes(body[at:end]), index, entry_term))
+        at = end
+    if at != size:
+        msg = f"append frame has {size - at} bytes after its last entry"
+        raise ProtocolError(msg)
+    return AppendEntries(term, sequence, commit, prev_index, prev_term, entries)
+
+
+class FrameReader:
+    """Splits a byte stream into messages and reassembles fragmented frames. Buffers at most MAX_FRAME_BYTES."""
+
+    __slots__ = ("_buffer", "_head", "_need", "_parts", "_shape", "_tail")
+
+    def __init__(self) -> None:
+        self._buffer = b""
+        self._parts: list[bytes] = []
+        self._need = 0
+        self._shape: tuple[int, int] | None = None
+        """The (head, total) sizes of the frame being reassembled."""
+        self._head = BytesIO()
+        self._tail = BytesIO()
+        """The payload being reassembled. BytesIO grows in place and shares its buffer, so a large payload is not
+        copied.
+        """
+
+    def feed(self, data: bytes) -> list[Message]:
+        """Return the messages that ``data`` completes.
+
+        Raises ProtocolError on an oversized or malformed frame, or on a fragment that does not continue the previous
+        one.
+        """
+        if self._need:
+            self._need -= len(data)
+            self._parts.append(data)
+            if self._need > 0:
+                return []
+            data = b"".join(self._parts)
+            self._parts = []
+            self._need = 0
+        elif self._buffer:
+            data = self._buffer + data
+        messages: list[Message] = []
+        view = memoryview(data)
+        at, size = 0, len(data)
+        while size - at >= 4:
+            (length,) = _LENGTH.unpack_from(view, at)
+            if not 0 < length <= MAX_FRAME_BYTES:
+                msg = f"peer frame of {length} bytes, allowed are 1 to {MAX_FRAME_BYTES}"
+                raise ProtocolError(msg)
+            end = at + 4 + length
+            if end > size:
+                rest = data[at:]
+                self._parts, self._need, self._buffer = [rest], end - size, b""
+                return messages
+            if data[at + 4] != _KIND_FRAGMENT:
+                messages.append(decode(view[at + 4 : end]))
+            elif self._add_fragment(view[at + 5 : end]):
+                messages.append(decode(self._head.getvalue(), self._tail.getvalue()))
+                self._shape, self._head, self._tail = None, BytesIO(), BytesIO()
+            at = end
+        self._buffer = data[at:]
+        return messages
+
+    def _add_fragment(self, body: memoryview) -> bool:
+        """Add one fragment. Return True if its frame is now complete."""
+        piece = body[_FRAGMENT.size :]
+        if not piece:
+            msg = f"fragment frame of {len(body)} bytes carries nothing"
+            raise ProtocolError(msg)
+        head, total, offset = _FRAGMENT.unpack_from(body)
+        received, end = self._head.tell() + self._tail.tell(), offset + len(piece)
+        whole = end <= head or offset >= head
+        if (self._shape or (head, total)) != (head, total) or offset != received or not whole or end > total:
+            msg = (
+                f"fragment at {offset} with {len(piece)} bytes of a frame of {head} and {total - head}; "
+                f"{received} are there, of a frame of {self._shape}"
+            )
+            raise ProtocolError(msg)
+        if not 0 < head <= total <= MAX_FRAME_BYTES:
+            msg = f"fragment of a frame of {total} bytes, allowed are {MAX_FRAME_BYTES}, and {head} in its head"
+            raise ProtocolError(msg)
+        self._shape = (head, total)
+        (self._head if end <= head else self._tail).write(piece)
+        return bool(end == total)

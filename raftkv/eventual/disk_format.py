@@ -1,0 +1,92 @@
+"""The log entry and snapshot formats of eventual databases.
+
+A log entry is a sequence of operations, shard states and chunks, in the order in which they took effect on this node. A
+snapshot is a sequence of length-prefixed shard states. Both are loaded as if a peer had sent them: a restarted node is
+a new replica, and its previous incarnation is just another replica.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from raftkv.errors import InvariantError
+from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, decode_chunk
+from raftkv.eventual.merging import stage
+from raftkv.eventual.operations import decode_operation
+from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.states import SHARD_MARK, decode_state, merge_shard_state, state_of
+from raftkv.eventual.store import Store
+
+VERSION: Final = CHUNKED
+"""The newest format. Entries and snapshots begin with :attr:`Store.format`."""
+_REPLAY_CELLS: Final = 10_000
+_LENGTH: Final = struct.Struct("<Q")
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
+
+
+def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
+    """Encode records as a log entry."""
+    return bytes([format_version]) + _encode(records)
+
+
+def replay(store: Store, entry: bytes) -> None:
+    """Apply the records of a log entry to the store."""
+    _read_format(store, entry)
+    try:
+        for record in _decode(entry[1:]):
+            if record[:1] == SHARD_MARK:
+                merge_shard_state(store, decode_state(record[1:]))
+            elif record[:1] == CHUNK_MARK:
+                merge = stage(store, decode_chunk(record[1:]), _REPLAY_CELLS)
+                while merge is not None and merge.step():
+                    pass
+            else:
+                store.receive(decode_operation(record))
+    except (msgspec.DecodeError, ValueError) as error:
+        raise InvariantError(f"an entry of the log of eventual databases cannot be read: {error}") from error
+
+
+def _read_format(store: Store, data: bytes) -> None:
+    if not data or not 1 <= data[0] <= VERSION:
+        msg = f"eventual databases of format {data[:1].hex()}, this node reads 1 to {VERSION}: upgrade it"
+        raise InvariantError(msg)
+    store.format = max(store.format, data[0])
+
+
+def dump(store: Store) -> Iterator[bytes]:
+    """Yield a snapshot. Raise InvariantError if a key is quarantined: loading the snapshot would delete that key."""
+    yield bytes([store.format])
+    for shard in range(SHARDS):
+        if store.seen[shard]:
+            state = state_of(store, shard)
+            if state is None:
+                raise InvariantError(f"shard {shard} of the eventual databases has a quarantined key")
+            encoded = _encode(state)
+            yield _LENGTH.pack(len(encoded)) + encoded
+
+
+def load(store: Store, chunks: Iterable[bytes]) -> None:
+    """Load a snapshot that :func:`dump` wrote. The chunks may have any length."""
+    buffer, started = bytearray(), False
+    for chunk in chunks:
+        buffer += chunk
+        if buffer and not started:
+            _read_format(store, chunk)
+            del buffer[:1]
+            started = True
+        while len(buffer) >= _LENGTH.size:
+            end = _LENGTH.size + _LENGTH.unpack_from(buffer)[0]
+            if len(buffer) < end:
+                break
+            try:
+                merge_shard_state(store, decode_state(buffer[_LENGTH.size : end]))
+            except msgspec.DecodeError as error:
+                raise InvariantError(f"a snapshot of eventual databases cannot be read: {error}") from error
+            del buffer[:end]
+    if buffer:
+        raise InvariantError("a snapshot of eventual databases ends in the middle of a shard")

@@ -1,0 +1,85 @@
+"""A fast path for capturing common writes: element changes and increments on a key with one type and no deadline.
+
+It produces the same operations as the general path in :mod:`raftkv.eventual.capture`.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv.eventual import exact_numbers
+from raftkv.eventual.cells import STRING_CODEC, Cell, NumberCodec, Sum
+from raftkv.eventual.contents import TEXT, CrdtValue
+from raftkv.eventual.entries import Entry
+from raftkv.eventual.operations import Change, Part, Payload
+from raftkv.eventual.timestamps import Timestamp, replica_of
+
+
+def capture_fast(
+    mark: Cell | Entry, value: Any, before: dict[bytes, bytes | None] | None, stamp: Timestamp
+) -> Part | None:
+    """Capture a change and update ``mark`` with it. Return None, changing nothing, if the general path is needed.
+
+    ``value`` is the key's current value. ``before`` is given for an increment, and has the previous value of a string.
+    """
+    if isinstance(mark, Cell):
+        if not before or type(value) is not bytes:
+            return None
+        (old,) = before.values()
+        change = _capture_increment(mark, STRING_CODEC, b"", old, value, stamp)
+        return None if change is None else Part(TEXT, [change])
+    if mark.deadlines or len(mark.contents) != 1:
+        return None
+    (content,) = mark.contents.values()
+    if content is not value:
+        return None
+    if before is None:
+        changes = _capture_elements(content, stamp)
+        return None if changes is None else Part(content.kind, changes)
+    if len(content.touched) != 1:
+        return None
+    ((element, held),) = content.touched.items()
+    cell = content.marks.get(element)
+    if not isinstance(cell, Cell):
+        return None
+    change = _capture_increment(cell, content.numbers, element, held, content.shown(element), stamp)
+    if change is None:
+        return None
+    content.put(element, cell)  # a score is rounded after all parts were summed
+    return Part(content.kind, [change])
+
+
+def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | None:
+    """Capture the touched elements. Return None unless each had at most one write before."""
+    marks, shown = content.marks, content.shown
+    if any(isinstance(marks.get(element), Cell) for element in content.touched):
+        return None
+    found = []
+    for element in content.touched:
+        value, mark = shown(element), marks.get(element)
+        if value is not None:
+            content.set_mark(element, stamp)
+        elif mark is None:
+            continue  # added and removed again
+        else:
+            content.set_mark(element, None)
+        found.append(Change(element, value, [] if mark is None else [mark]))  # type: ignore[list-item]  # no Cell
+    return found
+
+
+def _capture_increment(
+    cell: Cell, numbers: NumberCodec, element: bytes, old: Payload | None, new: Payload | None, stamp: Timestamp
+) -> Change | None:
+    """Capture an integer increment to this replica's existing sum in the cell. Return None in any other case."""
+    base, total = (None if item is None else numbers.read(item) for item in (old, new))
+    if not isinstance(base, int) or not isinstance(total, int):
+        return None
+    replica = replica_of(stamp)
+    for epoch, item in cell.sums.items():
+        if replica_of(epoch) == replica and item.alive:
+            counted = item.total + total - base
+            if not exact_numbers.can_pack(counted):
+                return None
+            cell.sums[epoch] = Sum(stamp, counted, item.cut_stamp, item.cut_total)
+            return Change(element, total=(epoch, exact_numbers.packed(counted)))
+    return None

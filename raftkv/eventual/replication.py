@@ -1,0 +1,608 @@
+"""The sans-I/O replication protocol of eventual databases: operation streaming, full sync and anti-entropy.
+
+When a link comes up, each side sends the version vectors of its shards (``hello``). The peer then sends the missing
+operations from its backlog, in the order in which it applied them, which preserves causality. If the backlog does not
+reach back far enough, or too many operations are missing, it sends the full state of the shard instead. Operations from
+other nodes are relayed too, so two nodes that are partitioned from each other converge through a third.
+
+When a link is idle, the two sides compare shard digests, one shard at a time. If a shard differs, both send its full
+state.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from raftkv.errors import ProtocolError
+from raftkv.eventual.backlog import ReplicationBacklog
+from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, ShardTransfer
+from raftkv.eventual.merging import ShardMerge, stage
+from raftkv.eventual.messages import DigestProbe, Message, decode_message
+from raftkv.eventual.operations import EncodedOperation, Operation, decode_operation, encode
+from raftkv.eventual.peers import RESTORE_FIRST_S, RESTORE_LAST_S, Counters, Limits, Peer
+from raftkv.eventual.retention import Retention
+from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.states import SHARD_MARK, ShardState, merge_shard_state, state_of
+from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import VersionVector, advance_vector, covers, dominates, join_vector, ms_of, replica_of
+
+__all__ = ["EventualReplicator", "Limits"]
+
+MESSAGE_BYTES: Final = 1024 * 1024
+"""The size at which a message of operations is closed."""
+BACKLOG_FACTOR: Final = 4
+"""The backlog keeps this multiple of ``drain_threshold`` operations even after sending them, because links break."""
+AWAITS_HELLO: Final = -1
+"""A value for the last received message number that makes every message except a hello out of sequence."""
+WINDOW: Final = 16
+"""The maximum number of unacknowledged messages to one member."""
+RETRY_S: Final = 0.02
+"""The delay before retrying a message that the link refused because its buffer was full."""
+ACK_TIMEOUT_S: Final = 5.0
+"""After this long without an acknowledgement, the session restarts with a hello."""
+HOLD_BACK_S: Final = 1.0
+"""How long a member may take to get the changes of a merged shard from other peers before this node sends the shard."""
+STUCK_S: Final = 1.0
+"""A refused send counts as an error only after this long without progress. Until then the link is merely busy."""
+HEARTBEAT_S: Final = 0.2
+"""The heartbeat interval of an idle link. Heartbeats carry the clocks that expiry and tombstone collection wait for."""
+APPLY_BUDGET: Final = 50
+"""The number of keys or elements that received operations may touch before clients are served again. Plain strings do
+not count.
+"""
+CREDIT_MAX: Final = 800
+"""The most that local writes add to a step's budget for remote work. Without credit, busy clients would starve that
+work.
+"""
+
+
+class EventualReplicator:
+    """Replicates one node's eventual databases to and from its peers.
+
+    ``send`` passes bytes to a member and returns whether the link accepted them. ``journal`` appends records to the
+    local log.
+    """
+
+    def __init__(
+        self, store: Store, send: Callable[[str, bytes], bool], journal: Callable[[list[bytes]], None], limits: Limits
+    ) -> None:
+        self.store = store
+        self.limits = limits
+        self.backlog = ReplicationBacklog()
+        self.backlog.set_capacity(BACKLOG_FACTOR * limits.drain_threshold, store.seen)
+        self.peers: dict[str, Peer] = {}
+        self.counters = Counters()
+        self.on_received: Callable[[], None] = lambda: None
+        """Called after remote changes were applied, either directly from a message or later from the inbox."""
+        self._send = send
+        self._journal = journal
+        self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
+        self._merge: ShardMerge | None = None
+        self._inbox: deque[tuple[str, Peer, Message]] = deque()
+        """Messages that wait for a merge to finish. They are unacknowledged, so the senders' windows bound
+        the queue.
+        """
+        store.staged.clear()  # transfers that a crash interrupted
+        self._applied = 0
+        """The cost of the operations received since the last step, less the credit for local writes."""
+        self._credit = 0
+        self._written: int | None = None
+        """The number of local operations since the last expiry step, or None if that step left no keys due."""
+
+    # ------------------------------------------------------------ local changes
+    def publish(self, records: list[EncodedOperation]) -> None:
+        """Log operations that were produced on this node, and queue them for replication."""
+        if self._merge is not None:
+            self._merge.record_local(records)
+        self._credit += 2 * len(self.peers) * len(records)  # each peer may write as much; most operations arrive twice
+        if self._written is not None:
+            self._written += len(records)
+        self.backlog.add(records)
+        self._journal([raw for _, _, raw in records])
+
+    def set_members(self, members: Iterable[str], now: float) -> None:
+        """Set the names of the peers, and drop the state of any peer that has left."""
+        names = set(members)
+        self.backlog.set_capacity(BACKLOG_FACTOR * self.limits.drain_threshold if names else 0, self.store.seen)
+        for name in self.peers.keys() - names:
+            self.store.staged.pop(self.peers[name].replica, None)
+        self.peers = {name: self.peers.get(name) or Peer() for name in sorted(names)}
+        self.retention.set_members(self.peers, now)
+
+    # ------------------------------------------------------------ links
+    def link(self, name: str, up: bool, now: float) -> None:
+        """Handle the link to a peer coming up or going down."""
+        peer = self.peers.get(name)
+        if peer is not None:
+            self.store.staged.pop(peer.replica, None)
+            if up or peer.up:
+                self.retention.note_contact(name)
+            self.peers[name] = fresh = Peer(up=up, passed=peer.passed, clock_ms=peer.clock_ms)
+            if up:
+                self._send_hello(name, fresh, now, greet=True)
+
+    def _send_hello(self, name: str, peer: Peer, now: float, *, greet: bool) -> None:
+        vectors = {shard: list(vector.values()) for shard, vector in enumerate(self.store.seen) if vector}
+        peer.sent = peer.acked = 0
+        peer.in_flight.clear()
+        self._send_message(name, peer, Message(0, 0, vectors, greet), now)
+
+    def _send_message(self, name: str, peer: Peer, message: Message, now: float) -> bool:
+        message.number, message.ack = peer.sent + 1, peer.received
+        if not self._send(name, encode(message)):
+            peer.errors += now - peer.last_progress_s > STUCK_S
+            peer.not_before = now + max(self.limits.drain_delay_s, RETRY_S)
+            if peer.errors >= self.limits.drain_errors:
+                peer.errors, peer.known, peer.not_before = 0, None, now + ACK_TIMEOUT_S
+            return False
+        if peer.sent == peer.acked:
+            peer.last_progress_s = now
+        peer.sent += 1
+        peer.errors = 0
+        peer.last_send_s = now
+        peer.ack_sent = peer.received
+        return True
+
+    # ------------------------------------------------------------ receiving
+    def receive(self, name: str, data: bytes, now: float) -> None:
+        """Handle a message from a peer. Raise ProtocolError if it cannot be decoded."""
+        message = decode_message(data)
+        peer = self.peers.get(name)
+        if peer is None or not peer.up:
+            return
+        if self._applying:
+            self._inbox.append((name, peer, message))
+        else:
+            self._handle(name, peer, message, now)
+            self.on_received()
+
+    def _handle(self, name: str, peer: Peer, message: Message, now: float) -> None:
+        if message.hello is not None:
+            self._on_hello(name, peer, message, now)
+        elif message.number != peer.received + 1:
+            return  # sent before a hello that is still in flight
+        peer.received = message.number
+        if message.merging:
+            peer.last_progress_s = now
+        if message.head:  # the sender has no shard left to send, so an unfinished transfer was cancelled
+            self.store.staged.pop(peer.replica, None)
+        if message.ack > peer.acked:
+            peer.acked, peer.last_progress_s = message.ack, now
+            while peer.in_flight and peer.in_flight[0][0] <= message.ack:
+                peer.acked_position = peer.in_flight.popleft()[1]
+        if not self._apply_and_log(peer, message, now) or peer.known is None:
+            return
+        if message.operations:  # the rest follows in the next step
+            peer.received -= 1
+            self._inbox.appendleft((name, peer, message))
+            return
+        for shard, stamps in message.shards.items():
+            join_vector(peer.known[shard], stamps)
+        peer.vectors_to_send.update(message.wanted_vectors)
+        peer.head = max(peer.head, message.head)
+        if message.clock_ms:
+            peer.clock_ms, peer.passed = max(peer.clock_ms, message.clock_ms), max(peer.passed, message.passed)
+            if self.retention.note_caught_up(name, message.clock_ms, message.absent, now) == "abandoned":
+                self._force_full_sync(now)
+        peer.full_sync |= {shard: None for shard in message.wanted_shards if shard not in self.store.withheld}
+        if message.probe is not None:
+            self._compare(name, peer, message.probe, now)
+        if message.ack_now or peer.received - peer.ack_sent >= WINDOW // 4:
+            self._send_message(name, peer, Message(0, 0), now)
+
+    def _on_hello(self, name: str, peer: Peer, message: Message, now: float) -> None:
+        hello = message.hello or {}
+        peer.known = [{replica_of(stamp): stamp for stamp in hello.get(shard, ())} for shard in range(SHARDS)]
+        peer.full_sync, peer.transfer = self._shards_below_floor(peer.known), None
+        self.store.staged.pop(peer.replica, None)
+        lacks = self._missing_positions(peer.known)
+        peer.next_position, peer.catch_up_until = next(lacks, self.backlog.head), self.backlog.head
+        if next(islice(lacks, self.limits.drain_threshold - 1, None), None) is not None:
+            self._switch_to_full_sync(peer)
+        peer.acked, peer.last_progress_s = peer.sent, now
+        self.counters.drains += 1
+        if message.wants_hello:
+            self._send_hello(name, peer, now, greet=False)
+
+    def _apply_and_log(self, peer: Peer, message: Message, now: float) -> bool:
+        """Apply and log a message's operations and shard states. Return False if the session must restart."""
+        raws: list[bytes] = []
+        try:
+            self._apply_message(peer, message, now, raws)
+        except Exception:
+            self._restart_session(peer, now)  # later messages build on the rest of this one
+            raise
+        finally:
+            if raws:
+                self._journal(raws)
+        return peer.up and peer.known is not None
+
+    def _apply_message(self, peer: Peer, message: Message, now: float, raws: list[bytes]) -> None:
+        """Apply a message, leaving in it the operations that must wait. Append the applied records to ``raws``."""
+        store = self.store
+        latest = store.clock.wall_ms() + self.limits.skew_ms
+        operations, at = message.operations, 0
+        while at < len(operations):
+            at, records = store.receive_strings(operations, at, peer.known, latest)
+            if records:
+                raws += [raw for _, _, raw in records]
+                self.backlog.add(records)
+            if at == len(operations) or self._applied >= APPLY_BUDGET:
+                break
+            raw = operations[at]
+            at += 1
+            operation = _operation(raw)
+            if ms_of(operation.stamp) > latest:
+                self.counters.ahead += 1
+                self._restart_session(peer, now)
+                break
+            if operation.missing_dependency(store.seen[operation.target_shard]) is not None:
+                self._restart_session(peer, now)
+                break
+            self._applied += store.cost(operation)
+            if store.receive(operation):
+                raws.append(raw)
+                self.backlog.add([(operation.target_shard, operation.stamp, raw)])
+            if peer.known is not None:
+                advance_vector(peer.known[operation.target_shard], operation.stamp)
+        message.operations = operations[at:]  # states and chunks come in messages without operations
+        for state in message.states:
+            self.merge_state(state)
+            self._announce_floor(state.shard, now, peer)
+            raws.append(SHARD_MARK + encode(state))
+            if peer.known is not None:
+                join_vector(peer.known[state.shard], state.vector)
+        if message.chunk is not None:
+            self._receive_chunk(peer, message.chunk, now, raws)
+
+    def _receive_chunk(self, peer: Peer, chunk: Chunk, now: float, raws: list[bytes]) -> None:
+        store, before = self.store, dict(self.store.seen[chunk.shard])
+        store.format, peer.replica = max(store.format, CHUNKED), chunk.sender
+        try:
+            self._merge = stage(store, chunk, self.limits.chunk_cells)
+        except ValueError:  # a hello has discarded the transfer here
+            self._restart_session(peer, now)
+            return
+        raws.append(CHUNK_MARK + encode(chunk))
+        if chunk.vector is not None:
+            if store.seen[chunk.shard] != before:
+                join_vector(self.backlog.floor[chunk.shard], chunk.vector)
+            self._announce_floor(chunk.shard, now, peer)
+            if peer.known is not None:
+                join_vector(peer.known[chunk.shard], chunk.vector)
+            self._continue_merge()
+
+    def _continue_merge(self) -> None:
+        merge, self._merge = self._merge, None
+        if merge is not None and merge.step():
+            self._merge = merge
+
+    def _process_inbox(self, now: float) -> None:
+        """Run one step of the current merge, then handle queued messages if the merge has finished."""
+        for peer in self.peers.values():
+            peer.last_progress_s = now  # its acknowledgements may be in the inbox
+        self._continue_merge()
+        while self._merge is None and self._inbox:
+            name, peer, message = self._inbox.popleft()
+            if self.peers.get(name) is peer:
+                self._handle(name, peer, message, now)
+                if message.chunk is not None or self._applied >= APPLY_BUDGET:
+                    return
+
+    def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
+        """Hold back a shard's operations from peers that lack changes which are not in the backlog."""
+        for other in self.peers.values():
+            if other.transfer is not None and other.transfer.shard == shard:
+                other.transfer = None  # its operations would not account for the change
+            if other is source:
+                continue
+            if other.known is not None and not dominates(other.known[shard], self.backlog.floor[shard]):
+                other.held_back.setdefault(shard, now + HOLD_BACK_S)
+            other.vectors_to_send.add(shard)
+
+    def _force_full_sync(self, now: float) -> None:
+        """Make every peer merge this node's state, by adding to each shard's version vector a timestamp of no
+        operation.
+
+        Other members may have applied increments to sums that were dropped here. A merge drops them there too.
+        """
+        for shard, seen in enumerate(self.store.seen):
+            if seen:
+                stamp = self.store.clock.next()
+                advance_vector(seen, stamp)
+                advance_vector(self.backlog.floor[shard], stamp)
+                self._announce_floor(shard, now)
+
+    def merge_state(self, state: ShardState) -> None:
+        """Merge a peer's shard state, and raise the backlog's floor because its changes are not in the backlog."""
+        vector = {replica_of(stamp): stamp for stamp in state.vector}
+        if not dominates(self.store.seen[state.shard], vector):
+            join_vector(self.backlog.floor[state.shard], state.vector)
+        merge_shard_state(self.store, state)
+
+    def _restart_session(self, peer: Peer, now: float) -> None:
+        """Restart the session: after a pause, both sides exchange version vectors again.
+
+        Messages in flight are ignored until then. They follow operations that were not applied, so applying them would
+        make the version vector cover a gap.
+        """
+        peer.known, peer.not_before, peer.received = None, now + HEARTBEAT_S, AWAITS_HELLO
+
+    @property
+    def _applying(self) -> bool:
+        """Whether a merge or received messages wait for further steps."""
+        return self._merge is not None or bool(self._inbox)
+
+    def pending(self, peer: Peer) -> int:
+        """Return the number of backlog operations that have not been processed for ``peer`` yet."""
+        return self.backlog.head - max(peer.next_position, self.backlog.first)
+
+    def count_acknowledged(self, position: int) -> int:
+        """Return how many connected peers have acknowledged the backlog up to ``position`` (a :attr:`ReplicationBacklog.head`)."""
+        return sum(peer.up and peer.acked_position >= position for peer in self.peers.values())
+
+    def is_caught_up_with(self, name: str, time_ms: int) -> bool:
+        """Return whether this node has received everything that a peer had at ``time_ms`` on the peer's clock."""
+        peer = self.peers.get(name)
+        return peer is not None and peer.clock_ms > time_ms
+
+    def request_acks(self, now: float) -> None:
+        """Ask every peer to acknowledge immediately."""
+        for peer in self.peers.values():
+            peer.ack_requested = True
+        self.step(now)
+
+    # ------------------------------------------------------------ sending
+    def step(self, now: float) -> None:
+        """Send every peer what it is missing. Call this after each write and periodically."""
+        self._applied, self._credit = -min(self._credit, CREDIT_MAX), 0
+        if self._applying:
+            self._process_inbox(now)
+            self.on_received()
+        if self._merge is not None:
+            self._keep_alive(now)
+            return
+        for name, peer in self.peers.items():
+            if not peer.up or now < peer.not_before:
+                continue
+            if peer.known is None:
+                if now - peer.last_send_s >= ACK_TIMEOUT_S or peer.not_before:
+                    peer.not_before = 0.0
+                    self._send_hello(name, peer, now, greet=True)
+                continue
+            if peer.sent - peer.acked >= WINDOW:
+                if now - peer.last_progress_s > ACK_TIMEOUT_S:
+                    self._restart_session(peer, now)
+                continue
+            self._send_next(name, peer, now)
+            self._request_quarantined_shards(name, peer, now)
+        self.backlog.needed = min(
+            (peer.needed for peer in self.peers.values() if peer.known is not None), default=self.backlog.head
+        )
+
+    def _keep_alive(self, now: float) -> None:
+        """Send heartbeats during a long merge. A peer that timed out would start another full sync."""
+        for name, peer in self.peers.items():
+            if peer.up and peer.known is not None and now >= max(peer.last_send_s + HEARTBEAT_S, peer.not_before):
+                self._send_message(name, peer, Message(0, 0, merging=True), now)
+
+    def _request_quarantined_shards(self, name: str, peer: Peer, now: float) -> None:
+        """Request the shards that have quarantined keys. Back off, because merging them may fail every time."""
+        shards = self.store.withheld
+        if not shards:
+            peer.restore_at_s, peer.restore_gap_s = now + RESTORE_FIRST_S, RESTORE_FIRST_S
+        elif now >= peer.restore_at_s and self._send_message(
+            name, peer, Message(0, 0, wanted_shards=sorted(shards)), now
+        ):
+            peer.restore_gap_s = min(2 * peer.restore_gap_s, RESTORE_LAST_S)
+            peer.restore_at_s = now + peer.restore_gap_s
+
+    def next_step_in_s(self, now: float) -> float | None:
+        """Return the seconds until :meth:`step` has more to do, or None if progress depends only on peers."""
+        if self._applying:
+            return 0.0
+        waits = [
+            max(peer.not_before - now, 0.0)
+            for peer in self.peers.values()
+            if peer.up and peer.known is not None and peer.sent - peer.acked < WINDOW
+            if peer.full_sync.keys() - self.store.withheld.keys() or peer.next_position < self.backlog.head
+        ]
+        return min(waits, default=None)
+
+    def _send_next(self, name: str, peer: Peer, now: float) -> None:
+        """Send the peer's next message: shard state, operations, or a heartbeat if there is nothing to send."""
+        assert peer.known is not None
+        if peer.next_position < self.backlog.first:
+            self._switch_to_full_sync(peer)
+        if (peer.held_back or peer.vectors_to_send) and now >= peer.vectors_sent_s + RETRY_S:
+            self._exchange_vectors(name, peer, peer.known, now)
+        if peer.full_sync and self._send_shard(name, peer, peer.known, now):
+            # Operations wait, unless the backlog might drop them: then the shards that are done would be sent again.
+            piling_up = self.pending(peer) > self.limits.drain_threshold or self.backlog.half_full
+            if now < peer.not_before or not piling_up:
+                return
+        behind = peer.next_position < peer.catch_up_until
+        found, at = self._missing(peer, self.limits.drain_batch if behind else 1 << 30)
+        # Shards still queued for a full sync have not arrived, so the peer must not conclude that it is caught up.
+        caught_up = at == self.backlog.head and not peer.full_sync
+        if found or (caught_up and (peer.ack_requested or now - peer.last_send_s >= HEARTBEAT_S)):
+            head = 0 if peer.full_sync else at
+            message = Message(0, 0, operations=[raw for _, _, raw in found], head=head, ack_now=peer.ack_requested)
+            if caught_up:
+                message.clock_ms, message.passed = self.store.clock.now_ms, peer.head
+                members = self.retention.members
+                message.absent = {other: members[other].contact_ms for other, peer in self.peers.items() if not peer.up}
+                message.probe = self._next_digest_probe(peer, now)
+            if not self._send_message(name, peer, message, now):
+                return
+            peer.in_flight.append((peer.sent, head or peer.acked_position))
+            peer.ack_requested = peer.ack_requested and not caught_up
+            for shard, stamp, _ in found:
+                advance_vector(peer.known[shard], stamp)
+            if behind:
+                self.counters.drained += len(found)
+                peer.not_before = now + self.limits.drain_delay_s
+        elif at < self.backlog.head:
+            peer.not_before = now + RETRY_S  # a shard's operations are being held back
+        peer.next_position = at
+
+    def _send_shard(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> bool:
+        """Send the next shard that needs a full sync. Return False if there is none, or all have quarantined keys."""
+        if peer.transfer is not None:
+            lacks = peer.full_sync[peer.transfer.shard]
+            if lacks is None or not dominates(known[peer.transfer.shard], lacks):
+                self._send_chunk(name, peer, peer.transfer, known, now)
+                return True
+            peer.transfer = None  # the peer got the changes from another member
+        for shard, lacks in list(peer.full_sync.items()):
+            if lacks is not None and dominates(known[shard], lacks):
+                del peer.full_sync[shard]
+            elif shard not in self.store.withheld and self.store.format >= CHUNKED:
+                self._send_chunk(
+                    name, peer, ShardTransfer(self.store, self.backlog, shard, self.limits.chunk_cells), known, now
+                )
+                return True
+            elif shard not in self.store.withheld and (state := state_of(self.store, shard)) is not None:
+                if self._send_message(name, peer, Message(0, 0, states=[state]), now):
+                    del peer.full_sync[shard]
+                    join_vector(known[shard], self.store.seen[shard].values())
+                return True
+        return False
+
+    def _send_chunk(self, name: str, peer: Peer, export: ShardTransfer, known: list[VersionVector], now: float) -> None:
+        """Send the next chunk of a transfer. If the transfer cannot continue, the shard stays queued for a new one."""
+        peer.transfer = None
+        if export.position < self.backlog.first:
+            return
+        chunk = export.next()
+        if export.shard in self.store.withheld:
+            return
+        if not self._send_message(name, peer, Message(0, 0, chunk=chunk), now):
+            export.put_back(chunk)
+        if chunk.vector is None:
+            peer.transfer = export
+        else:
+            peer.full_sync.pop(export.shard, None)
+            join_vector(known[export.shard], chunk.vector)
+
+    def _exchange_vectors(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> None:
+        """Exchange version vectors for held-back shards, and queue a full sync of those that the peer still lacks."""
+        for shard, until in list(peer.held_back.items()):
+            floor = self.backlog.floor[shard]
+            if until <= now or dominates(known[shard], floor):
+                del peer.held_back[shard]
+                if not dominates(known[shard], floor):
+                    peer.require(shard, floor.values())
+        peer.vectors_sent_s = now
+        vectors = {shard: list(self.store.seen[shard].values()) for shard in peer.vectors_to_send}
+        if (vectors or peer.held_back) and self._send_message(
+            name, peer, Message(0, 0, shards=vectors, wanted_vectors=list(peer.held_back)), now
+        ):
+            peer.vectors_to_send.clear()
+
+    def _shards_below_floor(self, known: list[VersionVector]) -> dict[int, VersionVector | None]:
+        """Return the backlog's floor for each shard in which ``known`` is behind that floor."""
+        floor = self.backlog.floor
+        return {shard: dict(floor[shard]) for shard in range(SHARDS) if not dominates(known[shard], floor[shard])}
+
+    def _missing_positions(self, known: list[VersionVector]) -> Iterator[int]:
+        """Yield the backlog positions of the operations that the version vectors ``known`` do not cover."""
+        for number, (shard, stamp, _) in enumerate(self.backlog.records, self.backlog.first):
+            if not covers(known[shard], stamp):
+                yield number
+
+    def _switch_to_full_sync(self, peer: Peer) -> None:
+        """Stop streaming to a peer that is too far behind, and queue a full sync of the affected shards."""
+        assert peer.known is not None
+        self.counters.skipped += 1
+        waiting = {
+            shard
+            for number, (shard, stamp, _) in enumerate(self.backlog.records, self.backlog.first)
+            if number >= peer.next_position and not covers(peer.known[shard], stamp)
+        }
+        begin = self.store.clock.replica[-1]  # two members that do the same begin at different shards
+        order = sorted(
+            {*waiting, *peer.full_sync, *self._shards_below_floor(peer.known)},
+            key=lambda shard: (shard - begin) % SHARDS,
+        )
+        peer.full_sync = {shard: dict(self.store.seen[shard]) for shard in order}
+        peer.next_position = peer.catch_up_until = self.backlog.head
+
+    def _missing(self, peer: Peer, limit: int) -> tuple[list[EncodedOperation], int]:
+        """Return up to ``limit`` operations that the peer lacks, and the backlog position at which the search
+        stopped.
+        """
+        assert peer.known is not None
+        found: list[EncodedOperation] = []
+        at, size = peer.next_position, 0
+        for item in self.backlog.since(at):
+            if len(found) >= limit or size >= MESSAGE_BYTES:
+                break
+            shard, stamp, raw = item
+            if shard in peer.held_back:
+                if not dominates(peer.known[shard], self.backlog.floor[shard]):
+                    break
+                del peer.held_back[shard]
+            at += 1
+            if covers(peer.known[shard], stamp):
+                continue
+            if shard in peer.full_sync:
+                peer.require(shard, [stamp])  # it will arrive as part of the shard's state
+            else:
+                found.append(item)
+                size += len(raw)
+        return found, at
+
+    # ------------------------------------------------------------ anti-entropy
+    def _next_digest_probe(self, peer: Peer, now: float) -> DigestProbe | None:
+        if now - peer.checked_s < self.limits.check_s:
+            return None
+        peer.checked_s = now
+        for _ in range(SHARDS):
+            peer.shard = (peer.shard + 1) % SHARDS
+            peer.sample_round += not peer.shard
+            if self.store.seen[peer.shard]:
+                vector = sorted(self.store.seen[peer.shard].values())
+                digest = self.store.digest(peer.shard, peer.sample_round)
+                return None if digest is None else DigestProbe(peer.shard, vector, digest, peer.sample_round)
+        return None
+
+    def _compare(self, name: str, peer: Peer, check: DigestProbe, now: float) -> None:
+        """Compare a peer's shard digest with the local digest. This is meaningful only if the version vectors match."""
+        shard = check.shard
+        if sorted(self.store.seen[shard].values()) != check.vector:
+            return
+        if self.store.digest(shard, check.sample_round) not in (None, check.digest):
+            self.counters.repaired += 1
+            peer.full_sync[shard] = None
+            self._send_message(name, peer, Message(0, 0, wanted_shards=[shard]), now)
+
+    # ------------------------------------------------------------ garbage collection
+    def collect_garbage(self, now: float) -> bool:
+        """Remove expired keys and tombstones that all members have passed. Return True if more work remains."""
+        if self._merge is not None:
+            return False
+        # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.
+        # Each other member may write as much, and its keys are looked at twice before they are gone.
+        written = self._written or 0
+        extra = written + min(2 * len(self.peers) * written, CREDIT_MAX)
+        removed, more = self.retention.expire(self.peers, now, extra)
+        if removed:
+            self.publish(removed)
+        unfinished = self.retention.collect(self.peers, self.backlog.head, self.publish)
+        self._written = 0 if more else None
+        self.backlog.spare_bytes = self.retention.budget_bytes
+        return more or unfinished
+
+
+def _operation(raw: bytes) -> Operation:
+    try:
+        return decode_operation(raw)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        msg = f"an operation cannot be read ({error})"
+        raise ProtocolError(msg) from error

@@ -1,0 +1,565 @@
+"""Clients that are blocked on keys (BLPOP and similar commands), as replicated state.
+
+A blocking command is an ordinary log entry. If it finds no data, it is queued at each of its keys, in log order. A command
+or transaction that changes such a key serves the queue before the next one runs. So every replica gives the element to the
+same client: the one that has been blocked longest, whichever node it is connected to.
+
+A blocked command is identified by ``origin`` (the incarnation of the node that the client is connected to), the client's
+ID on that node, and a ``sequence`` number that counts the client's blocking commands. Repeating a request is idempotent
+and yields the stored reply. So an origin node that does not know the outcome of a command retries it, under any leader.
+
+A client may disconnect before its reply arrives. An element that is known not to have been delivered is put back. The
+server determines that (:mod:`raftkv.server.blocking.reply_dispatcher`).
+
+In a log entry this is a group of kind WAITING. Its first command is one of these; ASK is followed by the blocking command:
+
+=====================================================  =================================================================
+``ASK origin client seq ms [session sequence acked]``  block for up to ``ms`` (0: indefinitely)
+``LEAVE origin client seq``                            the client has disconnected, and got the replies up to ``seq``
+``UNBLOCK origin client seq TIMEOUT|ERROR``            reply now if the client is still blocked; returns 1 if it was
+``GONE origin [client seq ...]``                       the origin node is unreachable: drop its blocked clients, and undo
+                                                       the listed replies, which were not sent to it
+``OVER origin index [client seq ...]``                 that incarnation has exited: of the replies produced after entry
+                                                       ``index``, it delivered exactly the listed ones
+=====================================================  =================================================================
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol, TypeAlias
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.registry import Argv, Blocking, Context, lookup
+from raftkv.errors import CommandError, InvariantError
+from raftkv.machine.batch import SESSION_ID_BYTES, WAITING, Group, SessionRequest
+from raftkv.machine.runner import Runner
+from raftkv.machine.sessions import Sessions
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.replies import NIL_ARRAY, Reply
+from raftkv.store.keyspace import DATABASES, Keyspace, type_name
+
+ASK: Final = b"ASK"
+LEAVE: Final = b"LEAVE"
+UNBLOCK: Final = b"UNBLOCK"
+GONE: Final = b"GONE"
+OVER: Final = b"OVER"
+ORIGIN_BYTES_MAX: Final = 64
+DIGITS_MAX: Final = 20
+HEAP_SLACK: Final = 64
+"""Stale items tolerated in the heap of timeouts, beyond twice the live ones, before it is rebuilt."""
+
+
+class UnblockedError(CommandError):
+    """The error reply of a client that was unblocked by CLIENT UNBLOCK ... ERROR."""
+
+    code = "UNBLOCKED"
+
+
+PackedCommand: TypeAlias = tuple[
+    bytes, int, int, tuple[int, int], int, list[bytes], int, tuple[bytes, int, int] | None,
+    tuple[bytes, bytes] | None, int, list[list[bytes]], bool,
+]  # fmt: skip
+
+
+@dataclass(slots=True, eq=False)
+class BlockedCommand:
+    """One blocking command, which is either still blocked or has its reply."""
+
+    origin: bytes
+    client: int
+    sequence: int
+    since: tuple[int, int]
+    """The log index and the position in that entry at which the command blocked. It orders the queues."""
+    database: int
+    argv: Argv
+    """The blocking command. Empty once it has a reply."""
+    deadline_ms: int = 0
+    """The time at which the command times out, or 0 for never."""
+    run: SessionRequest | None = None
+    """The session request that the command belongs to, if any."""
+    reply: tuple[bytes, bytes] | None = None
+    """The reply in RESP2 and RESP3, or None while the command is blocked."""
+    reply_index: int = 0
+    """The index of the entry that produced the reply."""
+    undo: list[Argv] = field(default_factory=list)
+    """The commands that put back the elements that this command took."""
+    retried: bool = False
+    """Whether the origin node has retried the request, and so has the reply from the log."""
+
+    def packed(self) -> PackedCommand:
+        """Serialize the command for a snapshot."""
+        run = None if self.run is None else (self.run.session, self.run.sequence, self.run.acknowledged)
+        return (
+            self.origin, self.client, self.sequence, self.since, self.database, self.argv, self.deadline_ms, run,
+            self.reply, self.reply_index, self.undo, self.retried,
+        )  # fmt: skip
+
+
+def unpacked(row: PackedCommand) -> BlockedCommand:
+    """Decode the output of :meth:`BlockedCommand.packed`."""
+    origin, client, sequence, since, database, argv, deadline_ms, run, answer, reply_index, undo, retried = row
+    return BlockedCommand(
+        origin, client, sequence, since, database, argv, deadline_ms, None if run is None else SessionRequest(*run),
+        answer, reply_index, undo, retried,
+    )  # fmt: skip
+
+
+class BlockedClientListener(Protocol):
+    """Receives events about blocked clients while an entry is applied. It must not change any replicated state."""
+
+    def on_reply(self, blocked: BlockedCommand) -> None:
+        """Handle a command that got its reply, or whose reply the origin node has requested again."""
+        ...
+
+    def on_origin_dropped(self, origin: bytes) -> None:
+        """Handle the removal of all blocked clients of an origin node."""
+        ...
+
+    def replaced(self) -> None:
+        """Handle the replacement of the whole state, which may have skipped replies."""
+        ...
+
+
+class BlockedClients:
+    """All blocking commands by origin node and client, and the queue of blocked commands at each key."""
+
+    def __init__(
+        self, keyspace: Keyspace, runner: Runner, sessions: Sessions, listener: BlockedClientListener | None = None
+    ) -> None:
+        self._keyspace = keyspace
+        self._runner = runner
+        self._sessions = sessions
+        self.listener = listener
+        self.index = 0
+        """The index of the entry being applied."""
+        self.by_origin: dict[bytes, dict[int, BlockedCommand]] = {}
+        """Each client's newest blocking command, by origin node and client ID."""
+        self.checksum = 0
+        """A checksum of all commands for comparing replicas, or 0 if there are none."""
+        self._runs: dict[tuple[bytes, int], BlockedCommand] = {}
+        """The commands that belong to a session, by session ID and sequence number."""
+        self._queues: dict[tuple[int, bytes], OrderedDict[tuple[int, int], BlockedCommand]] = {}
+        self._ready: dict[tuple[int, bytes], None] = {}
+        """Keys that may be able to serve their queues, in the order in which they became ready."""
+        self._fail_on_delete: set[tuple[int, bytes]] = set()
+        """Keys whose queues may hold a command that fails when the key is deleted. Other queues ignore deletion."""
+        self._timed: dict[tuple[int, int], BlockedCommand] = {}
+        """The blocked commands that have a timeout, by ``since``."""
+        self._deadlines: list[tuple[int, tuple[int, int]]] = []
+        """A heap of timeouts. It may hold stale items for commands that already have a reply."""
+        runner.serve_blocked = None
+
+    def __len__(self) -> int:
+        """Return the number of clients that are blocked now."""
+        return sum(command.reply is None for clients in self.by_origin.values() for command in clients.values())
+
+    # ------------------------------------------------------------ entries
+    def apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
+        """Apply a WAITING group."""
+        name, origin, *args = commands[0]
+        if name == ASK:
+            self._apply_ask(context, origin, args, commands[1], ordinal)
+            return context.index
+        if name == LEAVE:
+            return self._apply_leave(context, origin, int(args[0]), int(args[1]))
+        if name == UNBLOCK:
+            return self._apply_unblock(origin, int(args[0]), int(args[1]), error=args[2] == b"ERROR")
+        if name == GONE:
+            return self._apply_gone(context, origin, _sequences(args))
+        return self._apply_over(context, origin, int(args[0]), _sequences(args[1:]))
+
+    def is_retry(self, args: Argv) -> bool:
+        """Return whether a group with this first command repeats a blocking command that is blocked or has a reply."""
+        if args[0] != ASK:
+            return False
+        known = self.by_origin.get(args[1], {}).get(int(args[2]))
+        if known is not None and int(args[3]) <= known.sequence:
+            return True
+        run = _run_of(args[2:])
+        return run is not None and ((run.session, run.sequence) in self._runs or self._sessions.has_reply(run))
+
+    def _apply_ask(self, context: Context, origin: bytes, args: Argv, argv: Argv, ordinal: int) -> None:
+        client, sequence, timeout_ms = map(int, args[:3])
+        known = self.by_origin.get(origin, {}).get(client)
+        if known is not None and sequence <= known.sequence:
+            if sequence == known.sequence and known.reply is not None:
+                self._resend_reply(known)
+            return  # otherwise it is still blocked, or this is a late copy of a finished command
+        if known is not None:
+            self._remove(known)  # its client has moved on
+        run = _run_of(args)
+        resolve = _blocking(argv).resolve
+        if resolve is not None:
+            argv = resolve(context, argv)
+        until = context.now_ms + timeout_ms if timeout_ms else 0
+        blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
+        if run is None or not self._resume(blocked, run, context.now_ms):
+            self._register(blocked)
+            (reply,) = self._runner.run_atomically(context, (argv,))
+            if reply is None or reply is NIL_ARRAY:
+                self._enqueue(blocked)
+            else:
+                self._complete(blocked, reply, argv)
+        self.serve(context)
+
+    def _resend_reply(self, blocked: BlockedCommand) -> None:
+        self._toggle_checksum(blocked)
+        blocked.retried = True
+        self._toggle_checksum(blocked)
+        if self.listener is not None:
+            self.listener.on_reply(blocked)
+
+    def _resume(self, blocked: BlockedCommand, run: SessionRequest, now_ms: int) -> bool:
+        """Resume a known session request, whose client may have moved to another node. Return False if it is new."""
+        try:
+            answer = self._sessions.find(run, now_ms)
+        except CommandError as error:
+            answer = encode(error, 2), encode(error, 3)
+        known = self._runs.get((run.session, run.sequence))
+        if known is not None:
+            self._unregister(known)
+            known.origin, known.client, known.sequence = blocked.origin, blocked.client, blocked.sequence
+        elif answer is None:
+            return False
+        else:
+            known = blocked
+            known.reply, known.reply_index = answer, self.index
+        self._register(known)
+        if known.reply is not None:
+            self._resend_reply(known)
+        return True
+
+    def _apply_leave(self, context: Context, origin: bytes, client: int, sequence: int) -> int:
+        blocked = self.by_origin.get(origin, {}).get(client)
+        if blocked is None:
+            return 0
+        self._remove(blocked)
+        if blocked.reply is not None and blocked.sequence > sequence:
+            self._undo(context, blocked)
+            self.serve(context)
+        return 1
+
+    def _apply_unblock(self, origin: bytes, client: int, sequence: int, *, error: bool) -> int:
+        blocked = self.by_origin.get(origin, {}).get(client)
+        if blocked is None or blocked.sequence != sequence or blocked.reply is not None:
+            return 0
+        self._complete(blocked, UnblockedError("client unblocked via CLIENT UNBLOCK") if error else NIL_ARRAY)
+        return 1
+
+    def _apply_gone(self, context: Context, origin: bytes, unsent: dict[int, int]) -> int:
+        clients = self.by_origin.get(origin, {}).values()
+        waiting = [command for command in clients if command.reply is None]
+        lost = [
+            command
+            for command in clients
+            if command.reply is not None and unsent.get(command.client) == command.sequence and not command.retried
+        ]
+        return self._drop_origin(context, origin, [*waiting, *lost], lost)
+
+    def _apply_over(self, context: Context, origin: bytes, index: int, delivered: dict[int, int]) -> int:
+        clients = list(self.by_origin.get(origin, {}).values())
+        lost = [
+            command
+            for command in clients
+            if command.reply_index > index and delivered.get(command.client) != command.sequence
+        ]
+        return self._drop_origin(context, origin, clients, lost)
+
+    def _drop_origin(
+        self, context: Context, origin: bytes, clients: Sequence[BlockedCommand], lost: Iterable[BlockedCommand]
+    ) -> int:
+        for blocked in clients:
+            self._remove(blocked)
+        # Undo in reverse order, so that the element served first ends up at the front.
+        for blocked in sorted(lost, key=lambda command: (command.reply_index, command.since), reverse=True):
+            self._undo(context, blocked)
+        self.serve(context)
+        if self.listener is not None:
+            self.listener.on_origin_dropped(origin)
+        return len(clients)
+
+    def _undo(self, context: Context, blocked: BlockedCommand) -> None:
+        """Put back the elements that a command took, as far as is still possible."""
+        before, context.db_index = context.db_index, blocked.database
+        full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
+        refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
+        if refusal is not None:
+            self._runner.set_refusal(None)
+        for argv in blocked.undo:
+            (reply,) = self._runner.run_atomically(context, (argv,))
+            if not reply or isinstance(reply, CommandError):
+                break  # the key now holds something else
+        context.db_index, context.out_of_memory = before, full
+        if refusal is not None:
+            self._runner.set_refusal(refusal)
+        if blocked.run is not None:
+            self._sessions.discard_reply(blocked.run)
+
+    # ------------------------------------------------------------ serving
+    def serve(self, context: Context) -> None:
+        """Serve the clients that are blocked on keys that have become ready."""
+        before = context.db_index
+        while self._ready:
+            ready, self._ready = self._ready, {}
+            for number, key in ready:
+                context.db_index = number
+                queue = self._queues.get((number, key))
+                while queue and self._try_serve(context, key, next(iter(queue.values()))):
+                    pass
+                # The first command may want another type or newer data, or a required key may be gone: try the whole
+                # queue.
+                if queue and (context.db.get(key) is not None or (number, key) in self._fail_on_delete):
+                    for blocked in list(queue.values()):
+                        self._try_serve(context, key, blocked)
+        context.db_index = before
+
+    def _try_serve(self, context: Context, key: bytes, blocked: BlockedCommand) -> bool:
+        value, blocking = context.db.get(key), _blocking(blocked.argv)
+        if blocking.unblock_error is not None and (error := blocking.unblock_error(blocked.argv, value)) is not None:
+            self._complete(blocked, error)
+            return True
+        if value is None or type_name(value) != blocking.value_type:
+            return False
+        argv = blocking.for_key(blocked.argv, key)
+        (reply,) = self._runner.run_atomically(context, (argv,))
+        if reply is None or reply is NIL_ARRAY:
+            return False
+        self._complete(blocked, reply, argv)
+        return True
+
+    def _complete(self, blocked: BlockedCommand, reply: Reply, argv: Argv | None = None) -> None:
+        """Give a blocked command its reply. ``argv`` is the command that took elements, if any did."""
+        self._toggle_checksum(blocked)
+        self._dequeue(blocked)
+        blocking = None if argv is None else lookup(argv).blocking
+        if argv is not None and blocking is not None and not isinstance(reply, CommandError):
+            blocked.undo = blocking.undo(argv, reply)
+        blocked.reply, blocked.reply_index = (encode(reply, 2), encode(reply, 3)), self.index
+        blocked.argv = []
+        if blocked.run is not None:
+            self._sessions.store_late_reply(blocked.run, blocked.reply, self._keyspace.now_ms)
+        self._toggle_checksum(blocked)
+        if self.listener is not None:
+            self.listener.on_reply(blocked)
+
+    def expire_timeouts(self, now_ms: int) -> None:
+        """Send the timeout reply to the commands whose deadline has passed."""
+        while self._deadlines and self._deadlines[0][0] <= now_ms:
+            blocked = self._timed.get(heapq.heappop(self._deadlines)[1])
+            if blocked is not None:
+                self._complete(blocked, NIL_ARRAY)
+
+    @property
+    def next_expiry_ms(self) -> int | None:
+        """A lower bound on the time of the next timeout, or None if no blocked command has one."""
+        return self._deadlines[0][0] if self._timed else None
+
+    # ------------------------------------------------------------ bookkeeping
+    def _toggle_checksum(self, blocked: BlockedCommand) -> None:
+        """XOR a command into the checksum. Call this before a change to remove it, and afterwards to add it again."""
+        self.checksum ^= xxh3_64_intdigest(msgspec.msgpack.encode(blocked.packed()))
+
+    def _register(self, blocked: BlockedCommand) -> None:
+        self.by_origin.setdefault(blocked.origin, {})[blocked.client] = blocked
+        if blocked.run is not None:
+            self._runs[blocked.run.session, blocked.run.sequence] = blocked
+        self._toggle_checksum(blocked)
+
+    def _unregister(self, blocked: BlockedCommand) -> None:
+        clients = self.by_origin[blocked.origin]
+        del clients[blocked.client]
+        if not clients:
+            del self.by_origin[blocked.origin]
+        if blocked.run is not None:
+            self._runs.pop((blocked.run.session, blocked.run.sequence), None)
+        self._toggle_checksum(blocked)
+
+    def _remove(self, blocked: BlockedCommand) -> None:
+        self._unregister(blocked)
+        if blocked.reply is None:
+            self._dequeue(blocked)
+
+    def _enqueue(self, blocked: BlockedCommand) -> None:
+        for key in _keys_of(blocked):
+            queue = self._queues.get((blocked.database, key))
+            if queue is None:
+                queue = self._queues[blocked.database, key] = OrderedDict()
+                self._watch_key(blocked.database, key)
+            queue[blocked.since] = blocked
+            if _blocking(blocked.argv).unblock_error is not None:
+                self._fail_on_delete.add((blocked.database, key))
+        if blocked.deadline_ms:
+            self._timed[blocked.since] = blocked
+            heapq.heappush(self._deadlines, (blocked.deadline_ms, blocked.since))
+
+    def _dequeue(self, blocked: BlockedCommand) -> None:
+        for key in _keys_of(blocked):
+            queue = self._queues.get((blocked.database, key))
+            if queue is not None and queue.pop(blocked.since, None) is not None and not queue:
+                del self._queues[blocked.database, key]
+                self._fail_on_delete.discard((blocked.database, key))
+                self._unwatch_key(blocked.database, key)
+        if (
+            self._timed.pop(blocked.since, None) is not None
+            and len(self._deadlines) > 2 * len(self._timed) + HEAP_SLACK
+        ):
+            self._deadlines = [(command.deadline_ms, since) for since, command in self._timed.items()]
+            heapq.heapify(self._deadlines)
+
+    def _watch_key(self, number: int, key: bytes) -> None:
+        """Make the database report changes to the key."""
+        database = self._keyspace.databases[number]
+        if database.awaited is None:
+            database.awaited = {}
+        database.awaited[key] = partial(self._changed, number)
+        self._runner.serve_blocked = self.serve
+
+    def _unwatch_key(self, number: int, key: bytes) -> None:
+        database = self._keyspace.databases[number]
+        if database.awaited is not None:
+            database.awaited.pop(key, None)
+            database.awaited = database.awaited or None
+        if not self._queues:
+            self._runner.serve_blocked = None
+
+    def _changed(self, number: int, key: bytes) -> None:
+        db_key = (number, key)
+        value = self._keyspace.databases[number].raw(key)
+        if db_key in self._ready or (value is None and db_key not in self._fail_on_delete):
+            return
+        kind = None if value is None else type_name(value)
+        ways = (_blocking(command.argv) for command in self._queues[db_key].values())
+        if any(blocking.value_type == kind or blocking.unblock_error is not None for blocking in ways):
+            self._ready[db_key] = None
+
+    # ------------------------------------------------------------ snapshots
+    def packed(self) -> list[PackedCommand]:
+        """Serialize all commands for a snapshot, oldest first."""
+        found = [command for clients in self.by_origin.values() for command in clients.values()]
+        return [command.packed() for command in sorted(found, key=lambda command: command.since)]
+
+    def restore(self, rows: Iterable[PackedCommand]) -> None:
+        """Load the output of :meth:`packed`."""
+        for row in rows:
+            blocked = unpacked(row)
+            self._register(blocked)
+            if blocked.reply is None:
+                self._enqueue(blocked)
+
+
+def _blocking(argv: Argv) -> Blocking:
+    found = lookup(argv).blocking
+    assert found is not None  # only blocking commands are queued
+    return found
+
+
+def _run_of(args: Argv) -> SessionRequest | None:
+    """Return the session request in the arguments of an ASK that follow the origin, or None."""
+    return SessionRequest(args[3], int(args[4]), int(args[5])) if len(args) > 3 else None
+
+
+def _sequences(args: Sequence[bytes]) -> dict[int, int]:
+    """Parse alternating client IDs and sequence numbers into a dict."""
+    return dict(zip(map(int, args[::2]), map(int, args[1::2]), strict=True))
+
+
+def _keys_of(blocked: BlockedCommand) -> Iterable[bytes]:
+    return dict.fromkeys(_blocking(blocked.argv).keys(blocked.argv))
+
+
+# ---------------------------------------------------------------- groups
+def block_group(
+    origin: bytes,
+    client: int,
+    sequence: int,
+    timeout_ms: int,
+    database: int,
+    argv: Argv,
+    run: SessionRequest | None = None,
+) -> Group:
+    """Build the ASK group that runs a blocking command, or retries one to learn its outcome."""
+    numbers = [b"%d" % number for number in (client, sequence, timeout_ms)]
+    session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
+    return Group(WAITING, database, 2, encode_commands([[ASK, origin, *numbers, *session], argv]))
+
+
+def leave_group(origin: bytes, client: int, sequence: int) -> Group:
+    """Build the LEAVE group for a disconnected client that received the replies up to ``sequence``."""
+    return _control_group(LEAVE, origin, client, sequence)
+
+
+def unblock_group(origin: bytes, client: int, sequence: int, *, error: bool) -> Group:
+    """Build the UNBLOCK group that ends a blocking command now, with a timeout reply or an error."""
+    return _control_group(UNBLOCK, origin, client, sequence, b"ERROR" if error else b"TIMEOUT")
+
+
+def origin_unreachable_group(origin: bytes, unsent: Iterable[tuple[int, int]]) -> Group:
+    """Build the GONE group for an unreachable node. ``unsent`` lists the (client, sequence) replies not sent to it."""
+    return _control_group(GONE, origin, *(number for item in unsent for number in item))
+
+
+def origin_exited_group(origin: bytes, index: int, delivered: Iterable[tuple[int, int]]) -> Group:
+    """Build the OVER group for a node that exited. ``delivered`` lists the replies after ``index`` that it
+    delivered.
+    """
+    return _control_group(OVER, origin, index, *(number for item in delivered for number in item))
+
+
+def _control_group(name: bytes, origin: bytes, *args: int | bytes) -> Group:
+    argv = [name, origin, *(word if isinstance(word, bytes) else b"%d" % word for word in args)]
+    return Group(WAITING, 0, 1, encode_commands([argv]))
+
+
+_ARGUMENT_COUNTS: Final = {ASK: (5, 8), LEAVE: (4,), UNBLOCK: (5,)}
+"""The valid argument counts of each command. GONE takes any even count and OVER any odd count."""
+
+
+def check(commands: Sequence[Argv]) -> None:
+    """Raise InvariantError unless the commands form a valid WAITING group."""
+    args = commands[0] if commands else []
+    name = args[0] if args else b""
+    valid = len(args) in _ARGUMENT_COUNTS.get(name, ()) or (
+        name in {GONE, OVER} and len(args) >= 2 + (name == OVER) and len(args) % 2 == (name == OVER)
+    )
+    numbers = args[2:]
+    if valid and name == ASK:
+        valid = len(commands) == 2 and _blocks(commands[1]) and len(b"".join(args[5:6])) in {0, SESSION_ID_BYTES}
+        numbers = args[2:5] + args[6:]
+    elif valid:
+        valid = len(commands) == 1 and (name != UNBLOCK or numbers.pop() in {b"TIMEOUT", b"ERROR"})
+    if not (
+        valid
+        and len(args[1]) <= ORIGIN_BYTES_MAX
+        and all(number.isdigit() and len(number) < DIGITS_MAX for number in numbers)
+    ):
+        msg = f"malformed WAITING group: it has {len(commands)} commands and begins with {args[:3]!r}"
+        raise InvariantError(msg)
+
+
+def check_packed(rows: Iterable[PackedCommand]) -> None:
+    """Raise InvariantError unless the blocked commands of a snapshot are valid."""
+    for row in rows:
+        command = unpacked(row)
+        if (
+            command.database >= DATABASES
+            or (command.reply is None) == (not command.argv)
+            or (command.argv and not _blocks(command.argv))
+        ):
+            msg = f"snapshot is damaged: a client waits in database {command.database} for {command.argv[:2]!r}"
+            raise InvariantError(msg)
+
+
+def _blocks(argv: Argv) -> bool:
+    """Return whether ``argv`` is a command that blocks when it finds no data."""
+    try:
+        blocking = lookup(argv).blocking
+        return blocking is not None and blocking.timeout_ms(argv) is not None
+    except CommandError:
+        return False

@@ -1,0 +1,57 @@
+"""Components: named pieces of replicated state outside the keyspace, which only nodes change, never clients directly.
+
+A component is changed by a *control command*: a group of kind ORDER whose single command begins with the component's
+name. Snapshots store the component under that name. An empty component is left out of snapshots and digests, so older
+nodes stay compatible with clusters that do not use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import InvariantError
+from raftkv.machine.batch import ORDER, Group
+from raftkv.protocol.encoder import encode_command
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+
+V3_COMPONENTS: Final = {b"USERS": "an ACL change", b"memory": "a memory setting", b"receipts": "an idempotency key"}
+"""The components of cluster version 3, with their descriptions for error messages. Any other needs version 4."""
+
+
+class Component(Protocol):
+    """A named piece of replicated state outside the keyspace."""
+
+    @property
+    def checksum(self) -> int:
+        """A checksum of the state for comparing replicas, or 0 while it is empty. It is read after each entry."""
+        ...
+
+    def apply(self, context: Context, args: Argv) -> Reply:
+        """Apply a control command, given without the component's name. Raise CommandError if it fails or is
+        malformed.
+        """
+        ...
+
+    def packed(self) -> bytes:
+        """Serialize the state for a snapshot. Return ``b""`` while the component is empty."""
+        ...
+
+    def restore(self, packed: bytes, keyspace: Keyspace, /) -> None:
+        """Load the output of :meth:`packed` along with ``keyspace``. Raise InvariantError if it is damaged."""
+        ...
+
+
+def control_group(component: bytes, *args: bytes, database: int = 0) -> Group:
+    """Build the ORDER group that carries a control command to a component."""
+    return Group(ORDER, database, 1, encode_command([component, *args]))
+
+
+def target_component(components: Mapping[bytes, Component], commands: Sequence[Argv]) -> Component:
+    """Return the component that an ORDER group addresses. Raise InvariantError if there is none."""
+    if len(commands) != 1 or commands[0][0] not in components:
+        msg = f"an ORDER group of {len(commands)} commands for {[argv[0][:32] for argv in commands[:1]]}, unknown here: upgrade this node"
+        raise InvariantError(msg)
+    return components[commands[0][0]]

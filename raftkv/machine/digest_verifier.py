@@ -1,0 +1,98 @@
+"""The DIGEST groups of cluster versions 1 to 3, kept for nodes of older releases and the logs that they wrote.
+
+In each round of ``interval`` entries, every replica digests the next window of hash slots. The leader then puts its
+digest into the log. A node of an older release halts if its own digest differs. This release only reports the mismatch,
+since the leader may be the node that is wrong; :mod:`raftkv.consensus.repair.verification` decides. The windows depend on the
+log index alone, and must stay exactly as those releases compute them.
+
+A window is digested in steps, slot by slot if the interval allows. Digesting 64 slots of a million keys at once stalls
+the node for 20 ms while a forked child writes a snapshot, because reading an object updates its reference count and so
+copies its page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.store.digest import StateDigest, combine_windows
+from raftkv.store.slots import SLOTS
+
+WINDOW_SLOTS: Final = 64
+"""The minimum number of slots digested per interval."""
+DIGEST_BITS: Final = 48
+"""The width of the digest. The remaining bits of 64 hold the interval, because nodes that temporarily have different
+intervals digest different slots.
+"""
+KEPT: Final = 64
+"""The number of local digests remembered until the leader's digest arrives in the log."""
+
+
+class DigestVerifier:
+    """Computes rolling digests of the state and compares them with the leader's. An interval of 0 disables it.
+
+    ``on_digest(index, digest)`` is called with each local digest, and the leader's server proposes it.
+    """
+
+    def __init__(self, digest: StateDigest, interval: int) -> None:
+        self.interval = interval
+        self.on_digest: Callable[[int, int], None] | None = None
+        self.on_mismatch: Callable[[int], None] | None = None
+        """Called with the index of a digest that differs from the leader's."""
+        self.compared = 0
+        self._step_entries = max(1, interval // WINDOW_SLOTS)
+        self._step_slots = -(-WINDOW_SLOTS * self._step_entries // interval) if interval else 0
+        self._tag = interval % (1 << 64 - DIGEST_BITS) << DIGEST_BITS
+        self.restart(digest, 0)
+
+    def round_of(self, index: int) -> int:
+        """Return the number of the round that contains entry ``index``."""
+        return index // self.interval if self.interval else 0
+
+    def restart(self, digest: StateDigest, index: int) -> None:
+        """Continue from a state that was loaded at ``index``. The round in progress produces no digest."""
+        self._digest = digest
+        self._round = self.round_of(index)
+        self._step = index // self._step_entries
+        self._windows: list[bytes] | None = [] if index == 0 else None
+        """The digests of this round's steps so far, or None if some steps were missed."""
+        self._local_digests: dict[int, int] = {}
+
+    def after_entry(self, index: int, others: int = 0) -> None:
+        """Digest the slots that are due after entry ``index``, and record the window's digest at the end of a round.
+
+        ``others`` is a checksum of the state outside the databases, or 0 if there is none.
+        """
+        if not self.interval:
+            return
+        step = index // self._step_entries
+        if step == self._step:
+            return
+        self._step = step
+        if self._windows is not None:
+            self._windows.append(self._digest.window(step * self._step_slots % SLOTS, self._step_slots))
+        current = self.round_of(index)
+        if current != self._round:
+            self._round = current
+            windows, self._windows = self._windows, []
+            if windows is not None:
+                digest = int.from_bytes(combine_windows(windows)[: DIGEST_BITS // 8], "big") ^ others % (
+                    1 << DIGEST_BITS
+                )
+                self._record(index, digest | self._tag)
+
+    def _record(self, index: int, digest: int) -> None:
+        while len(self._local_digests) >= KEPT:
+            del self._local_digests[next(iter(self._local_digests))]
+        self._local_digests[index] = digest
+        if self.on_digest is not None:
+            self.on_digest(index, digest)
+
+    def compare(self, index: int, digest: int) -> None:
+        """Compare the leader's digest at ``index`` with the local digest, and report a mismatch."""
+        own = self._local_digests.get(index)
+        if own is None or own >> DIGEST_BITS != digest >> DIGEST_BITS:
+            return
+        self.compared += 1
+        if own != digest and self.on_mismatch is not None:
+            self.on_mismatch(index)

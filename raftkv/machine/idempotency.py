@@ -1,0 +1,178 @@
+"""The idempotency cache: a transaction with an idempotency key runs once, however often and wherever it is sent.
+
+A session (:mod:`raftkv.machine.sessions`) has to be opened, and its client acknowledges replies. An HTTP client does
+neither, so records expire by age instead. Each is kept for its requested window, and after that while there is space,
+for at most a day. While the cache is full of records within their windows, new transactions are refused, because
+evicting a record early would silently break the guarantee.
+
+The window and the capacity are settings of the node that received the request. They are included in the control
+command, so that all replicas decide alike.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import BusyError, CommandError, InvariantError, ProtocolError, UnknownOutcomeError
+from raftkv.machine.batch import TXN, Group
+from raftkv.machine.components import control_group
+from raftkv.protocol.encoder import encode, encode_command, encode_commands
+from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.protocol.sizes import exceeds
+from raftkv.store.keyspace import Keyspace
+
+RECEIPTS: Final = b"receipts"
+"""The name of this component."""
+AGE_MS_MAX: Final = 24 * 3600 * 1000
+COLLECT_PER_ENTRY: Final = 64
+"""The maximum number of records older than AGE_MS_MAX that one entry removes."""
+REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
+"""Larger replies are neither encoded nor kept. The record is kept, with an error in their place."""
+OVERHEAD_BYTES: Final = 256
+"""The memory of a record, in addition to its replies."""
+ERROR_BYTES_FREE: Final = 512
+"""This many bytes of an error are not counted, because its wording may differ between the releases that
+replicas run.
+"""
+DIGEST_BYTES: Final = 16
+_HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIQ")
+
+
+class _Head(NamedTuple):
+    """The header of a record. The replies follow it, in RESP."""
+
+    fingerprint: bytes
+    entry: int
+    stamp_ms: int
+    window_ms: int
+    size: int
+
+
+def idempotent_group(
+    user: bytes, name: bytes, fingerprint: bytes, commands: Sequence[Argv], *, database: int, proto: int, window_ms: int,
+    capacity: int,
+) -> Group:  # fmt: skip
+    """Build the group that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
+
+    Without commands, the group only looks up the earlier result.
+    """
+    return control_group(
+        RECEIPTS, _digest(user, name), _digest(fingerprint, b"%d" % database, b"%d" % proto), b"%d" % proto,
+        b"%d" % window_ms, b"%d" % capacity, encode_commands(commands), database=database,
+    )  # fmt: skip
+
+
+class IdempotencyCache:
+    """The results of transactions by idempotency key, oldest first. Implements :class:`raftkv.machine.components.Component`."""
+
+    def __init__(self, transact: Callable[[Context, Group, Sequence[Argv]], Reply]) -> None:
+        """``transact`` runs a transaction."""
+        self._transact = transact
+        self.by_name: OrderedDict[bytes, bytes] = OrderedDict()
+        self.size = 0
+        self.checksum = 0
+
+    def apply(self, context: Context, args: Argv) -> Reply:
+        """Run a transaction unless its key is known, and return ``[log index, 1 if replayed else 0, replies]``.
+
+        A lookup without commands returns None if the key is unknown.
+        """
+        if len(args) != 6 or {len(args[0]), len(args[1])} != {DIGEST_BYTES}:
+            raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")
+        name, fingerprint = args[:2]
+        proto, window_ms = parse_int(args[2], low=2, high=3), parse_int(args[3], low=0, high=AGE_MS_MAX)
+        known = self.by_name.get(name)
+        if known is not None:
+            if _head(known).fingerprint != fingerprint:
+                raise CommandError("this idempotency key was used for another request; take a new one", code="REUSED")
+            return [_head(known).entry, 1, Raw(known[_HEAD.size :])]
+        try:
+            commands = parse_commands(args[5])
+        except ProtocolError as error:
+            raise CommandError(error.message) from None
+        if not commands:
+            return None
+        now_ms = context.keyspace.now_ms
+        self._make_space(parse_int(args[4], low=1), now_ms)
+        replies = self._transact(context, Group(TXN, context.db_index, len(commands), args[5]), commands)
+        if isinstance(replies, CommandError):
+            return replies  # refused as a whole: the next attempt may run
+        encoded, size = _encoded(replies, proto)
+        self._store(name, _HEAD.pack(fingerprint, context.index, now_ms, window_ms, OVERHEAD_BYTES + size) + encoded)
+        return [context.index, 0, Raw(encoded)]
+
+    def collect(self, now_ms: int) -> None:
+        """Remove a bounded number of records that are more than a day old."""
+        for _ in range(COLLECT_PER_ENTRY):
+            if not self.by_name or self._oldest().stamp_ms + AGE_MS_MAX > now_ms:
+                return
+            self._evict_oldest()
+
+    def _make_space(self, capacity: int, now_ms: int) -> None:
+        while self.size >= capacity:
+            oldest = self._oldest()
+            if oldest.stamp_ms + oldest.window_ms > now_ms:
+                raise CommandError(
+                    f"the idempotency keys within idempotency_window_s fill idempotency_max_bytes ({capacity}); nothing was "
+                    "done: try again later, or change one of the two",
+                    code=BusyError.code,
+                )
+            self._evict_oldest()
+
+    def _oldest(self) -> _Head:
+        return _head(next(iter(self.by_name.values())))
+
+    def _store(self, name: bytes, record: bytes) -> None:
+        self.by_name[name] = record
+        self._count(name, record, 1)
+
+    def _evict_oldest(self) -> None:
+        self._count(*self.by_name.popitem(last=False), -1)
+
+    def _count(self, name: bytes, record: bytes, sign: int) -> None:
+        self.size += sign * _HEAD.unpack_from(record)[-1]
+        self.checksum ^= xxh3_64_intdigest(name + record[: _HEAD.size])
+
+    def packed(self) -> bytes:
+        return msgspec.msgpack.encode(dict(self.by_name)) if self.by_name else b""
+
+    def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
+        self.by_name.clear()
+        self.size = self.checksum = 0
+        if not packed:
+            return
+        try:
+            for name, record in msgspec.msgpack.decode(packed, type=dict[bytes, bytes]).items():
+                self._store(name, record)
+        except (msgspec.DecodeError, struct.error) as error:
+            raise InvariantError(f"the idempotency cache of the snapshot is damaged: {error}") from error
+
+
+def _head(record: bytes) -> _Head:
+    return _Head(*_HEAD.unpack_from(record))
+
+
+def _digest(*words: bytes) -> bytes:
+    return blake2b(encode_command(words), digest_size=DIGEST_BYTES).digest()
+
+
+def _encoded(replies: list[Reply], proto: int) -> tuple[bytes, int]:
+    """Return the replies in RESP, and the size that they count for against the capacity."""
+    if exceeds(replies, REPLY_BYTES_MAX):
+        lost = (
+            f"the commands were applied, but replies above {REPLY_BYTES_MAX} bytes are not kept; ask for less at once"
+        )
+        return encode(UnknownOutcomeError(lost), proto), 0
+    parts = [encode(reply, proto) for reply in replies]
+    size = sum(max(0, len(part) - ERROR_BYTES_FREE) if part.startswith(b"-") else len(part) for part in parts)
+    return b"*%d\r\n%b" % (len(parts), b"".join(parts)), size

@@ -1,0 +1,75 @@
+"""Determines the cluster version that a command or a group requires before it may enter the log.
+
+Each command declares its version (``version`` in :func:`raftkv.commands.registry.command`). A group kind or component
+that is not listed here requires version 4.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftkv.commands.registry import TABLE, Argv
+from raftkv.commands.scripts.locks import runs_in_version_1
+from raftkv.errors import ProtocolError
+from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
+from raftkv.machine.components import V3_COMPONENTS
+from raftkv.machine.idempotency import RECEIPTS
+from raftkv.machine.quarantine import QUARANTINE
+from raftkv.protocol.parser import parse_commands
+from raftkv.versions import V1, V2, V3, V4
+
+GROUP_VERSIONS: Final = {
+    **dict.fromkeys((PLAIN, TXN, OPEN, WATCH, TICK, DIGEST, ALARM), V1),
+    MODES: V2,
+    WAITING: V2,
+    ORDER: V3,
+}
+"""The version that introduced each group kind."""
+
+
+class VersionRequirement(NamedTuple):
+    """A required cluster version, and the name of the feature that requires it, for error messages."""
+
+    version: int
+    feature: str
+
+
+NO_REQUIREMENT: Final = VersionRequirement(V1, "")
+
+
+def command_requirement(argv: Argv) -> VersionRequirement:
+    """Return the version that one command requires. An unknown command requires none: every version rejects it."""
+    command = TABLE.get(argv[0].upper())
+    if command is None or runs_in_version_1(argv):
+        return NO_REQUIREMENT
+    if len(argv) > 1:
+        command = command.subcommands.get(argv[1].upper(), command)
+    return VersionRequirement(command.version, command.full_name)
+
+
+def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionRequirement:
+    """Return the version that a group and its commands require. Pass ``commands`` to avoid parsing them again."""
+    version = GROUP_VERSIONS.get(group.kind, V4)
+    if group.kind in {PLAIN, TXN}:
+        return max(map(command_requirement, commands or commands_in(group)), default=NO_REQUIREMENT)
+    if group.kind == WAITING:
+        return max(
+            map(command_requirement, commands_in(group)[1:]), default=VersionRequirement(version, "a blocking command")
+        )
+    if group.kind == ORDER:
+        return _control_requirement(commands_in(group)[0])
+    return VersionRequirement(version, "an eventual database" if group.kind == MODES else "this request")
+
+
+def _control_requirement(order: Argv) -> VersionRequirement:
+    if order[0] == QUARANTINE:
+        return NO_REQUIREMENT  # sent only after an abort record, which no earlier release can apply either
+    if order[0] not in V3_COMPONENTS:
+        return VersionRequirement(V4, "this request")
+    needs = [VersionRequirement(V3, V3_COMPONENTS[order[0]])]
+    if order[0] == RECEIPTS:
+        with suppress(ProtocolError):  # apply replies to malformed commands with an error
+            needs += [need for need in map(command_requirement, parse_commands(order[-1])) if need.version > V3]
+    return max(needs)

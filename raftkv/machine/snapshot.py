@@ -1,0 +1,131 @@
+"""The snapshot format of the state machine, and incremental loading of a snapshot beside the live state.
+
+The stream consists of a u32 length (big-endian), that many bytes of msgpack (:class:`SnapshotHeader`), and the keyspace
+(:mod:`raftkv.store.dump`).
+
+Loading a million keys takes a second or two. So a node that receives a snapshot builds the new state as the chunks
+arrive, a few milliseconds each, and serves its old state until :meth:`raftkv.machine.machine.StateMachine.adopt` swaps
+them. The cost is that it holds both states in memory meanwhile.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from raftkv.errors import InvariantError
+from raftkv.machine.blocked_clients import PackedCommand, check_packed
+from raftkv.machine.components import V3_COMPONENTS
+from raftkv.store.dump import IncrementalLoader
+from raftkv.store.keyspace import Keyspace
+from raftkv.versions import LATEST, V1, V2, V3
+
+HEADER_BYTES: Final = 4
+VERSION: Final = 6
+"""The newest header format. Format 2 added alarms, 3 eventual databases, 4 scripts and blocked clients, 5 components,
+and 6 the cluster version. Below cluster version 4 an older format is written, which older releases can read.
+"""
+_FIELDS: Final = {2: 7, 3: 8, 4: 11, 5: 12, 6: 13}
+"""The number of header fields in each format."""
+_FORMATS: Final = {V1: 2, V2: 4, V3: 5}
+"""The header format that implies each cluster version that predates the ``cluster_version`` field."""
+
+
+class SnapshotHeader(msgspec.Struct, array_like=True):
+    """All replicated state in a snapshot other than the keyspace."""
+
+    version: int
+    index: int
+    stamp_ms: int
+    sessions: list[tuple[bytes, int, int, int, list[tuple[int, bytes, bytes]]]]
+    watches: list[tuple[int, bytes, int, int, bool]]
+    audit_round: int
+    """Derived from ``index``. It is written only because the format has the field."""
+    alarms: list[tuple[str, str, str, int]] = []
+    eventual: list[int] = []
+    """The numbers of the eventual databases."""
+    scripts: list[tuple[bytes, bytes, bool]] = []
+    """The SHA-1 and source of each script, and whether it was loaded only by EVAL."""
+    functions: list[tuple[bytes, bytes]] = []
+    """The name and source of each function library."""
+    waiting: list[PackedCommand] = []
+    parts: dict[bytes, bytes] = {}
+    """Component states by name (:mod:`raftkv.machine.components`). Older releases would silently drop an unknown name."""
+    cluster_version: int = V1
+
+
+def encode_header(state: SnapshotHeader) -> bytes:
+    """Encode the length-prefixed header with which a snapshot begins."""
+    version = max(_FORMATS.get(state.cluster_version, VERSION), _format_of_content(state))
+    head = msgspec.msgpack.encode((version, *msgspec.structs.astuple(state)[1 : _FIELDS[version]]))
+    return len(head).to_bytes(HEADER_BYTES, "big") + head
+
+
+def _format_of_content(state: SnapshotHeader) -> int:
+    if state.parts:
+        return 5 if state.parts.keys() <= V3_COMPONENTS.keys() else VERSION
+    return 4 if state.scripts or state.functions or state.waiting else 3 if state.eventual else 2
+
+
+class StagedSnapshot:
+    """A snapshot that is being loaded beside the live state."""
+
+    def __init__(self) -> None:
+        self._head = bytearray()
+        self._loading = IncrementalLoader()
+        self.state: SnapshotHeader | None = None
+        """The snapshot's header, or None until all its bytes have been fed."""
+        self.keyspace = Keyspace()
+        """The loaded keyspace after :meth:`finish`. Once the snapshot is adopted, the old keyspace that it replaced."""
+
+    def feed(self, chunk: bytes) -> None:
+        """Consume the next bytes of the stream, which may be split anywhere.
+
+        Raises InvariantError if they are damaged or of an unsupported version.
+        """
+        if self.state is not None:
+            self._loading.feed(chunk)
+            return
+        self._head += chunk
+        end = HEADER_BYTES + int.from_bytes(self._head[:HEADER_BYTES], "big")
+        if len(self._head) >= HEADER_BYTES and len(self._head) >= end:
+            self.state = _decode(bytes(self._head[HEADER_BYTES:end]))
+            self._loading.feed(bytes(self._head[end:]))
+            self._head.clear()
+
+    def finish(self) -> None:
+        """Complete loading at the end of the stream. Raise InvariantError if the stream is truncated."""
+        if self.state is None:
+            msg = f"snapshot ends inside its header, after {len(self._head)} bytes"
+            raise InvariantError(msg)
+        self.keyspace = self._loading.finish()
+        if self.state.version < VERSION:
+            self.state.cluster_version = _implied_cluster_version(self.state, self.keyspace)
+
+    def release(self, slots: int) -> bool:
+        """Free part of the replaced keyspace. Return False when nothing is left."""
+        return self.keyspace.release(slots)
+
+
+def _implied_cluster_version(state: SnapshotHeader, keyspace: Keyspace) -> int:
+    """Return the lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
+    if state.version >= _FORMATS[V3] or keyspace.has_documents:
+        return V3
+    return V2 if state.version > _FORMATS[V1] or keyspace.has_streams else V1
+
+
+def _decode(head: bytes) -> SnapshotHeader:
+    try:
+        state = msgspec.msgpack.decode(head, type=SnapshotHeader)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:  # the latter for invalid UTF-8
+        msg = f"snapshot header is damaged: {error}"
+        raise InvariantError(msg) from error
+    if not 1 <= state.version <= VERSION:
+        msg = f"snapshot of version {state.version}, this node reads 1 to {VERSION}: upgrade it"
+        raise InvariantError(msg)
+    if state.cluster_version > LATEST:
+        msg = f"snapshot of cluster version {state.cluster_version}, this node supports up to {LATEST}: upgrade it"
+        raise InvariantError(msg)
+    check_packed(state.waiting)
+    return state

@@ -1,0 +1,195 @@
+"""Translates the commands that Redis (up to 8.8) and Valkey 9 write to replicas and AOF files into raftkv commands.
+
+Translation is needed even if the application uses no new commands: Redis 8 propagates HINCRBYFLOAT as HSETEX.
+
+Redis propagates only commands that took effect, so conditions (IFEQ, FNX ...) are not evaluated again.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Callable, Collection, Iterator
+from typing import Final, TypeAlias
+
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv
+from raftkv.errors import CommandError
+from raftkv.migration import stream_translation
+from raftkv.store.keyspace import Database
+from raftkv.store.rdb import documents, payloads
+from raftkv.store.rdb.newer_types import FIELD_DEADLINES
+from raftkv.store.rdb.reader import ImportedFileError, RdbReader, Skipped, Source
+from raftkv.store.rdb.rebuild import Piece, commands, split_piece
+from raftkv.store.sets import IndexedSet
+from raftkv.store.zset import ZSet
+
+_Translation: TypeAlias = Iterator[Argv | Skipped]
+
+_COMPARISONS: Final = frozenset({b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE"})
+_EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
+
+
+def translate_command(argv: Argv, database: Database) -> _Translation:
+    """Yield commands with the same effect as ``argv``, and a Skipped for each unsupported part. Raises CommandError.
+
+    Run each command on ``database`` before requesting the next. The skipped parts do not depend on the database's
+    contents.
+    """
+    translate = _TRANSLATIONS.get(argv[0].upper())
+    if translate is None:
+        yield argv
+        return
+    try:
+        yield from translate(argv, database)
+    except (IndexError, ValueError) as error:
+        raise CommandError(f"'{printable_arg(argv[0])}' has arguments that no known server writes") from error
+
+
+# ------------------------------------------------------------------ strings
+def _set(argv: Argv, _: Database) -> _Translation:
+    at = 3
+    while at < len(argv):
+        if argv[at].upper() in _COMPARISONS:
+            argv = argv[:at] + argv[at + 2 :]
+        else:
+            at += 1
+    yield argv
+
+
+def _delete(argv: Argv, _: Database) -> _Translation:
+    yield [b"DEL", argv[1]]
+
+
+def _msetex(argv: Argv, _: Database) -> _Translation:
+    end = 2 + 2 * int(argv[1])
+    options = [word for word in argv[end:] if word.upper() not in {b"NX", b"XX"}]
+    for at in range(2, end, 2):
+        yield [b"SET", argv[at], argv[at + 1], *options]
+
+
+def _bitop(argv: Argv, database: Database) -> _Translation:
+    operation = argv[1].upper()
+    if operation not in {b"DIFF", b"DIFF1", b"ANDOR", b"ONE"}:
+        yield argv
+        return
+    values: list[bytes] = [database.typed(key, bytes) or b"" for key in argv[3:]]
+    first, *others = (int.from_bytes(value, "little") for value in values)
+    rest = twice = 0
+    for bits in others:
+        twice |= rest & bits
+        rest |= bits
+    results = {b"DIFF": first & ~rest, b"DIFF1": rest & ~first, b"ANDOR": first & rest, b"ONE": (first ^ rest) & ~twice}
+    result = results[operation].to_bytes(max(map(len, values)), "little")
+    yield [b"SET", argv[2], result] if result else [b"DEL", argv[2]]
+
+
+# ------------------------------------------------------------------ hashes
+def _hsetex(argv: Argv, _: Database) -> _Translation:
+    upper_args = [word.upper() for word in argv]
+    start = upper_args.index(b"FIELDS", 2) + 2
+    end = start + 2 * int(argv[start - 1])
+    if not _EXPIRY_OPTIONS.isdisjoint(upper_args[2:start] + upper_args[end:]):
+        yield Skipped(FIELD_DEADLINES, printable_arg(argv[1]))
+    yield [b"HSET", argv[1], *argv[start:end]]
+
+
+def _hgetdel(argv: Argv, _: Database) -> _Translation:
+    yield [b"HDEL", argv[1], *argv[4:]]
+
+
+def _hpexpireat(argv: Argv, _: Database) -> _Translation:
+    """Skip a hash field expiry. Redis propagates all of them as HPEXPIREAT, and sends HDEL when the field expires."""
+    yield Skipped(FIELD_DEADLINES, printable_arg(argv[1]))
+
+
+def _hpersist(_argv: Argv, _: Database) -> _Translation:
+    return iter(())
+
+
+# ------------------------------------------------------------------ sorted sets
+def _members(database: Database, key: bytes) -> Collection[bytes]:
+    value = database.get(key)
+    return value.scores if isinstance(value, ZSet) else database.typed(key, IndexedSet) or ()
+
+
+def _zstore(argv: Argv, database: Database) -> _Translation:
+    """Emulate AGGREGATE COUNT, where a member's score is the sum of the weights of the sets that contain it."""
+    keys = argv[3 : 3 + int(argv[2])]
+    options = [word.upper() for word in argv[3 + len(keys) :]]
+    after = {word: at + 1 for at, word in enumerate(options)}
+    if b"AGGREGATE" not in after or options[after[b"AGGREGATE"]] != b"COUNT":
+        yield argv
+        return
+    weights = map(float, options[after[b"WEIGHTS"] :][: len(keys)] if b"WEIGHTS" in after else [b"1"] * len(keys))
+    sets = [_members(database, key) for key in keys]
+    scores: dict[bytes, float] = {}
+    for members, weight in sorted(
+        zip(sets, weights, strict=True), key=lambda item: len(item[0])
+    ):  # Redis's summation order
+        for member in members:
+            score = scores.get(member, 0) + weight
+            scores[member] = 0 if math.isnan(score) else score
+    if argv[0].upper() == b"ZINTERSTORE":
+        scores = {member: score for member, score in scores.items() if all(member in members for members in sets)}
+    for piece in split_piece(Piece(0, argv[1], "zset", list(scores.items()))):
+        yield from commands(piece)
+
+
+# ------------------------------------------------------------------ documents
+def _json_set(argv: Argv, _: Database) -> _Translation:
+    """Drop the FPHA option, with which RedisJSON 8 rounds the numbers in arrays to a floating-point type."""
+    options = [word.upper() for word in argv[4:]]
+    if b"FPHA" in options:
+        at = 4 + options.index(b"FPHA")
+        yield Skipped("rounding of JSON arrays (FPHA)", printable_arg(argv[1]))
+        argv = argv[:at] + argv[at + 2 :]
+    yield argv
+
+
+# ------------------------------------------------------------------ payloads
+def _restore(argv: Argv, _: Database) -> _Translation:
+    key, ttl, payload = argv[1:4]
+    if payloads.has_valid_footer(payload) and payload[0] != documents.MODULE:
+        yield [b"RESTORE", *argv[1:]]
+        return
+    source = Source(io.BytesIO(payload), f"the payload of '{printable_arg(key)}'")
+    try:
+        events = list(RdbReader(source, skip_unsupported=True, version=payloads.version_of(payload)).read_payload(key))
+    except ImportedFileError as error:
+        raise CommandError(error.message) from error
+    yield [b"DEL", key]  # even if the new value is skipped
+    for event in events:
+        yield from [event] if isinstance(event, Skipped) else commands(event)
+    if int(ttl):
+        yield [b"PEXPIREAT" if b"ABSTTL" in map(bytes.upper, argv[4:]) else b"PEXPIRE", key, ttl]
+
+
+def _function(argv: Argv, _: Database) -> _Translation:
+    """Rewrite the RDB version of a FUNCTION RESTORE payload. The library format itself has not changed."""
+    if argv[1].upper() == b"RESTORE":
+        argv = [*argv[:2], payloads.with_own_version(argv[2]), *argv[3:]]
+    yield argv
+
+
+_TRANSLATIONS: Final[dict[bytes, Callable[[Argv, Database], _Translation]]] = {
+    b"SET": _set,
+    b"DELEX": _delete,
+    b"MSETEX": _msetex,
+    b"BITOP": _bitop,
+    b"HSETEX": _hsetex,
+    b"HGETDEL": _hgetdel,
+    b"HPEXPIREAT": _hpexpireat,
+    b"HPERSIST": _hpersist,
+    b"ZUNIONSTORE": _zstore,
+    b"ZINTERSTORE": _zstore,
+    b"JSON.SET": _json_set,
+    b"RESTORE": _restore,
+    b"RESTORE-ASKING": _restore,
+    b"FUNCTION": _function,
+    b"XADD": stream_translation.xadd_or_xtrim,
+    b"XTRIM": stream_translation.xadd_or_xtrim,
+    b"XDELEX": stream_translation.xdelex,
+    b"XACKDEL": stream_translation.xackdel,
+    b"XNACK": stream_translation.xnack,
+}

@@ -1,0 +1,305 @@
+"""``raftkv import --follow``: acts as a Redis replica and writes the replicated changes to a cluster until stopped.
+
+Redis --link.py--> shard.py, with its in-memory mirror --target.py--> cluster
+
+A standalone Redis is one shard. A Redis Cluster has one shard per master, and the cluster receives the union of their
+mirrors, so a flush or a full sync of one shard cannot touch the keys of another, and a key may migrate between shards.
+"""
+
+from __future__ import annotations
+
+import json
+import signal
+import sys
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import chain, islice
+from typing import Final
+
+from raftkv.commands.args import printable_arg
+from raftkv.errors import RaftKVError
+from raftkv.migration.live.importer import BATCH_BYTES, Counts, Sender, format_skipped
+from raftkv.migration.live.lag import QUIET_S
+from raftkv.migration.live.link import POLL_S
+from raftkv.migration.live.redis_cluster import Node, View, instability, newest, rediscover, view_from
+from raftkv.migration.live.remote import LinkError, Remote
+from raftkv.migration.live.shard import Shard
+from raftkv.migration.live.target import Target
+from raftkv.migration.mirror import LIBRARIES, Mirror, MirrorBatch, MirrorUnion
+
+COPY_KEYS: Final = 1000
+"""Keys per transaction when writing a full sync."""
+COMMIT_WINDOW_MS: Final = 2000
+"""Expected upper bound on a batch's commit time. A batch that takes longer may have to be rewritten."""
+OFFSET_POLL_S: Final = 0.25
+"""Interval between polls of Redis's replication offset."""
+IDLE_S: Final = 1.0
+"""Interval at which an idle import checks that the cluster is reachable and that no other import has taken over."""
+RECONNECT_S: Final = 0.25
+STOP_GRACE_S: Final = 10.0
+"""How long to keep catching up with Redis after Ctrl-C."""
+EXIT_BEHIND: Final = 3
+
+
+class Display:
+    """Prints a status line on each state change and periodic updates in between, in place on a terminal."""
+
+    def __init__(self, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._terminal = sys.stdout.isatty() and not as_json
+        self._state, self._shown_at = "", 0.0
+
+    def show(self, state: str, text: str, **figures: object) -> None:
+        """Print the status if it is due. ``figures`` appear only in JSON output."""
+        now, same = time.monotonic(), state == self._state
+        if same and now - self._shown_at < (OFFSET_POLL_S if self._terminal else 5.0):
+            return
+        line = json.dumps({"state": state, "text": text, **figures}) if self._as_json else f"{state}: {text}"
+        print(("\x1b[F\x1b[K" if same and self._terminal else "") + line, flush=True)
+        self._state, self._shown_at = state, now
+
+
+class Follower:
+    """One run of a continuous import. Raises ValueError for an invalid database mapping, and RaftKVError."""
+
+    def __init__(
+        self,
+        remote: Remote,
+        sender: Sender,
+        databases: Mapping[int, int] | None,
+        *,
+        skip_unsupported: bool,
+        as_json: bool,
+    ) -> None:
+        if databases and len(set(databases.values())) < len(databases):
+            raise ValueError("--follow cannot put two databases of Redis into one: their keys may have the same names")
+        self._remote = remote
+        self._new_shard = partial(Shard, databases=databases, skip_unsupported=skip_unsupported)
+        self._show = Display(as_json=as_json).show
+        self._view = view_from(remote)
+        """The latest layout of the Redis Cluster; None for a standalone Redis."""
+        self._shards = [self._new_shard(remote)] if self._view is None else []
+        # Imports of one Redis Cluster must exclude each other, whichever of its nodes they were given.
+        sources = [remote.name] if self._view is None else sorted(node.id for node in self._view.nodes)
+        chosen = "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
+        name, *aliases = (source + chosen for source in sources)
+        self._target = Target(sender.client, name, self._wait_for_cluster, aliases)
+        self._union = MirrorUnion()
+        self._unwritten: set[Mirror] = set()
+        """Mirrors that were replaced by a full sync or dropped, and that the cluster does not reflect yet."""
+        self._copies = self._changes = 0
+        self._streaming = False
+        self._stop_requested_at: float | None = None
+
+    def run(self) -> int:
+        """Follow Redis until SIGINT or SIGTERM, and return the exit code."""
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, self._on_signal)
+        try:
+            quiet, complete = self._follow(), True
+            self._target.release()
+        except KeyboardInterrupt:
+            quiet = complete = False
+        except RaftKVError as error:
+            if not self._copies:
+                raise
+            raise RaftKVError(
+                f"{error.message}\nThe cluster is no longer following Redis. Fix the cause and run the same command again."
+            ) from error
+        finally:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            for shard in self._shards:
+                shard.disconnect()
+        if not complete:
+            text = "the cluster may LACK CHANGES of Redis. Do not switch over; run the same command again"
+        elif quiet:
+            masters = "" if self._view is None else f" Cluster ({len(self._shards)} masters)"
+            text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"
+        else:
+            text = "the cluster has all that Redis had a moment ago, but its writers may not have stopped"
+        skipped = Counts.skipped_in(shard.counts for shard in self._shards).skipped_report()
+        text = "\n".join([text, *format_skipped(skipped)])
+        self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
+        return 0 if complete else EXIT_BEHIND
+
+    def _on_signal(self, *_: object) -> None:
+        """Begin a graceful stop, or abort. Aborting is always safe, because the next run starts with a full sync."""
+        if self._stop_requested_at is not None or not self._streaming:
+            raise KeyboardInterrupt
+        self._stop_requested_at = time.monotonic()
+        signal.signal(signal.SIGALRM, self._on_signal)
+        signal.setitimer(signal.ITIMER_REAL, STOP_GRACE_S)
+
+    def _wait_for_cluster(self, reason: str) -> None:
+        self._show("waiting", f"for the cluster: {reason}")
+
+    def _figures(self) -> dict[str, int]:
+        return {"keys": self._union.size, "changes": self._changes, "copies": self._copies}
+
+    def _follow(self) -> bool:
+        """Replicate until stopped, reconnecting after link failures. Return whether Redis was idle at the end."""
+        self._show("connecting", f"waiting for a copy from Redis at {self._remote.name}")
+        while True:
+            try:
+                self._connect()
+                return self._stream_changes()
+            except LinkError as error:
+                self._streaming = False
+                if not self._copies:
+                    raise
+                self._show("reconnecting", error.message)
+                time.sleep(RECONNECT_S)
+
+    # ------------------------------------------------------------ links and full syncs
+    def _connect(self) -> None:
+        """Connect every shard. Nothing is written to the cluster until all full syncs have been read."""
+        if self._view is not None:
+            self._view = rediscover(self._view)
+            self._assign(self._view.masters)
+        for shard in self._shards:
+            if shard.link is None:
+                shard.connect(partial(self._before_copy, shard))
+        if not self._copies:
+            self._warn_of_min_replicas()
+            self._target.claim()
+        if self._unwritten:
+            self._write_copies()
+
+    def _assign(self, masters: list[Node]) -> None:
+        """Keep one shard per master. A promoted replica inherits its former master's shard and continues the stream."""
+        by_id = {shard.node.id: shard for shard in self._shards if shard.node is not None}
+        kept = {node.id: by_id.pop(node.id) for node in masters if node.id in by_id}
+        former = list(by_id.values())
+        for shard in former:
+            shard.disconnect()
+        self._shards = []
+        for node in masters:
+            if node.id not in kept:
+                same_slots = [shard for shard in former if shard.node is not None and shard.node.slots == node.slots]
+                kept[node.id] = same_slots[0] if same_slots else self._new_shard(node.remote)
+            kept[node.id].node, kept[node.id].remote = node, node.remote
+            self._shards.append(kept[node.id])
+        self._unwritten.update(shard.mirror for shard in former if shard not in self._shards)
+
+    def _before_copy(self, shard: Shard) -> None:
+        self._unwritten.add(shard.mirror)
+        text = "a new copy: Redis cannot resume where the link broke" if self._copies else "the copy"
+        self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
+
+    def _warn_of_min_replicas(self) -> None:
+        """Warn that the import counts towards min-replicas-to-write, whatever offset it acknowledges."""
+        for shard in self._shards:
+            if "min_slaves_good_slaves" in shard.info:
+                print(
+                    f"raftkv import: warning: Redis at {shard.remote.name} counts this import as a replica for "
+                    "min-replicas-to-write; raise that setting by one while it runs",
+                    file=sys.stderr,
+                    flush=True,
+                )
+
+    def _write_copies(self) -> None:
+        self._copies += 1
+        doubtful = self._union.duplicates
+        self._union = union = MirrorUnion([shard.mirror for shard in self._shards])
+        copies = [mirror for mirror in union.mirrors if mirror in self._unwritten]
+        stale = [
+            db_key
+            for db_key in self._target.imported_keys()
+            if db_key not in union or db_key in doubtful or db_key[0] == LIBRARIES
+        ]
+        db_keys, done, total = chain(stale, *copies), 0, len(stale) + sum(mirror.size for mirror in copies)
+        while chunk := list(islice(db_keys, COPY_KEYS)):
+            self._show("copying", f"{done:,} of {total:,} keys", done=done, total=total)
+            self._target.replace(union, set(chunk), BATCH_BYTES)
+            done += len(chunk)
+        self._unwritten.clear()
+
+    # ------------------------------------------------------------ the streams
+    def _stream_changes(self) -> bool:
+        self._streaming = True
+        asked_at, obstacle, idle = 0.0, "", False
+        for shard in self._shards:
+            shard.restart_lag()
+        try:
+            while True:
+                wait_s = POLL_S / len(self._shards) if idle else 0.0
+                idle = not sum(self._apply(shard, wait_s) for shard in self._shards)
+                if (now := time.monotonic()) - asked_at >= OFFSET_POLL_S:
+                    asked_at, obstacle = now, self._measure()
+                    # Check only after measuring, which shows that no slot migration began in the applied changes.
+                    if not obstacle and self._has_caught_up():
+                        return self._is_safe()
+                if obstacle:
+                    self._show("waiting", obstacle)
+                else:
+                    self._show_lag()
+        except LinkError:
+            self._drain_broken_links()
+            raise
+
+    def _drain_broken_links(self) -> None:
+        """Apply the data received before a link broke, because Redis may be unable to send it again."""
+        for shard in self._shards:
+            if shard.link is not None and shard.link.error is not None:
+                with suppress(LinkError):
+                    while self._apply(shard, 0.0):
+                        pass
+                shard.disconnect()
+
+    def _apply(self, shard: Shard, wait_s: float) -> bool:
+        """Apply one batch from ``shard`` to its mirror and to the cluster. Return whether any data had arrived."""
+        batch = MirrorBatch(self._target.now_ms + COMMIT_WINDOW_MS)
+        arrived = shard.receive(batch, wait_s)
+        self._union.reconcile(shard.mirror, batch)
+        if batch.changed or time.monotonic() - self._target.committed_at >= IDLE_S:
+            self._target.deliver(self._union, batch)
+        shard.committed(batch)
+        self._changes += batch.writes
+        return arrived
+
+    def _measure(self) -> str:
+        """Poll every server's offset. Return the reason why the offsets are inconclusive, or an empty string."""
+        obstacles = [shard.measure() for shard in self._shards]
+        if self._view is not None:
+            obstacles.append(self._check_layout(self._view))
+        obstacle = next(filter(None, obstacles), "")
+        if obstacle:
+            for shard in self._shards:
+                shard.restart_lag()
+        return obstacle
+
+    def _check_layout(self, before: View) -> str:
+        """Refresh the Redis Cluster layout, and return why it is unstable, if so. Raises LinkError if the masters
+        changed.
+        """
+        views = [shard.view() for shard in self._shards]
+        self._view = newest(views)
+        if self._view.layout.keys() != before.layout.keys():
+            raise LinkError("the Redis Cluster has other masters now")
+        self._assign(self._view.masters)
+        if reason := instability(before, views):
+            return reason
+        if self._union.duplicates:
+            return f"two masters of the Redis Cluster hold the key '{printable_arg(min(self._union.duplicates)[1])}'"
+        return ""
+
+    def _has_caught_up(self) -> bool:
+        """Return whether a stop was requested and the cluster has everything that Redis had at that time."""
+        ended_at = self._stop_requested_at
+        return ended_at is not None and all(shard.lag.complete_at >= ended_at for shard in self._shards)
+
+    def _is_safe(self) -> bool:
+        return all(shard.lag.is_safe(time.monotonic()) for shard in self._shards)
+
+    def _show_lag(self) -> None:
+        now, skipped = time.monotonic(), sum(shard.counts.skipped.total() for shard in self._shards)
+        lag_s = max(shard.lag.behind_s(now) for shard in self._shards)
+        lag_bytes = sum(shard.lag.behind_bytes for shard in self._shards)
+        if self._is_safe():
+            state, text = "safe", f"in step, and no write for {QUIET_S:g} s: press Ctrl-C, then switch over"
+        else:
+            state, text = "following", f"{lag_s:.1f} s and {lag_bytes:,} bytes behind, {self._changes:,} changes so far"
+        text += f"; {skipped:,} LEFT OUT" if skipped else ""
+        self._show(state, text, lag_s=round(lag_s, 3), lag_bytes=lag_bytes, **self._figures())

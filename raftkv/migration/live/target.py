@@ -1,0 +1,207 @@
+"""Writes a mirror's changes to the cluster so that each change takes effect exactly once.
+
+Each batch is a transaction that watches and writes the *owner* key, which acts as a fence. A batch with an unknown
+outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. If a
+batch's outcome is unknown, or the batch ran after one of its keys had expired, it is not retried: its keys are
+rewritten in full.
+
+The *manifest* is a set of every key that the import has written, updated in the same transactions. A full sync, in this
+run or a later one, deletes exactly the keys that are in the manifest but no longer in Redis.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
+from typing import Any, Final
+
+from raftkv.client import RaftKV
+from raftkv.client.errors import ConnectionLostError, WatchError
+from raftkv.client.policy import Request, RequestKind
+from raftkv.commands.args import printable_arg
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.migration.mirror import LIBRARIES, KeyRef, MirrorBatch, MirrorUnion, Step
+from raftkv.protocol.decoder import ResponseError
+from raftkv.store.keyspace import DATABASES
+
+TRANSACTION_BYTES_MAX: Final = 32 << 20
+"""A larger batch is split into several transactions."""
+ARG_OVERHEAD_BYTES: Final = 16
+"""Estimated encoding overhead per argument."""
+MANIFEST_DAYS: Final = 7
+"""How long the manifest is kept after the import ends."""
+RETRY_DELAY_S: Final = 0.1
+SLOW_S: Final = 2.0
+"""Time without a reply after which the user is notified. The client itself keeps retrying for minutes."""
+_TRANSIENT: Final = (ConnectionLostError, NoLeaderError, BusyError, WatchError)
+_PROBE_MS: Final = 1000
+
+
+class _RefusedError(RaftKVError):
+    """A command in a transaction returned an error."""
+
+
+class Target:
+    """The cluster that a continuous import writes to. Methods raise RaftKVError.
+
+    ``on_wait`` is called, on any thread, with the reason why the cluster is delaying the import. ``aliases`` are other
+    names of the same source: if an earlier import used one of them, this import uses it too.
+    """
+
+    def __init__(
+        self,
+        client_of: Callable[[int], RaftKV[bytes]],
+        name: str,
+        on_wait: Callable[[str], None],
+        aliases: Sequence[str] = (),
+    ) -> None:
+        self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
+        self.metadata_db = max(set(range(DATABASES)) - self._eventual, default=0)
+        """The database of the owner key and the manifest: the highest linearizable one, which is least likely
+        in use.
+        """
+        self._client = client_of(self.metadata_db)
+        _refuse_eviction(self._client)
+        self._on_wait = on_wait
+        default, *others = (f"raftkv:import:{item}".encode() for item in (name, *aliases))
+        self.manifest = next(
+            (other for other in others if self._client.execute("EXISTS", other, other + b":owner")), default
+        )
+        self._owner, self._token = self.manifest + b":owner", secrets.token_hex(16).encode()
+        self._timestamp_ms = 0
+        self.committed_at = 0.0
+        """When the last transaction was committed."""
+
+    @property
+    def now_ms(self) -> int:
+        """An estimate of the current timestamp of the cluster's log."""
+        return self._timestamp_ms + int(1000 * (time.monotonic() - self.committed_at))
+
+    def claim(self) -> None:
+        """Take ownership, which fences off any earlier import of this Redis."""
+        self._client.pipeline(transaction=True).set(self._owner, self._token).persist(self.manifest).execute()
+
+    def release(self) -> None:
+        """Give up ownership. If the request fails, the owner key and the manifest remain until the next import."""
+        with suppress(RaftKVError):
+            self._attempt([[b"DEL", self._owner], [b"EXPIRE", self.manifest, b"%d" % (MANIFEST_DAYS * 86_400)]])
+
+    def imported_keys(self) -> Iterator[KeyRef]:
+        """Yield the database and key of every entry in the manifest."""
+        cursor = b"0"
+        while True:
+            try:
+                cursor, members = self._client.execute("SSCAN", self.manifest, cursor, "COUNT", 1000)
+            except _TRANSIENT as error:
+                self._on_wait(error.message)
+                continue
+            yield from ((int(number), key) for number, _, key in (member.partition(b":") for member in members))
+            if cursor == b"0":
+                return
+
+    def deliver(self, mirror: MirrorUnion, batch: MirrorBatch) -> None:
+        """Write ``batch`` so that the cluster matches the mirror."""
+        with suppress(UnknownOutcomeError, _RefusedError):
+            self._write(
+                mirror,
+                batch.changed,
+                chain(batch.steps, mirror.rewrite_commands(batch.rewrites)),
+                TRANSACTION_BYTES_MAX,
+            )
+            if self._timestamp_ms < batch.valid_until_ms:
+                return
+        self.replace(mirror, batch.changed, TRANSACTION_BYTES_MAX)
+
+    def replace(self, mirror: MirrorUnion, db_keys: Collection[KeyRef], bytes_max: int) -> None:
+        """Rewrite the given keys in full from the mirror, in transactions of about ``bytes_max`` bytes."""
+        while True:
+            try:
+                self._write(mirror, db_keys, mirror.rewrite_commands(db_keys), bytes_max)
+            except UnknownOutcomeError as error:
+                self._on_wait(error.message)
+            else:
+                return
+
+    def _write(self, mirror: MirrorUnion, db_keys: Collection[KeyRef], steps: Iterable[Step], bytes_max: int) -> None:
+        """Write ``steps``, in several transactions if necessary.
+
+        A key enters the manifest before it is written, and leaves the manifest only after it is deleted.
+        """
+        if eventual := self._eventual.intersection(number for number, _ in db_keys):
+            raise RaftKVError(
+                f"database {min(eventual)} is eventual, and only a linearizable one can follow a Redis: put the keys "
+                "elsewhere (--database N:M), or copy them once, without --follow"
+            )
+        names: dict[bool, list[bytes]] = {True: [], False: []}
+        for db_key in db_keys:
+            names[db_key in mirror].append(b"%d:%b" % db_key)
+        first = [(self.metadata_db, [b"SADD", self.manifest, *names[True]])] if names[True] else []
+        last = [(self.metadata_db, [b"SREM", self.manifest, *names[False]])] if names[False] else []
+        commands: list[Argv] = []
+        size, selected = 0, self.metadata_db
+        for database, argv in chain(first, steps, last):
+            if size >= bytes_max:
+                self._commit(commands)
+                commands, size, selected = [], 0, self.metadata_db
+            if database not in (selected, LIBRARIES):
+                selected = database
+                commands.append([b"SELECT", b"%d" % database])
+            commands.append(argv)
+            size += sum(map(len, argv)) + ARG_OVERHEAD_BYTES * len(argv)
+        self._commit(commands)
+
+    def _commit(self, commands: list[Argv]) -> None:
+        # Setting, reading and removing a TTL reveals the entry's timestamp, and invalidates watches on the owner key.
+        commands = [
+            *commands, [b"SELECT", b"%d" % self.metadata_db], [b"PEXPIRE", self._owner, b"%d" % _PROBE_MS],
+            [b"PEXPIRETIME", self._owner], [b"PERSIST", self._owner],
+        ]  # fmt: skip
+        while True:
+            slow = threading.Timer(SLOW_S, self._on_wait, [f"no answer for {SLOW_S:g} s"])
+            slow.start()
+            try:
+                replies = self._attempt(commands)
+                break
+            except _TRANSIENT as error:
+                self._on_wait(error.message)
+                time.sleep(RETRY_DELAY_S)
+            finally:
+                slow.cancel()
+        for argv, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, RaftKVError) and argv[:2] != [b"FUNCTION", b"DELETE"]:
+                raise _RefusedError(f"the cluster refuses '{printable_arg(b' '.join(argv[:2]))}': {reply}")
+        self._timestamp_ms, self.committed_at = replies[-2] - _PROBE_MS, time.monotonic()
+
+    def _attempt(self, commands: list[Argv]) -> Any:
+        request = Request(commands, RequestKind.WRITE, atomic=True)
+        with self._client.watch(self._owner) as transaction:
+            if transaction.get(self._owner) != self._token:
+                raise RaftKVError(
+                    f"another import of this Redis has taken over, or {self._owner.decode()} was removed from database "
+                    f"{self.metadata_db}"
+                )
+            transaction._commit([request])  # multi() forbids SELECT; these commands end in the client's database
+        if isinstance(request.reply, RaftKVError):
+            raise request.reply
+        return request.reply
+
+
+def _refuse_eviction(client: RaftKV[bytes]) -> None:
+    if {b"maxmemory:0", b"maxmemory_policy:noeviction"}.isdisjoint(client.execute("INFO", "memory").split()):
+        raise RaftKVError(
+            "the cluster may evict keys, and the next change to such a key would give it a wrong value: CONFIG SET "
+            "maxmemory-policy noeviction, until you have switched over"
+        )
+
+
+def _is_eventual(client: RaftKV[bytes]) -> bool:
+    try:
+        client.execute("CRDT.TOKEN")
+    except ResponseError:
+        return False
+    return True

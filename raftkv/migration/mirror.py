@@ -1,0 +1,249 @@
+"""An in-memory mirror of a Redis server, fed by its replication stream, that emits commands to keep a cluster in sync.
+
+The stream cannot simply be forwarded. It assumes a replica that has no other data and never expires keys itself, and
+neither is true of a cluster: FLUSHDB would delete keys that did not come from Redis, and a late PERSIST would find its
+key expired. So each command first runs on the mirror, where nothing expires, and its effect is forwarded in one of two
+forms:
+
+* the command itself, if it touches only the keys that it names and none of them is about to expire;
+* otherwise, a full rewrite of the changed keys as they are at the end of the batch.
+
+A rewrite is idempotent and independent of the cluster's state, so it also resolves writes with an unknown outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, TypeAlias
+
+from raftkv.commands.args import INT64_MAX, printable_arg
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.migration.aof_loader import AofLoader
+from raftkv.migration.command_translation import translate_command
+from raftkv.store.keyspace import DATABASES, Database, type_name
+from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
+from raftkv.store.rdb.rebuild import Piece, commands, elements_of, split_piece
+
+KeyRef: TypeAlias = tuple[int, bytes]
+"""A (target database, key) pair, or (LIBRARIES, function library name)."""
+Step: TypeAlias = tuple[int, Argv]
+"""A (target database, command) pair."""
+
+LIBRARIES: Final = -1
+_NEVER_FORWARDED: Final = frozenset({"COPY", "EVAL", "EVALSHA", "FCALL", "MOVE", "SORT"})
+"""Commands that may touch keys that they do not name, or keys in another database."""
+
+
+@dataclass(slots=True)
+class MirrorBatch:
+    """The accumulated effect of a run of replicated commands."""
+
+    soon_ms: int
+    """Keys that expire before this time may be gone from the cluster by the time the batch arrives."""
+    steps: list[Step] = field(default_factory=list)
+    valid_until_ms: int = INT64_MAX
+    """The earliest expiry among the steps' keys. The steps are correct only if they run before this time."""
+    rewrites: set[KeyRef] = field(default_factory=set)
+    """The keys to rewrite in full after the steps."""
+    changed: set[KeyRef] = field(default_factory=set)
+    writes: int = 0
+    """The number of commands that changed data, not counting Redis's deletions of expired keys."""
+
+
+class Mirror:
+    """The mirror of one Redis master.
+
+    ``databases`` maps each source database to import to a distinct target. None imports all databases.
+    """
+
+    def __init__(self, databases: Mapping[int, int] | None, now_ms: int) -> None:
+        self._wants_all = databases is None
+        self._targets = databases or {number: number for number in range(DATABASES)}
+        self._sources = {target: source for source, target in self._targets.items()}
+        self._changed: set[KeyRef] = set()
+        self.clear(now_ms)
+
+    def clear(self, now_ms: int) -> None:
+        """Discard all data before a new full copy is loaded."""
+        self._loader = AofLoader(now_ms)
+        self._keyspace = self._loader.keyspace
+        for source, target in self._targets.items():
+            self._database(source).watched = partial(self._mark_changed, target)
+
+    def _mark_changed(self, target: int, key: bytes) -> None:
+        self._changed.add((target, key))
+
+    def _database(self, source: int) -> Database:
+        databases = self._keyspace.databases
+        if source >= len(databases):
+            if self._wants_all:
+                raise RaftKVError(
+                    f"Redis uses database {source}, raftkv has databases 0 to {DATABASES - 1}: map the ones you want, "
+                    f"for example --database {source}:0"
+                )
+            databases += [Database(self._keyspace) for _ in range(source + 1 - len(databases))]
+        return databases[source]
+
+    # ------------------------------------------------------------ from Redis
+    def load(self, event: Piece | Library) -> None:
+        """Load a key or library from the initial RDB copy. Raises RaftKVError."""
+        if isinstance(event, Piece):
+            self._database(event.database)
+        self._loader.apply(event)
+        self._changed.clear()
+        if self._loader.failed:
+            name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
+            raise RaftKVError(
+                f"raftkv cannot load '{printable_arg(name)}' as Redis has it: remove it there, and try again"
+            )
+
+    def run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> list[Skipped]:
+        """Run a command and add its effect to ``batch``. Return the unsupported parts that were skipped.
+
+        ``now_ms`` is the time on the Redis server. Raises UnsupportedError.
+        """
+        skipped: list[Skipped] = []
+        wrote = False
+        try:
+            for item in translate_command(argv, self._database(source)):
+                if isinstance(item, Skipped):
+                    skipped.append(item)
+                else:
+                    wrote |= self._run(source, item, now_ms, batch)
+        except CommandError as error:
+            raise UnsupportedError(
+                f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; --skip-unsupported leaves such "
+                "commands out, and names them"
+            ) from None
+        batch.writes += wrote or bool(skipped)
+        return skipped
+
+    def _run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> bool:
+        """Run one translated command, and return whether it counts as a write. Raises CommandError."""
+        database, libraries = self._database(source), self._keyspace.library.functions
+        changed = self._changed
+        changed.clear()
+        command = lookup(argv)
+        keys = command.keys_of(argv)
+        absent = [key for key in keys if key not in database]
+        deadlines = [database.expiries.get(key, INT64_MAX) for key in keys]
+        self._loader.run(source, argv, now_ms)
+        if self._keyspace.library.functions is not libraries:
+            changed.update(
+                (LIBRARIES, name) for name, _ in libraries.items() ^ self._keyspace.library.functions.items()
+            )
+        if not changed:
+            return False
+        batch.changed |= changed
+        wrote = not (command.name in {"DEL", "UNLINK"} and max(deadlines) <= now_ms)
+        named = {(self._targets.get(source), key) for key in keys}
+        after = [database.expiries.get(key, INT64_MAX) for key in keys]
+        until_ms = min(deadlines + after, default=0)
+        if command.name in _NEVER_FORWARDED or until_ms <= batch.soon_ms or not self._can_forward(named, absent, batch):
+            batch.rewrites |= changed
+            return wrote
+        # Delete keys that are new to Redis first, in case the cluster has its own. Add absolute expiries, because Redis
+        # before 7 sends relative ones.
+        steps = [[b"DEL", *absent], argv] if absent else [argv]
+        for key, old, new in zip(keys, deadlines, after, strict=True):
+            if new not in (old, INT64_MAX) and b"%d" % new != argv[-1]:
+                steps.append([b"PEXPIREAT", key, b"%d" % new])
+        batch.steps += [(self._targets[source], args) for args in steps]
+        batch.valid_until_ms = min(batch.valid_until_ms, until_ms)
+        return wrote
+
+    def _can_forward(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: MirrorBatch) -> bool:
+        """Return whether the command that just ran will see the same data in the cluster as it saw in the mirror."""
+        changed = self._changed
+        return changed <= named and batch.rewrites.isdisjoint(named) and {key for _, key in changed}.issuperset(absent)
+
+    # ------------------------------------------------------------ to the cluster
+    def __contains__(self, ref: KeyRef) -> bool:
+        target, key = ref
+        if target == LIBRARIES:
+            return key in self._keyspace.library.functions
+        return key in self._database(self._sources[target])
+
+    def __iter__(self) -> Iterator[KeyRef]:
+        yield from ((LIBRARIES, name) for name in self._keyspace.library.functions)
+        for source, target in self._targets.items():
+            yield from ((target, key) for key, _ in self._database(source).items())
+
+    @property
+    def size(self) -> int:
+        """The number of keys in the selected databases."""
+        return sum(self._database(source).size for source in self._targets)
+
+    def rewrite_commands(self, refs: Iterable[KeyRef]) -> Iterator[Step]:
+        """Yield commands that overwrite the given keys and libraries with their state in the mirror."""
+        refs = sorted(refs)
+        # Delete all libraries before loading any, because a function may have moved between libraries.
+        yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for target, name in refs if target == LIBRARIES)
+        for target, key in refs:
+            if target == LIBRARIES:
+                if (text := self._keyspace.library.functions.get(key)) is not None:
+                    yield target, [b"FUNCTION", b"LOAD", text]
+                continue
+            database = self._database(self._sources[target])
+            value = database.get(key)
+            if value is None:
+                yield target, [b"DEL", key]
+                continue
+            at_ms = database.expiries.get(key)
+            at_ms = None if at_ms is None else max(1, at_ms)
+            for piece in split_piece(Piece(target, key, type_name(value), elements_of(value), at_ms)):
+                yield from ((target, args) for args in commands(piece))
+
+
+class MirrorUnion:
+    """The mirrors of all masters of a source, as one data set.
+
+    A slot migration appears as a write in one master's stream and a deletion in another's, in either order, so for a
+    while a key may be in two mirrors or in none. The first mirror that has a key or library decides its value.
+    """
+
+    def __init__(self, mirrors: Sequence[Mirror] = ()) -> None:
+        self.mirrors = mirrors
+        self.duplicates: set[KeyRef] = set()
+        """Keys that are in several mirrors."""
+        if len(mirrors) > 1:
+            seen: set[KeyRef] = set()
+            for ref in (ref for mirror in mirrors for ref in mirror if ref[0] != LIBRARIES):
+                (self.duplicates if ref in seen else seen).add(ref)
+
+    def reconcile(self, source: Mirror, batch: MirrorBatch) -> None:
+        """Adapt a batch that was made by ``source`` to what the other mirrors hold."""
+        others = [mirror for mirror in self.mirrors if mirror is not source]
+        shared = {ref for mirror in others for ref in batch.changed if ref in mirror}
+        if shared or self.duplicates:  # a command might find another master's value in the cluster
+            batch.steps, batch.rewrites = [], batch.changed
+            self.duplicates -= batch.changed
+            self.duplicates.update(
+                ref for ref in shared if ref[0] != LIBRARIES and sum(ref in mirror for mirror in self.mirrors) > 1
+            )
+
+    def __contains__(self, ref: KeyRef) -> bool:
+        return any(ref in mirror for mirror in self.mirrors)
+
+    @property
+    def size(self) -> int:
+        """The number of keys in the selected databases, summed over the mirrors."""
+        return sum(mirror.size for mirror in self.mirrors)
+
+    def rewrite_commands(self, refs: Iterable[KeyRef]) -> Iterator[Step]:
+        """Yield commands that overwrite the given keys and libraries with their state in the first mirror that has
+        them.
+        """
+        rest = set(refs)
+        shares = []
+        for mirror in self.mirrors[:-1]:
+            shares.append({ref for ref in rest if ref in mirror})
+            rest -= shares[-1]
+        shares.append(rest)
+        later = sorted(name for share in shares[1:] for target, name in share if target == LIBRARIES)
+        yield from ((LIBRARIES, [b"FUNCTION", b"DELETE", name]) for name in later)  # before any is loaded
+        for mirror, share in zip(self.mirrors, shares, strict=True):
+            yield from mirror.rewrite_commands(share)

@@ -1,0 +1,243 @@
+"""Authenticates this node's clients and checks their permissions.
+
+Checks use the users that this node currently knows, from the moment its port is open.
+:mod:`raftkv.server.access.acl_replicator` is responsible for keeping those users up to date.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections.abc import Awaitable, Callable, Collection, Mapping
+
+from msgspec.structs import replace
+
+from raftkv.access.passwords import same_secret
+from raftkv.access.permissions import Refusal, rights_of
+from raftkv.access.rules import NAME_BYTES_MAX
+from raftkv.access.scripts import wrap_script
+from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.config import Settings
+from raftkv.errors import AuthError, RaftKVError
+from raftkv.server.access.audit_log import AclLogEntry, AuditLog
+from raftkv.server.access.verifier import PasswordVerifier
+from raftkv.server.client_state import Client, ClientRegistry, SubscriptionType, describe_client
+from raftkv.server.telemetry import Metrics, contain
+from raftkv.util.clock import Clock
+
+
+class DeniedError(AuthError):
+    """The user may not run the command."""
+
+    code = "NOPERM"
+
+    def __init__(self, refusal: Refusal, context: str) -> None:
+        self.refusal, self.context = refusal, context
+        if refusal.reason == "command":
+            super().__init__(f"this user has no permissions to run the '{refusal.name.decode()}' command")
+        else:
+            super().__init__(f"this user has no permissions to access one of the {refusal.reason}s used as arguments")
+
+
+async def _do_nothing() -> None:
+    return None
+
+
+class AccessControl:
+    """Authenticates and authorizes the clients of one node, and records denials in the audit log."""
+
+    def __init__(self, settings: Settings, clock: Clock, clients: ClientRegistry, metrics: Metrics) -> None:
+        self.settings = settings
+        self._clock = clock
+        self._clients = clients
+        self._metrics = metrics
+        self._verifier = PasswordVerifier()
+        self._process_token = secrets.token_hex(8).encode()
+        """A random token that distinguishes this process's script callers from those of other processes."""
+        self.audit_log = AuditLog(settings.node_id, settings.data_dir, clock)
+        self.users: Mapping[str, User] = {DEFAULT_NAME: DEFAULT}
+        self.proposed: dict[int, Mapping[str, User]] = {}
+        """The users that each in-flight ACL change proposes, keyed by the id of the client making the change."""
+        self.up_to_date = False
+        """Whether this node has caught up with a leader since it started and since it last lost its leader."""
+        self.catch_up: Callable[[], Awaitable[object]] = _do_nothing
+        """A callback that tries to catch up with the leader, which sets ``up_to_date``."""
+
+    def effective_user(self, name: str) -> User:
+        """Return a user as enforced on this node. A password in the settings turns off ``nopass`` for the
+        default user.
+        """
+        user = self.users.get(name, User())
+        if name == DEFAULT_NAME and (self.settings.requirepass or self.settings.admin_password):
+            return replace(user, nopass=False)
+        return user
+
+    # ------------------------------------------------------------ authentication
+    def init_client(self, client: Client) -> None:
+        """Set the initial user of a new or reset connection.
+
+        The client is authenticated as the user named by its certificate, or else as the default user if that needs no
+        password. Otherwise it is unauthenticated.
+        """
+        named, default = self.effective_user(client.certificate_user), self.effective_user(DEFAULT_NAME)
+        if named.enabled:
+            self._set_user(client, client.certificate_user)
+        else:
+            self._set_user(client, DEFAULT_NAME)
+            client.authenticated = default.enabled and default.nopass
+
+    def log_in(self, client: Client, word: bytes, password: bytes) -> bool:
+        """Try to log in without blocking. Return False if :meth:`log_in_async` is needed. Raises AuthError
+        (WRONGPASS).
+        """
+        name = word.decode("utf-8", "surrogateescape")
+        if self._password_matches(name, password):
+            self._set_user(client, name)
+            return True
+        if self.users == {DEFAULT_NAME: DEFAULT} and (self.up_to_date or name == DEFAULT_NAME):
+            raise self.failed_login(client, word)
+        return False
+
+    async def log_in_async(self, client: Client, word: bytes, password: bytes) -> None:
+        """Log in when that needs a slow hash, or a user that this node has not yet applied. Raises AuthError
+        (WRONGPASS).
+        """
+        name = word.decode("utf-8", "surrogateescape")
+        verified: tuple[bytes, ...] | None = None
+        while (hashes := self.effective_user(name).passwords) != verified:  # the passwords may change during the wait
+            verified = hashes
+            await self._verifier.verify_slow(password, hashes, client.address.rpartition(":")[0])
+            if not (self.up_to_date or self._password_matches(name, password)):
+                await self.catch_up()
+        if not self._password_matches(name, password):
+            raise self.failed_login(client, word)
+        self._set_user(client, name)
+
+    def _password_matches(self, name: str, password: bytes) -> bool:
+        user, required = self.effective_user(name), self.settings.requirepass
+        if not user.enabled:
+            return False
+        if name == DEFAULT_NAME and required and same_secret(password, required.encode()):
+            return True
+        return user.nopass or self._verifier.matches_fast(password, user.passwords)
+
+    def failed_login(self, client: Client, name: bytes) -> AuthError:
+        """Record a failed login and return the error to send to the client."""
+        self._metrics.auth_failures += 1
+        self._record(client, AclLogEntry("auth", "toplevel", b"AUTH", name[:NAME_BYTES_MAX].decode(errors="replace")))
+        return AuthError("invalid username-password pair or user is disabled.", code="WRONGPASS")
+
+    def _set_user(self, client: Client, name: str) -> None:
+        client.user, client.authenticated, client.provisional = name, True, not self.up_to_date
+        if not _apply_user(client, self.users[name]):
+            client.closing = True
+
+    # ------------------------------------------------------------ changes
+    def replace_users(self, users: Mapping[str, User], *, same: Collection[str] = ()) -> None:
+        """Replace the users and re-check every client.
+
+        Users named in ``same`` keep their identity even though another node created them.
+        """
+        self.users = {DEFAULT_NAME: DEFAULT, **users}
+        for client in self._clients:
+            with contain("listener", client.close):  # called from apply
+                if client.user in same:
+                    _apply_user(client, self.users[client.user])
+                if self.refresh_client(client):
+                    client.refresh_dispatch()
+                elif client.acl_change_pending:
+                    client.closing = True  # the reply to its own ACL change must still be sent
+                else:
+                    client.close()
+
+    def refresh_client(self, client: Client) -> bool:
+        """Apply the user's current permissions to a client. Return False if the client must be disconnected."""
+        before, user = client.account, self.users.get(client.user)
+        if not client.authenticated or user == before:
+            return True
+        if user is None or client.provisional or (user.secret != before.secret and client.user != DEFAULT_NAME):
+            return False
+        had_no_password = before.nopass and not (client.user == DEFAULT_NAME and self.settings.requirepass)
+        locked_out = (before.enabled and not user.enabled) or (had_no_password and not user.nopass)
+        own_change = self.proposed.get(client.id, {}).get(client.user) == user
+        return _apply_user(client, user) and (own_change or not locked_out)
+
+    def set_up_to_date(self, up_to_date: bool) -> None:
+        """Record whether the users are up to date. Clients still logged in at that point are no longer provisional."""
+        if up_to_date != self.up_to_date:
+            self.up_to_date = up_to_date
+            for client in self._clients:
+                client.provisional = False
+                client.refresh_dispatch()
+
+    # ------------------------------------------------------------ authorization
+    def check(self, client: Client, command: Command, argv: Argv) -> None:
+        """Raise AuthError unless the client may run the command."""
+        if not client.authenticated and "no_auth" not in command.flags:
+            raise AuthError("Authentication required.")
+        refusal = None if client.rights is None else client.rights.refusal(command, argv)
+        if refusal is not None:
+            raise DeniedError(refusal, "toplevel" if client.transaction is None else "multi")
+
+    def record_denial(self, client: Client, error: RaftKVError) -> None:
+        """Record a denial when its error is sent. :meth:`check` cannot, because it may run several times per
+        command.
+        """
+        if isinstance(error, DeniedError):
+            self._refused(client, error.context, *error.refusal)
+
+    def attach_rights(self, client: Client, argv: Argv) -> Argv:
+        """Return a data command ready to propose. A restricted user's script is wrapped with the user's permissions."""
+        return (
+            argv
+            if client.rights is None
+            else wrap_script(argv, client.rights, b"%b:%d" % (self._process_token, client.id))
+        )
+
+    @contain("listener")
+    def refused_in_script(self, caller: bytes, reason: str, what: bytes) -> None:
+        """Record a denial inside a script. Every replica calls this, but only the caller's node records it."""
+        mark, _, number = caller.partition(b":")
+        client = self._clients.get(int(number[:20])) if mark == self._process_token and number.isdigit() else None
+        if client is not None:
+            self._refused(client, "lua", reason, what)
+
+    def _refused(self, client: Client, context: str, reason: str, what: bytes) -> None:
+        self._metrics.access_denied += 1
+        self._record(client, AclLogEntry(reason, context, what, client.user))
+
+    def _record(self, client: Client, refusal: AclLogEntry) -> None:
+        refusal.client = describe_client(client, self._clock.monotonic())
+        self.audit_log.record_refusal(refusal, client.address, self.settings.acllog_max_len)
+
+
+def session_signature(client: Client, session: bytes) -> bytes:
+    """Return the HMAC appended to a restricted user's session id. Ids are guessable, and sessions store replies."""
+    return b"" if client.rights is None else hmac.digest(client.account.secret, session, "sha256")[:16].hex().encode()
+
+
+def _apply_user(client: Client, user: User) -> bool:
+    """Give the client the user's permissions. Return False if they forbid an active subscription or command."""
+    client.account = user
+    client.rights = rights = rights_of(user.selectors)
+    client.seat.permit = None if rights is None else rights.permit
+    if rights is None:
+        return True
+    return all(rights.refusal(lookup(argv), argv) is None for argv in _ongoing_commands(client)) and all(
+        rights.may_subscribe(name, pattern=kind is SubscriptionType.PATTERN)
+        for kind in SubscriptionType
+        for name in client.subscribed(kind)
+    )
+
+
+def _ongoing_commands(client: Client) -> list[Argv]:
+    """Return the client's ongoing commands: a blocked command, a watch, MONITOR, tracking or replication."""
+    found = (
+        (client.blocked_command, client.blocked_command),
+        (client.is_watcher, client.watch_command),
+        (client.is_monitor, [b"MONITOR"]),
+        (client.tracking, [b"CLIENT", b"TRACKING", b"ON"]),
+        (client.replica, [b"PSYNC", b"?", b"-1"]),
+    )
+    return [argv for lasts, argv in found if lasts and argv]

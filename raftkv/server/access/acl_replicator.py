@@ -1,0 +1,243 @@
+"""Replicates ACL changes and keeps this node's users in sync with the cluster's.
+
+A node that has just started or has lost its leader may have missed a change, so its users are not *up to date* until it
+passes a read barrier. Meanwhile it checks local commands against the users it knows. Commands that need the cluster
+wait and are checked afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeAlias, TypeVar
+
+from raftkv.access.users import User
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import AuthError, PartialError, RaftKVError
+from raftkv.machine.users import Users, UserTable, change_group
+from raftkv.server.access.access_control import AccessControl
+from raftkv.server.access.bootstrap import ADMIN, BootstrapUsers
+from raftkv.server.access.files import USER_CACHE_FILE, write_user_cache
+from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes import PeerCalls
+from raftkv.versions import V3
+
+RETRY_DELAY_S: Final = 1.0
+"""The delay between retries of background work that must eventually succeed."""
+PEER_CONNECT_TIMEOUT_S: Final = 2.0
+"""How long to wait for a peer connection. A cluster starts serving before its followers connect to each other."""
+
+T = TypeVar("T")
+Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
+"""Maps the current users to the desired ones. It runs on a thread, and is retried if another change commits first."""
+Done: TypeAlias = Callable[[RaftKVError | None], None]
+
+
+class AclReplicator:
+    """Proposes ACL changes through Raft and waits until every member has applied them."""
+
+    def __init__(
+        self, access: AccessControl, bootstrap: BootstrapUsers, part: Users, raft: RaftNode, calls: PeerCalls,
+        submit: Callable[[PendingRequest], None], log: Logger,
+    ) -> None:  # fmt: skip
+        self._access = access
+        self._part = part
+        self._raft = raft
+        self._calls = calls
+        self._submit = submit
+        self._log = log
+        self._known = self._saved = bootstrap.cached
+        self._initial_users = bootstrap.initial_users
+        self._change_lock = asyncio.Lock()
+        self._thread = ThreadPoolExecutor(1, "users")
+        self._background: asyncio.Task[None] | None = None
+        self._catching_up = False
+        self._last_error = ""
+        self._linked = asyncio.Event()
+        raft.on_link.append(lambda _peer, _up: self._linked.set())
+        part.on_change = self._on_change
+        access.catch_up = self._try_to_catch_up
+        calls.enforce = self._enforce
+        self._on_change()
+
+    def stop(self) -> None:
+        """Cancel background work at shutdown."""
+        if self._background is not None:
+            self._background.cancel()
+
+    # ------------------------------------------------------------ synchronization
+    def step(self) -> None:
+        """Start a catch-up or pending background work if needed. Called periodically."""
+        if not (self._access.up_to_date or self._catching_up):
+            self._catching_up = True
+            self.catch_up(self._on_caught_up)
+        due = self._saved is not self._known or (self._initial_users and self._access.up_to_date)
+        if due and (self._background is None or self._background.done()):
+            self._background = asyncio.ensure_future(self._run_background())
+
+    def _on_caught_up(self, _error: RaftKVError | None) -> None:
+        self._catching_up = False
+
+    def on_leader_change(self, _leader: str) -> None:
+        """Mark the users as possibly stale. A cluster that has never had users skips this cost at elections."""
+        if self._known.revision:
+            self._access.set_up_to_date(False)
+
+    def catch_up(self, done: Done) -> None:
+        """Bring the users up to date with a read barrier. ``done`` is called on the event loop with the
+        error, if any.
+        """
+        loop = asyncio.get_running_loop()
+
+        def passed(error: RaftKVError | None) -> None:
+            if error is None:
+                self._adopt(self._part.table)  # even an older roster: recovery can rewrite history
+                self._access.set_up_to_date(True)
+            done(error)
+
+        def answered(_now_ms: int, error: RaftKVError | None) -> None:
+            loop.call_soon(passed, error)
+
+        self._raft.read_barrier(answered)
+
+    async def _try_to_catch_up(self) -> None:
+        with suppress(RaftKVError):
+            await _await_callback(self.catch_up)
+
+    def _on_change(self) -> None:
+        if self._part.table.revision > self._known.revision:  # otherwise this is log replay
+            self._adopt(self._part.table)
+
+    def _adopt(self, roster: UserTable) -> None:
+        if roster == self._known:
+            return
+        self._known, initial_users = roster, self._initial_users
+        # Each node hashed the initial users' passwords with its own salt. The first node to commit them wins.
+        same = [
+            name
+            for name in initial_users
+            if roster.revision == 1 and _equal_except_passwords(initial_users[name], roster.users.get(name))
+        ]
+        admin = initial_users.get(ADMIN) if self._access.settings.reset_admin else None
+        self._initial_users = {} if admin is None or admin == roster.users.get(ADMIN) else {ADMIN: admin}
+        self._access.replace_users(roster.users | self._initial_users, same=same)
+
+    async def _run_background(self) -> None:
+        try:
+            if self._initial_users and self._access.up_to_date and await self._commit("(settings)", None):
+                self._access.audit_log.record_change("(settings)", "", "users of admin_password and aclfile", "OK")
+            await self._save()
+        except RaftKVError as error:
+            if error.message != self._last_error:
+                self._last_error = error.message
+                self._log.warning("users are not stored yet", reason=error.message)
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    async def write_on_thread(self, write: Callable[[Path, T], None], file: Path, content: T) -> None:
+        """Write a file on the worker thread, so that writes run one at a time."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, write, file, content)
+
+    async def _save(self) -> None:
+        known, file = self._known, self._access.settings.data_dir / USER_CACHE_FILE
+        if known is not self._saved:
+            try:
+                await self.write_on_thread(write_user_cache, file, known)
+            except OSError as error:
+                raise RaftKVError(f"{file} cannot be written: {error.strerror}") from None
+            self._saved = known
+
+    # ------------------------------------------------------------ changes
+    async def change(self, client: Client, edit: Edit) -> None:
+        """Commit an ACL change and wait until every member enforces it. Raises PartialError if some do not confirm."""
+        rights = client.account.selectors
+        proposed: dict[str, User] = {}
+
+        def if_still_allowed(users: Mapping[str, User]) -> Mapping[str, User]:
+            # Otherwise an admin who is being removed could restore their access with a change that was already queued.
+            if client.closing or client.account.selectors != rights:
+                raise AuthError("this user was changed while the command waited; nothing was done", code="NOPERM")
+            edited = edit(users)
+            proposed.update(edited)
+            return edited
+
+        self._access.proposed[client.id] = proposed
+        try:
+            if index := await self._commit(f"{client.user}@{client.address}", if_still_allowed):
+                await self._enforced_by_all(index)
+        finally:
+            del self._access.proposed[client.id]
+
+    async def _enforced_by_all(self, index: int) -> None:
+        status = self._raft.status()
+        works = {status.node_id: self._enforced(index)} | {peer: self._confirmed(peer, index) for peer in status.peers}
+        answers = await asyncio.gather(*works.values(), return_exceptions=True)
+        missing = sorted(name for name, answer in zip(works, answers, strict=True) if answer is not None)
+        if missing:
+            raise PartialError(
+                f"the change is committed, but not confirmed by {', '.join(missing)}; it takes effect there once they have "
+                "caught up with the leader"
+            )
+
+    async def _commit(self, actor: str, edit: Edit | None) -> int:
+        """Commit a change and return its log index.
+
+        Without ``edit``, commit only the initial users, and return 0 if another node has already done so.
+        """
+        async with self._change_lock:
+            while True:
+                await _await_callback(self.catch_up)
+                if edit is None and not self._initial_users:
+                    return 0
+                seen = self._known
+                users = await asyncio.to_thread(edit or dict, seen.users | self._initial_users)
+                if not (users or seen.revision):  # nothing to store, so stay compatible with older formats
+                    return 0
+                index = await self._propose(seen, actor, users)
+                if index:
+                    return index
+
+    async def _propose(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
+        group = change_group(seen, actor, users)
+        result: Any = await completed(lambda done: self._submit(PendingGroup(group, [], 2, done)))
+        if isinstance(result, RaftKVError):
+            raise result
+        return int(result)
+
+    async def _confirmed(self, peer: str, index: int) -> None:
+        async with asyncio.timeout(PEER_CONNECT_TIMEOUT_S):
+            while not self._raft.supports(peer, V3):
+                self._linked.clear()
+                await self._linked.wait()
+        await _await_callback(lambda done: self._calls.call(peer, "users", index, lambda _, error: done(error)))
+
+    async def _enforced(self, index: int) -> None:
+        """Wait until the entry is applied on this node and saved, so that it also holds after a crash."""
+        await _await_callback(lambda done: self._raft.await_applied(index, done))
+        await self._save()
+
+    def _enforce(self, index: int, done: Done) -> None:
+        def ended(task: asyncio.Future[None]) -> None:
+            error = RaftKVError("this node is shutting down") if task.cancelled() else task.exception()
+            done(None if error is None else RaftKVError(str(error)))
+
+        asyncio.ensure_future(self._enforced(index)).add_done_callback(ended)
+
+
+async def _await_callback(start: Callable[[Done], None]) -> None:
+    def begin(done: Callable[[None, RaftKVError | None], None]) -> None:
+        start(lambda error: done(None, error))
+
+    await completed(begin)
+
+
+def _equal_except_passwords(one: User, other: User | None) -> bool:
+    """Return whether two users are equal apart from their passwords."""
+    return other is not None and (one.enabled, one.nopass, one.selectors) == (
+        other.enabled,
+        other.nopass,
+        other.selectors,
+    )

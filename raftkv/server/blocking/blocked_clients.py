@@ -1,0 +1,248 @@
+"""This node's clients that are blocked in a blocking command.
+
+Each blocking request is a log entry, and the state machine records it (:mod:`raftkv.machine.blocked_clients`). The reply comes
+from the leader, or from the log after this node has resubmitted the request. The node resubmits whenever it may have
+missed a reply: the leader changed, the link to the leader broke, or the cluster declared this node dead. Resubmitting
+the same slot and sequence number is idempotent, so it is safe at any time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeAlias
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import Group, SessionRequest
+from raftkv.machine.blocked_clients import block_group, leave_group, unblock_group
+from raftkv.replicator import Applied
+
+RETRY_S: Final = 0.05
+"""The delay before retrying a submission whose outcome is unknown."""
+SLOT_IDLE_S: Final = 5.0
+"""A client's last reply is removed from the state machine when the client has not blocked again for this long."""
+SWEEP_S: Final = 1.0
+TIMER_S_MAX: Final = 10.0
+"""The longest timer. Timers outlive their commands, and a busy consumer with long timeouts must not pile them up."""
+
+EncodedReply: TypeAlias = tuple[bytes, bytes]
+"""A reply encoded in both RESP2 and RESP3."""
+Done: TypeAlias = Callable[[EncodedReply | None, RaftKVError | None], bool]
+"""Receives the reply, or an error if the command had no effect. Returns False if the client is gone."""
+NIL: Final[EncodedReply] = (b"*-1\r\n", b"_\r\n")
+
+
+@dataclass(slots=True, eq=False)
+class BlockedRequest:
+    """One blocking command."""
+
+    argv: Argv
+    database: int
+    timeout_ms: int
+    """0 blocks forever."""
+    done: Done
+    """Called once, unless the client disconnects."""
+    on_blocked: Callable[[], None]
+    """Called after each submission that may have reached the log, while there is no reply yet."""
+    run: SessionRequest | None = None
+    """The session request that wraps the command, if any."""
+    deadline: float = math.inf
+
+
+@dataclass(slots=True, eq=False)
+class ClientSlot:
+    """A client's identity in the replicated wait queues, reused for its successive blocking commands."""
+
+    number: int
+    client: int
+    sequence: int = 0
+    """The sequence number of the client's latest blocking command."""
+    received: int = 0
+    """The sequence number up to which the client has received its replies."""
+    request: BlockedRequest | None = None
+    maybe_logged: bool = False
+    """Whether the request may be in the log."""
+    is_submitting: bool = False
+    must_resubmit: bool = False
+    is_released: bool = False
+    idle_since: float = 0.0
+
+
+class BlockedClients:
+    """The blocked clients of one incarnation of a node."""
+
+    def __init__(
+        self,
+        origin: bytes,
+        submit: Callable[[Group, Applied], None],
+        tick: Callable[[], None],
+        call_later: Callable[[float, Callable[[], None]], object],
+        monotonic: Callable[[], float],
+        *,
+        request_s: float,
+    ) -> None:
+        """``origin`` names this incarnation. ``submit`` commits a group through the leader, and ``tick`` advances the
+        log's time.
+        """
+        self.origin = origin
+        self._submit_group = submit
+        self._tick = tick
+        self._call_later = call_later
+        self._monotonic = monotonic
+        self.request_s = request_s
+        self._number = 0
+        self._clients: dict[int, ClientSlot] = {}
+        self._slots: dict[int, ClientSlot] = {}
+        self._sweeps_at = 0.0
+        self._term = 0
+        self._releasing: dict[int, int] = {}
+        """Slots to remove from the state machine, each with the sequence number of its last received reply."""
+
+    # ------------------------------------------------------------ clients
+    def block(self, client: int, request: BlockedRequest) -> None:
+        """Submit a blocking command. The client must have no other command in flight."""
+        slot = self._clients.get(client) or self._new_slot(client)
+        slot.sequence += 1
+        slot.request, slot.maybe_logged = request, False
+        if request.timeout_ms:
+            request.deadline = self._monotonic() + request.timeout_ms / 1000
+            self._start_timer(slot, request)
+        self._submit(slot)
+
+    def release(self, client: int) -> None:
+        """Release a client's slot. Any element that it has not received is put back."""
+        slot = self._clients.pop(client, None)
+        if slot is not None:
+            self._release_slot(slot)
+
+    def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:
+        """Unblock a client now. ``done`` receives 1 if the client was blocked."""
+        slot = self._clients.get(client)
+        if slot is None or slot.request is None:
+            done(0, None)
+        else:
+            self._submit_group(unblock_group(self.origin, slot.number, slot.sequence, error=error), done)
+
+    def _new_slot(self, client: int) -> ClientSlot:
+        self._number += 1
+        slot = self._clients[client] = self._slots[self._number] = ClientSlot(self._number, client)
+        return slot
+
+    def _release_slot(self, slot: ClientSlot) -> None:
+        del self._slots[slot.number]
+        slot.request, slot.is_released = None, True
+        self._releasing[slot.number] = slot.received
+        if not slot.is_submitting:  # otherwise the removal could precede the request in the log
+            self._submit_release(slot.number, slot.received)
+
+    def _submit_release(self, number: int, received: int) -> None:
+        def forgotten(_result: object, error: RaftKVError | None) -> None:
+            if error is None:
+                self._releasing.pop(number, None)
+            else:
+                self._call_later(RETRY_S, lambda: self._submit_release(number, received))
+
+        self._releasing[number] = received
+        self._submit_group(leave_group(self.origin, number, received), forgotten)
+
+    # ------------------------------------------------------------ submitting
+    def resubmit_all(self) -> None:
+        """Resubmit every blocked request, because requests or replies may have been lost."""
+        for slot in list(self._slots.values()):
+            if slot.request is not None:
+                self._submit(slot)
+
+    def _submit(self, slot: ClientSlot) -> None:
+        request = slot.request
+        if request is None or slot.is_submitting:
+            slot.must_resubmit = request is not None
+            return
+        slot.is_submitting, slot.must_resubmit = True, False
+        left_ms = max(1, math.ceil(1000 * (request.deadline - self._monotonic()))) if request.timeout_ms else 0
+        group = block_group(
+            self.origin, slot.number, slot.sequence, left_ms, request.database, request.argv, request.run
+        )
+        self._submit_group(group, partial(self._submitted, slot, request))
+
+    def _submitted(self, slot: ClientSlot, request: BlockedRequest, _index: object, error: RaftKVError | None) -> None:
+        slot.is_submitting = False
+        if slot.is_released:
+            self._submit_release(slot.number, slot.received)
+        elif slot.request is not request:
+            self._submit(slot)
+        else:
+            self._handle_outcome(slot, request, error)
+
+    def _handle_outcome(self, slot: ClientSlot, request: BlockedRequest, error: RaftKVError | None) -> None:
+        """Handle a submission's outcome. The client gets an error only if every submission definitely failed."""
+        if error is None or not error.definite:
+            slot.maybe_logged = True
+            request.on_blocked()
+        if slot.must_resubmit:
+            self._submit(slot)
+        elif not slot.maybe_logged:
+            self._finish(slot, None, error)
+        elif error is not None:
+            self._call_later(RETRY_S, lambda: self._submit(slot) if slot.request is request else None)
+
+    def _start_timer(self, slot: ClientSlot, request: BlockedRequest) -> None:
+        if slot.request is request:
+            left_s = request.deadline - self._monotonic()
+            then = self._start_timer if left_s > TIMER_S_MAX else self._on_timeout
+            self._call_later(max(0.0, min(left_s, TIMER_S_MAX)), partial(then, slot, request))
+
+    def _on_timeout(self, slot: ClientSlot, request: BlockedRequest) -> None:
+        if slot.request is request:
+            self._tick()
+            self._call_later(
+                request.deadline + self.request_s - self._monotonic(), partial(self._time_out_locally, slot, request)
+            )
+
+    def _time_out_locally(self, slot: ClientSlot, request: BlockedRequest) -> None:
+        """Reply nil because no leader has confirmed the timeout. Any element popped for the client is put back."""
+        if slot.request is request:
+            self._release_slot(slot)
+            self._new_slot(slot.client)
+            request.done(NIL, None)
+
+    # ------------------------------------------------------------ replies
+    def awaits(self, number: int, sequence: int) -> bool:
+        """Return whether the client is still waiting for this reply."""
+        slot = self._slots.get(number)
+        return slot is not None and slot.sequence == sequence and slot.request is not None
+
+    def deliver(self, number: int, sequence: int, reply: EncodedReply | None) -> None:
+        """Deliver a reply. None means that the leader cannot send it, so it must be recovered from the log."""
+        slot = self._slots.get(number)
+        if slot is not None and self.awaits(number, sequence):
+            if reply is None:
+                self._submit(slot)
+            else:
+                self._finish(slot, reply, None)
+        elif reply is not None and number not in self._releasing and (slot is None or sequence > slot.received):
+            self._submit_release(number, 0 if slot is None else slot.received)  # no local client wants this reply
+
+    def _finish(self, slot: ClientSlot, reply: EncodedReply | None, error: RaftKVError | None) -> None:
+        request, received = slot.request, slot.received
+        assert request is not None
+        slot.request, slot.received, slot.idle_since = None, slot.sequence, self._monotonic()
+        if not request.done(reply, error):
+            slot.received = received
+            self.release(slot.client)
+
+    def step(self, term: int) -> None:
+        """Resubmit after a term change, since the old leader's replies are lost, and release idle slots. Called
+        periodically.
+        """
+        if term != self._term:
+            self._term = term
+            self.resubmit_all()
+        now = self._monotonic()
+        if now >= self._sweeps_at:
+            self._sweeps_at = now + SWEEP_S
+            for slot in list(self._clients.values()):
+                if slot.request is None and slot.idle_since < now - SLOT_IDLE_S:
+                    self.release(slot.client)  # the state machine need not keep its last reply

@@ -1,0 +1,315 @@
+"""Delivers replies to blocked clients, on whichever node they are connected to (their origin).
+
+By the time an element is popped for a client, its connection or its whole node may be gone. The element must then be
+put back, unless the client did receive it. **A node therefore announces each delivery to all members just before it
+makes it.** Data that a process has sent still arrives after the process exits, so the deliveries of a dead node are
+known. A node that is merely silent may still deliver the replies that it was sent, but no others. If all the nodes that
+received a node's announcements have died too, every reply that may have been sent to it counts as delivered.
+
+The leader sends the replies produced in its own term. If an origin may have missed a reply, it resubmits the request
+and takes the reply from the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final, Literal, Protocol, TypeAlias
+
+import msgspec
+
+from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.machine.batch import Group
+from raftkv.machine.blocked_clients import BlockedCommand, origin_exited_group, origin_unreachable_group
+from raftkv.machine.machine import StateMachine
+from raftkv.replicator import Applied
+from raftkv.server.blocking.blocked_clients import BlockedClients, EncodedReply
+
+BLOCKING_MARK: Final = b"W"
+"""The type prefix of these messages. A forwarding message, which is a MessagePack array, cannot start with it."""
+MAX_REPLY_BYTES: Final = 1 << 20
+"""A larger reply is not sent: the origin takes it from its own log instead."""
+MAX_ORIGINS: Final = 100
+"""Maximum origins whose announcements are tracked. For an older origin, every reply counts as delivered."""
+
+OriginState: TypeAlias = Literal["reachable", "silent", "ended"]
+_RequestId: TypeAlias = tuple[int, int]
+"""(client, sequence number of its blocking command)."""
+
+
+class BlockedReply(msgspec.Struct, array_like=True):
+    """The reply to a blocked client's command."""
+
+    client: int
+    sequence: int
+    index: int
+    """The log entry that produced the reply."""
+    reply: EncodedReply | None
+    """None means that the origin must recover the reply from the log."""
+
+
+class Message(msgspec.Struct, array_like=True):
+    """Replies from the leader to an origin, an origin's delivery announcement, or such an announcement relayed to a
+    reconnected node.
+    """
+
+    origin: bytes
+    replies: list[BlockedReply] = []
+    delivered: list[tuple[int, int, int]] = []
+    """The replies that the origin is delivering now, as (client, sequence number, log index)."""
+    before: int = 0
+    """Replies from entries up to this index may have been delivered without being listed."""
+    is_relayed: bool = False
+    """Whether the message is relayed by a node other than the origin."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Message).decode
+
+
+class LeadershipView(Protocol):
+    """The dispatcher's view of leadership and of the other members."""
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether all entries of earlier terms are applied."""
+        ...
+
+    def is_from_current_term(self, index: int) -> bool:
+        """Return whether the entry was created in the current term."""
+        ...
+
+    def origin_state(self, origin: bytes) -> OriginState:
+        """Return whether this incarnation of a node is reachable, silent or known to have ended."""
+        ...
+
+    def send(self, node: str, data: bytes) -> bool:
+        """Send a message. Return False if it definitely was not sent."""
+        ...
+
+    def send_all(self, data: bytes) -> None:
+        """Send a message to every reachable peer."""
+        ...
+
+
+class ReplyDispatcher:
+    """Routes replies from the state machine to blocked clients, and cleans up after dead origins.
+
+    It runs on every node, as a :class:`raftkv.machine.blocked_clients.BlockedClientListener`.
+    """
+
+    def __init__(
+        self, clients: BlockedClients, machine: StateMachine, leadership: LeadershipView, propose: Callable[[Group, Applied], None],
+        call_soon: Callable[[Callable[[], None]], object],
+    ) -> None:  # fmt: skip
+        """``propose`` proposes a group as the leader, without retry. ``call_soon`` runs a function after the current
+        apply.
+        """
+        self._clients = clients
+        self._machine = machine
+        self._leadership = leadership
+        self._propose = propose
+        self._call_soon = call_soon
+        self._scheduled = self._must_resubmit = False
+        self._from_log: list[BlockedReply] = []
+        """Replies for local clients that were taken from the log."""
+        self._delivered: dict[bytes, dict[int, _RequestId]] = {}
+        """The last reply that each origin has delivered to each client, as (sequence number, log index)."""
+        self._known_since: dict[bytes, int] = {}
+        """For each origin, the index after which all its deliveries are known here. The latest to connect is last."""
+        self._last_delivered = 0
+        self._term = 0
+        """The leadership term that the fields below belong to."""
+        self._term_start: int | None = None
+        """The index before this term's first reply. Later replies were sent by this node or not at all."""
+        self._to_send: list[BlockedCommand] = []
+        """Replies waiting to be sent."""
+        self._unsent: dict[bytes, set[_RequestId]] = {}
+        """Replies that have not been sent successfully, by origin."""
+        self._cleaning_up: set[bytes] = set()
+        """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
+
+    # ------------------------------------------------------------ during apply
+    def on_reply(self, blocked: BlockedCommand) -> None:
+        if blocked.retried:
+            if blocked.origin == self._clients.origin:
+                self._from_log.append(_reply_of(blocked))
+                self._schedule()
+        elif self._check_leader() and self._leadership.is_from_current_term(self._machine.index):
+            if self._term_start is None:
+                self._term_start = self._machine.index - 1
+            self._to_send.append(blocked)
+            self._unsent.setdefault(blocked.origin, set()).add((blocked.client, blocked.sequence))
+            self._schedule()
+
+    def on_origin_dropped(self, origin: bytes) -> None:
+        self._cleaning_up.discard(origin)
+        if origin == self._clients.origin:
+            self.replaced()
+
+    def replaced(self) -> None:
+        applied = self._machine.index  # after a failed apply, the answers of the unfinished entry must not be sent
+        self._to_send = [command for command in self._to_send if command.reply_index <= applied]
+        self._from_log = [reply for reply in self._from_log if reply.index <= applied]
+        self._must_resubmit = True
+        self._schedule()
+
+    def _check_leader(self) -> bool:
+        """Return whether this node is the leader, and reset the state left from an earlier term as leader."""
+        leads = self._leadership.is_leader
+        if leads and self._term != self._leadership.term:
+            self._term = self._leadership.term
+            self._term_start, self._to_send, self._unsent, self._cleaning_up = None, [], {}, set()
+        return leads
+
+    def _schedule(self) -> None:
+        if not self._scheduled:
+            self._scheduled = True
+            self._call_soon(self._flush)
+
+    # ------------------------------------------------------------ after apply
+    def _flush(self) -> None:
+        self._scheduled = False
+        from_log, self._from_log = self._from_log, []
+        self._deliver(from_log)
+        if self._to_send and self._check_leader():
+            fresh, self._to_send = self._to_send, []
+            self._send_replies(fresh)
+        if self._must_resubmit:
+            self._must_resubmit = False
+            self._clients.resubmit_all()
+
+    def _send_replies(self, waits: Iterable[BlockedCommand]) -> None:
+        by_origin: dict[bytes, list[BlockedReply]] = {}
+        for wait in waits:
+            if self._holds_reply(wait.origin, wait.client, wait.sequence) and wait.origin not in self._cleaning_up:
+                by_origin.setdefault(wait.origin, []).append(_reply_of(wait))
+        for origin, replies in by_origin.items():
+            if origin == self._clients.origin:
+                self._unsent.pop(origin, None)
+                self._deliver(replies)
+            elif self._leadership.origin_state(origin) == "reachable" and self._send(origin, replies):
+                self._unsent[origin] -= {(reply.client, reply.sequence) for reply in replies}
+            else:
+                self.step()
+
+    def _send(self, origin: bytes, replies: Sequence[BlockedReply]) -> bool:
+        for reply in replies:
+            if reply.reply is not None and len(reply.reply[0]) > MAX_REPLY_BYTES:
+                reply.reply = None
+        return self._leadership.send(node_of(origin), _encode_message(Message(origin, list(replies))))
+
+    def _deliver(self, replies: Sequence[BlockedReply]) -> None:
+        """Announce the deliveries to all peers, then deliver the replies to the local clients."""
+        delivered = [
+            (reply.client, reply.sequence, reply.index)
+            for reply in replies
+            if reply.reply is not None and self._clients.awaits(reply.client, reply.sequence)
+        ]
+        if delivered:
+            self._last_delivered = max(self._last_delivered, *(index for _, _, index in delivered))
+            self._leadership.send_all(_encode_message(Message(self._clients.origin, delivered=delivered)))
+        for reply in replies:
+            self._clients.deliver(reply.client, reply.sequence, reply.reply)
+
+    def on_message(self, data: bytes) -> None:
+        """Handle a message from the leader or from an origin. Raises ProtocolError if it is malformed."""
+        try:
+            message = _decode(data[len(BLOCKING_MARK) :])
+        except msgspec.DecodeError as error:
+            msg = f"a message of {len(data)} bytes about blocked clients cannot be read ({error})"
+            raise ProtocolError(msg) from error
+        if message.delivered:
+            known = self._delivered.setdefault(message.origin, {})
+            for client, sequence, index in message.delivered:  # a relayed announcement may be out of date
+                known[client] = max((sequence, index), known.get(client, (0, 0)))
+        if message.is_relayed:
+            self._known_since.setdefault(message.origin, message.before)
+        elif message.before:
+            self._known_since[message.origin] = max(self._known_since.get(message.origin, 0), message.before)
+        if message.origin == self._clients.origin:  # otherwise it is for an earlier incarnation
+            self._deliver(message.replies)
+
+    def resend_deliveries(self, node: str) -> None:
+        """Resend the known deliveries to a reconnected node, which may have lost messages or restarted."""
+        if self._last_delivered:
+            self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
+        for origin in [item for item in self._machine.blocked.by_origin if item in self._known_since]:
+            delivered = [
+                (client, sequence, index) for client, (sequence, index) in self._delivered.get(origin, {}).items()
+            ]
+            message = Message(origin, [], delivered, self._known_since[origin], is_relayed=True)
+            self._leadership.send(node, _encode_message(message))
+
+    def track_origin(self, origin: bytes) -> None:
+        """Start tracking the announcements of an origin that has just connected."""
+        self._known_since[origin] = self._known_since.pop(origin, 0)
+        if len(self._known_since) > MAX_ORIGINS:
+            del self._known_since[next(iter(self._known_since))]
+
+    # ------------------------------------------------------------ unreachable origins
+    def step(self) -> None:
+        """Cancel the blocked requests of unreachable origins. Called periodically, and when a reply cannot be sent."""
+        for origin in list(self._delivered):
+            self._prune_delivered(origin)
+        origins = self._machine.blocked.by_origin
+        if not origins or not self._check_leader():
+            return
+        for origin in [origin for origin in origins if origin not in self._cleaning_up]:
+            state = self._leadership.origin_state(origin)
+            if state == "ended" and self._leadership.has_caught_up:  # otherwise delivered replies would look new
+                since = self._known_since.get(
+                    origin, self._machine.index if self._term_start is None else self._term_start
+                )
+                delivered = [(client, sequence) for client, (sequence, _) in self._delivered.get(origin, {}).items()]
+                self._clean_up(origin, origin_exited_group(origin, since, delivered))
+            elif state == "silent":
+                unsent = [
+                    sequence
+                    for sequence in sorted(self._unsent.get(origin, ()))
+                    if self._holds_reply(origin, *sequence)
+                ]
+                if unsent:  # otherwise its clients keep their queue positions, as it may return in time
+                    self._clean_up(origin, origin_unreachable_group(origin, unsent))
+
+    def _clean_up(self, origin: bytes, group: Group) -> None:
+        self._cleaning_up.add(origin)
+        self._propose(group, partial(self._cleanup_done, origin))
+
+    def _cleanup_done(self, origin: bytes, _result: object, error: RaftKVError | None) -> None:
+        """Allow a retry only after a definite failure. Success is reported by the state machine."""
+        if error is not None and error.definite:
+            self._cleaning_up.discard(origin)
+
+    def _prune_delivered(self, origin: bytes) -> None:
+        """Drop the delivery records of replies that the state machine no longer holds."""
+        known = self._delivered[origin]
+        for client, (sequence, index) in list(known.items()):
+            if index <= self._machine.index and not self._holds_reply(origin, client, sequence):
+                del known[client]
+        if not known:
+            del self._delivered[origin]
+
+    def _holds_reply(self, origin: bytes, client: int, sequence: int) -> bool:
+        """Return whether the state machine still holds this reply."""
+        wait = self._machine.blocked.by_origin.get(origin, {}).get(client)
+        return wait is not None and wait.sequence == sequence and wait.reply is not None
+
+
+def node_of(origin: bytes) -> str:
+    """Return the node id in an origin name."""
+    return origin.decode().rpartition("/")[0]
+
+
+def _reply_of(wait: BlockedCommand) -> BlockedReply:
+    return BlockedReply(wait.client, wait.sequence, wait.reply_index, wait.reply)
+
+
+def _encode_message(message: Message) -> bytes:
+    return BLOCKING_MARK + _encode(message)

@@ -1,0 +1,52 @@
+"""Per-client state: the client registry, pending requests, read consistency levels and command statistics."""
+
+from raftkv.server.client_state.accounting import Accounting
+from raftkv.server.client_state.awaiting import completed
+from raftkv.server.client_state.client import (
+    CHANNEL,
+    PATTERN,
+    SHARD,
+    Client,
+    ReplicaOptions,
+    SubscriptionType,
+    TrackingOptions,
+)
+from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
+from raftkv.server.client_state.observers import ContainedObserver
+from raftkv.server.client_state.registry import ClientRegistry, describe_client
+from raftkv.server.client_state.requests import (
+    PendingGroup,
+    PendingRequest,
+    by_group,
+    complete_each,
+    complete_group,
+    encode_groups,
+)
+from raftkv.server.client_state.unpipelined import UnpipelinedBatch, UnpipelinedConnection
+
+__all__ = [
+    "CHANNEL",
+    "LINEARIZABLE",
+    "LOCAL",
+    "PATTERN",
+    "SHARD",
+    "Accounting",
+    "Client",
+    "ClientRegistry",
+    "Consistency",
+    "ContainedObserver",
+    "PendingGroup",
+    "PendingRequest",
+    "ReplicaOptions",
+    "SubscriptionType",
+    "TrackingOptions",
+    "UnpipelinedBatch",
+    "UnpipelinedConnection",
+    "by_group",
+    "complete_each",
+    "complete_group",
+    "completed",
+    "describe_client",
+    "encode_groups",
+    "parse_consistency",
+]

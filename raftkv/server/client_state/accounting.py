@@ -1,0 +1,184 @@
+"""Records finished commands: command statistics, slow log, MONITOR output, keyspace hits and misses, key samples."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from random import Random
+from typing import Final
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import TABLE, Argv, Command, lookup
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.replies import Reply
+from raftkv.server.analytics import Sampler
+from raftkv.server.client_state.client import Client
+from raftkv.server.client_state.monitors import Monitors
+from raftkv.server.client_state.requests import PendingRequest
+from raftkv.server.client_state.unpipelined import UnpipelinedBatch
+from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain
+from raftkv.store.keyspace import DATABASES
+from raftkv.util.clock import Clock
+
+MAX_SLOWLOG_RECORDS: Final = 8
+"""Maximum slow log records per log entry or read round. Its requests all share one latency, so more add nothing."""
+_DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
+
+
+class Accounting:
+    """Records the commands that a node has served.
+
+    It is called per request rather than per command, so a pipeline of a hundred commands costs as much as one.
+    """
+
+    def __init__(self, clock: Clock, metrics: Metrics, slowlog: Slowlog) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._slowlog = slowlog
+        self.monotonic = clock.monotonic
+        self.monitors = Monitors(clock)
+        self.sampler = Sampler(clock.monotonic(), Random())  # noqa: S311 -- picks samples, protects no secret
+        self.hits = 0
+        self.misses = 0
+        self._stats: dict[bytes, CommandStat] = {}
+
+    def _stat(self, name: bytes, argv: Argv) -> CommandStat:
+        found = self._stats.get(name)
+        if found is None:
+            try:
+                command = lookup(argv)
+            except CommandError:
+                command = TABLE[name.upper()]
+            found = self._metrics.stat(command)
+            if not command.parent:
+                self._stats[name] = found
+        return found
+
+    @contain("listener")
+    def record_requests(self, requests: Sequence[PendingRequest], started: float) -> None:
+        """Record finished requests that started together. Forwarded requests are counted on their origin node."""
+        seconds = self.monotonic() - started
+        counts: dict[bytes, int] = {}
+        samples: dict[bytes, PendingRequest] = {}
+        for request in requests:
+            if request.client is not None:
+                for name, count in (request.counts or Counter([argv[0] for argv in request.commands])).items():
+                    counts[name] = counts.get(name, 0) + count
+                    samples[name] = request
+        total = 0
+        for name, count in counts.items():
+            total += count
+            (self._stats.get(name) or self._stat(name, _first_command_named(name, samples[name]))).observe_many(
+                count, seconds
+            )
+        if self.sampler.skip >= total:
+            self.sampler.skip -= total
+        else:
+            self._sample(requests)
+        if self.monitors.clients:
+            for request in requests:
+                if request.client is not None:
+                    self.monitors.finished(request.client, request.commands, request.database)
+        micros = int(seconds * 1e6)
+        if micros >= self._slowlog.threshold_us >= 0:
+            for request in requests[:MAX_SLOWLOG_RECORDS]:
+                client = request.client
+                if client is not None:
+                    self._slowlog.record(
+                        unwrap_script(request.commands[0]), micros, client.address, client.name, self._wall_s
+                    )
+
+    def _sample(self, requests: Sequence[PendingRequest]) -> None:
+        """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
+        sampler = self.sampler
+        for request in requests:
+            if request.client is None:
+                continue
+            if sampler.skip >= request.count:
+                sampler.skip -= request.count
+                continue
+            if request.parsed is None:
+                sampler.charge_parsing(len(request.raw or b""))
+            sampler.offer(request.database, request.commands)
+
+    @contain("listener")
+    def record_transaction(self, database: int, commands: list[Argv]) -> None:
+        """Sample the keys of an executed transaction that began in ``database``."""
+        start = 0
+        for at, argv in enumerate(commands):
+            if argv[0].upper() == b"SELECT" and argv[1] in _DATABASES:
+                self.sampler.offer(database, commands[start:at])
+                database, start = int(argv[1]), at + 1
+        self.sampler.offer(database, commands[start:])
+
+    @contain("listener")
+    def record_unpipelined(self, batch: UnpipelinedBatch, started: float) -> None:
+        """Record a finished batch of unpipelined commands."""
+        self._metrics.bytes_out += batch.reply_bytes
+        seconds = self.monotonic() - started
+        for name, count in batch.counts.items():
+            stat = self._stats.get(name) or self._stat(name, [name])
+            stat.observe_many(count, seconds)
+        sampler, rows = self.sampler, batch.rows
+        if sampler.skip >= len(rows):
+            sampler.skip -= len(rows)
+        else:
+            self._sample_rows(batch.database, rows)
+        if self.monitors.clients:
+            for connection, row in batch:
+                self.monitors.broadcast(connection.client, parse_commands(row))
+        if seconds * 1e6 >= self._slowlog.threshold_us >= 0:
+            for connection, row in islice(batch, MAX_SLOWLOG_RECORDS):
+                client, argv = connection.client, parse_commands(row)[0]
+                self._slowlog.record(argv, int(seconds * 1e6), client.address, client.name, self._wall_s)
+
+    def _sample_rows(self, database: int, rows: list[bytes]) -> None:
+        for at in self.sampler.picks(len(rows)):
+            self.sampler.charge_parsing(len(rows[at]))
+            self.sampler.record(database, parse_commands(rows[at])[0])
+
+    def record_errors(self, failed: Iterable[tuple[Argv, Reply]]) -> None:
+        """Count the error replies among the given (command, reply) pairs."""
+        for argv, reply in failed:
+            if isinstance(reply, RaftKVError):
+                inner = unwrap_script(argv)
+                self._stat(inner[0], inner).errors += 1
+                self._metrics.error(reply.code)
+
+    @contain("listener")
+    def record_command(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:
+        """Record a finished command that was executed individually (on the slow path)."""
+        seconds = self.monotonic() - started
+        is_wrapper = (
+            command.name == "RUN" and argv[5].upper() in TABLE
+        )  # a session request counts as the command that it wraps
+        stat = self._stat(argv[5], argv[5:]) if is_wrapper else self._metrics.stat(command)
+        stat.observe_many(1, seconds)
+        if isinstance(value, RaftKVError):
+            stat.errors += 1
+        elif command.scope == "data":
+            self.sampler.offer(client.db, (argv,))
+        elif command.name == "RUN":  # RAFT.SESSION RUN id sequence acknowledged command ...
+            self.sampler.offer(client.db, (argv[5:],))
+        if self.monitors.clients:
+            self.monitors.broadcast(client, (argv,))
+        micros = int(seconds * 1e6)
+        if micros >= self._slowlog.threshold_us >= 0 and "skip_slowlog" not in command.flags:
+            self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
+
+    def count_rejected(self, argv: Argv) -> None:
+        """Count a command that was rejected before it ran."""
+        found = TABLE.get(argv[0].upper())
+        if found is not None:
+            self._metrics.stat(found).rejected += 1
+
+    @property
+    def _wall_s(self) -> int:
+        return self._clock.wall_ms() // 1000
+
+
+def _first_command_named(name: bytes, request: PendingRequest) -> Argv:
+    """Return the request's first command with the given name."""
+    return next((argv for argv in request.commands if argv[0] == name), [name])

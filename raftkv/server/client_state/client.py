@@ -1,0 +1,194 @@
+"""The state of a client connection, as seen by commands and CLIENT LIST."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Final
+
+from raftkv.access.permissions import Rights
+from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
+from raftkv.commands.registry import Argv
+from raftkv.fast import ClientSocket
+from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
+
+
+class SubscriptionType(IntEnum):
+    """The type of a pub/sub subscription."""
+
+    CHANNEL = 0
+    PATTERN = 1
+    SHARD = 2
+    """A shard channel. Shard channels have their own namespace, separate from ordinary channels."""
+
+
+CHANNEL: Final = SubscriptionType.CHANNEL
+PATTERN: Final = SubscriptionType.PATTERN
+SHARD: Final = SubscriptionType.SHARD
+_NO_SUBSCRIPTIONS: Final[dict[bytes, None]] = {}
+WINDOW_BYTES: Final = 4 * 1024 * 1024
+"""Output buffer size above which :meth:`Client.wait_drained` pauses a producer of bulk output."""
+
+
+@dataclass(slots=True)
+class ReplicaOptions:
+    """The options that a Redis replica (or a tool acting as one) has announced with REPLCONF."""
+
+    port: int = 0
+    """The replica's listening port."""
+    eof: bool = False
+    """Whether the replica accepts an RDB transfer delimited by an EOF marker instead of a length."""
+    rdb_only: bool = False
+    """Whether the replica wants only the RDB, without the replication stream."""
+    empty: bool = False
+    """Whether the replica asked for functions only. raftkv has none, so the RDB is empty."""
+    offset: int = 0
+    """The replication offset that the replica has acknowledged."""
+
+
+@dataclass(slots=True)
+class TrackingOptions:
+    """A client's CLIENT TRACKING options (see :mod:`raftkv.server.tracking`)."""
+
+    redirect: int = 0
+    """The id of the client that receives the invalidation messages; 0 means this client."""
+    broadcast: bool = False
+    """BCAST mode: invalidate every key that matches a prefix, whether or not the client has read it."""
+    prefixes: list[bytes] = field(default_factory=list)
+    opt_in: bool = False
+    opt_out: bool = False
+    no_loop: bool = False
+    caching: bool | None = None
+    """The CLIENT CACHING choice for the next command."""
+
+    def should_track_next(self) -> bool:
+        """Return whether to track the next command's keys. Consumes the CLIENT CACHING choice: call once per
+        command.
+        """
+        choice, self.caching = self.caching, None
+        return not self.broadcast and (choice is True if self.opt_in else choice is not False)
+
+
+@dataclass(slots=True)
+class Client:
+    """State of one client connection (CLIENT LIST shows it)."""
+
+    id: int
+    address: str
+    """host:port of the peer."""
+    local_address: str
+    created: float
+    """Clock.monotonic() at accept."""
+    close: Callable[[], None]
+    """Flush what is buffered, then close the connection."""
+    write: Callable[[bytes], None]
+    """Send bytes out of band."""
+    buffers: Callable[[], tuple[int, int]] = lambda: (0, 0)
+    """(bytes in the query buffer, bytes in the output buffer)."""
+    push: Callable[[bytes], None] = lambda _: None
+    """Send a pub/sub message. A client that leaves too many unread is disconnected."""
+    has_pending_replies: Callable[[], bool] = lambda: False
+    """Return whether the client has a command that has not been replied to yet."""
+    seat: ClientSocket = field(default_factory=ClientSocket)
+    """The state shared with the fast path: command count, last activity, and what is needed to read the socket."""
+    name: str = ""
+    refresh_dispatch: Callable[[], None] = lambda: None
+    """Re-evaluate how the connection dispatches commands, after its permissions have changed."""
+    user: str = DEFAULT_NAME
+    authenticated: bool = False
+    certificate_user: str = ""
+    """The user named by the client's TLS certificate."""
+    account: User = DEFAULT
+    rights: Rights | None = None
+    """The client's ACL permissions; None means unrestricted."""
+    provisional: bool = False
+    """Whether the client was authenticated while this node's copy of the ACL may have been stale."""
+    acl_change_pending: bool = False
+    """Whether the client is waiting for the reply to an ACL change of its own."""
+    blocked_command: Argv | None = None
+    """The blocking command that the client is blocked in."""
+    watch_command: Argv | None = None
+    """The client's most recent RAFT.WATCH command."""
+    proto: int = 2
+    db: int = 0
+    eventual: bool = False
+    """Whether the selected database is an eventual (CRDT) database."""
+    lib_name: str = ""
+    lib_ver: str = ""
+    no_evict: bool = False
+    consistency: Consistency = LINEARIZABLE
+    """The read consistency level, set with READ."""
+    readonly: bool = False
+    """READONLY was sent by a cluster client."""
+    asking: bool = False
+    redirect: bool = False
+    """A cluster client: answer MOVED to the leader instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
+    reply_on: bool = True
+    reply_skip: int = 0
+    """CLIENT REPLY SKIP: the number of replies still to suppress, including the current one."""
+    closing: bool = False
+    subscriptions: tuple[dict[bytes, None], ...] | None = None
+    """The client's subscriptions, indexed by :class:`SubscriptionType`, oldest first; None until it subscribes."""
+    published_index: int = 0
+    """The log index of the client's last transaction that published a message."""
+    tracking: TrackingOptions | None = None
+    """The client-side caching options; None when CLIENT TRACKING is off."""
+    is_monitor: bool = False
+    """Whether the client is in MONITOR mode."""
+    script_debug: bool = False
+    """Whether the client has sent SCRIPT DEBUG, and so expects the writes of its scripts to be rolled back."""
+    is_watcher: bool = False
+    """Whether the client receives change events (RAFT.WATCH)."""
+    blocked: bool = False
+    """Whether the client is blocked, in WAIT, WAITAOF or a blocking command."""
+    replica: ReplicaOptions | None = None
+    """Set after REPLCONF or PSYNC: the client is a Redis replica that treats this node as its master."""
+    is_cluster_manager: bool = False
+    """Whether the client has sent CLUSTER NODES, as redis-cli's cluster manager does before it requests an RDB."""
+    transaction: list[Argv] | None = None
+    """Queued commands after MULTI; None outside."""
+    transaction_failed: bool = False
+    """A command was refused while queueing: EXEC answers EXECABORT."""
+    watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
+    """(database, key) to the log index at which the watch was registered."""
+
+    def subscribed(self, kind: SubscriptionType) -> dict[bytes, None]:
+        """Return the subscribed names of the given type. The caller must not modify the result."""
+        return _NO_SUBSCRIPTIONS if self.subscriptions is None else self.subscriptions[kind]
+
+    @property
+    def in_subscribed_mode(self) -> bool:
+        """Whether the client is in RESP2 subscribed mode, where few commands are allowed because messages look like
+        replies.
+        """
+        return self.proto == 2 and self.subscriptions is not None and any(self.subscriptions)
+
+    @property
+    def awaits_output(self) -> bool:
+        """Whether the client is waiting for output from the server, and so does not count as idle."""
+        return self.has_pending_replies() or self.is_monitor or self.is_watcher or any(self.subscriptions or ())
+
+    async def wait_drained(self, monotonic: Callable[[], float], stuck_s: float) -> bool:
+        """Wait until the output buffer has drained below WINDOW_BYTES.
+
+        Return False if the client has disconnected, or was closed after reading nothing for ``stuck_s`` seconds.
+        """
+        waiting, since = self.buffers()[1], monotonic()
+        while waiting > WINDOW_BYTES and not self.closing:
+            await asyncio.sleep(0.002)
+            left = self.buffers()[1]
+            if left < waiting:
+                waiting, since = left, monotonic()
+            elif monotonic() - since > stuck_s:
+                self.close()
+        return not self.closing
+
+    def copy_handshake(self, source: Client) -> None:
+        """Copy the handshake state (name, user, protocol, database, library) from ``source``."""
+        self.name, self.user, self.authenticated = source.name, source.user, source.authenticated
+        self.account, self.rights, self.provisional = source.account, source.rights, source.provisional
+        self.seat.permit = source.seat.permit
+        self.proto, self.db = source.proto, source.db
+        self.lib_name, self.lib_ver = source.lib_name, source.lib_ver

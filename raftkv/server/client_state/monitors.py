@@ -1,0 +1,71 @@
+"""MONITOR: streams the commands of this node's clients to monitoring clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from raftkv.access.scripts import SCRIPTS, unwrap_script
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError
+from raftkv.protocol.quoting import quote
+from raftkv.server.client_state.client import Client
+from raftkv.server.telemetry import contain, redacted
+from raftkv.util.clock import Clock
+
+
+class Monitors:
+    """The clients in MONITOR mode. When there are none, a command costs only a check of :attr:`clients`."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self.clients: dict[int, Client] = {}
+
+    def add(self, client: Client) -> None:
+        client.is_monitor = True
+        self.clients[client.id] = client
+
+    def remove(self, client: Client) -> None:
+        client.is_monitor = False
+        self.clients.pop(client.id, None)
+
+    def broadcast(self, client: Client, commands: Iterable[Argv], database: int | None = None) -> None:
+        """Show a client's commands to all monitors. ``database`` defaults to the client's current database."""
+        for argv in commands:
+            self._show(client.db if database is None else database, client.address, unwrap_script(argv))
+
+    def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
+        """Show commands before they run if they include a script, so that the script precedes the commands it calls."""
+        if _has_script(commands):
+            self.broadcast(client, commands, database)
+
+    def finished(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
+        """Show the commands that :meth:`submitted` left out."""
+        if not _has_script(commands):
+            self.broadcast(client, commands, database)
+
+    @contain("listener")
+    def script_called(self, database: int, argv: Argv) -> None:
+        """Show a command called by a script. Every replica runs the script, so its client may be on another node."""
+        self._show(database, "lua", argv)
+
+    def _show(self, database: int, source: str, argv: Argv) -> None:
+        if not _is_hidden(argv):
+            seconds, microseconds = divmod(self._clock.wall_ms() * 1000, 1_000_000)
+            words = " ".join(map(quote, redacted(argv))).encode()
+            line = b"+%d.%06d [%d %b] %b\r\n" % (seconds, microseconds, database, source.encode(), words)
+            for client in list(self.clients.values()):
+                client.push(line)
+
+
+def _has_script(commands: Sequence[Argv]) -> bool:
+    return any(unwrap_script(argv)[0].upper() in SCRIPTS for argv in commands)
+
+
+def _is_hidden(argv: Argv) -> bool:
+    if argv[0].upper() in SCRIPTS:  # their skip_monitor flag only says that Redis shows them itself
+        return False
+    try:
+        command = lookup(argv)
+    except CommandError:
+        return False
+    return not {"admin", "skip_monitor"}.isdisjoint(command.flags)

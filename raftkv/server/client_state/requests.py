@@ -1,0 +1,173 @@
+"""Pending requests: commands in flight on a node, together with the destination of their replies.
+
+The write and read paths handle only requests. They do not know whether a reply goes to a connection, to a node that
+forwarded the command, or to the server itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import AbortedError, RaftKVError
+from raftkv.machine.batch import Group, encode_group, plain
+from raftkv.machine.results import EncodedReplies, PerRequestResults
+from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state.client import Client
+from raftkv.server.telemetry import containment
+
+
+class PendingRequest:
+    """Consecutive commands from one sender that are waiting for their replies.
+
+    ``raw`` is their canonical RESP encoding, if available. Exactly one of :meth:`complete`, :meth:`complete_encoded`,
+    :meth:`complete_raw` and :meth:`fail` is called, once.
+    """
+
+    __slots__ = ("count", "database", "parsed", "raw")
+
+    group: Group | None = None
+    """Set for anything other than independent commands: a transaction, a session request or a WATCH."""
+    client: Client | None = None
+    """The local client that sent the request, for command statistics."""
+    counts: dict[bytes, int] | None = None
+    """The number of commands by name, if known."""
+    encoded = False
+    """Whether the replies are wanted in RESP (:meth:`complete_encoded`) rather than as values (:meth:`complete`)."""
+
+    def __init__(self, commands: list[Argv], raw: bytes | None, database: int) -> None:
+        self.parsed: list[Argv] | None = commands
+        """The parsed commands; None until ``raw`` has to be parsed."""
+        self.count = len(commands)
+        self.raw = raw
+        self.database = database
+
+    @property
+    def commands(self) -> list[Argv]:
+        """The commands as argument lists, parsed on first use."""
+        if self.parsed is None:
+            self.parsed = parse_commands(self.raw or b"")
+        return self.parsed
+
+    def successors(self) -> Iterable[PendingRequest]:
+        """Return the same sender's later requests. The default suits a sender with one request in flight at a time."""
+        return ()
+
+    @property
+    def is_first(self) -> bool:
+        """Whether all earlier requests of the same sender have completed."""
+        return True
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        """Deliver the replies as values: one per command, or a single one for a group."""
+        raise NotImplementedError
+
+    def complete_encoded(self, result: EncodedReplies) -> None:
+        """Deliver the replies in RESP. Called only if ``encoded`` is set."""
+        raise NotImplementedError
+
+    def complete_raw(self, replies: bytes) -> None:
+        """Deliver replies that the leader has encoded in this sender's protocol version."""
+        raise NotImplementedError
+
+    def fail(self, error: RaftKVError) -> None:
+        """Fail every command with the same error. ``error.definite`` says whether they certainly had no effect."""
+        raise NotImplementedError
+
+    @property
+    def proto(self) -> int:
+        """RESP version of the sender."""
+        return 2
+
+    @property
+    def max_reply_bytes(self) -> int:
+        """The maximum size of the encoded replies, in bytes."""
+        return 0
+
+
+class PendingGroup(PendingRequest):
+    """A request for one group, whose result is passed to a callback."""
+
+    __slots__ = ("_done", "_proto", "group")
+
+    def __init__(
+        self, group: Group, commands: list[Argv], proto: int, done: Callable[[Any, RaftKVError | None], None]
+    ) -> None:
+        super().__init__(commands, bytes(group.data), group.database)
+        self.group = group
+        self._proto = proto
+        self._done = done
+
+    @property
+    def proto(self) -> int:
+        return self._proto
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        self._done(replies[0], None)
+
+    def fail(self, error: RaftKVError) -> None:
+        self._done(None, error)
+
+
+def complete_each(requests: Iterable[PendingRequest], results: PerRequestResults) -> None:
+    """Complete each request with its own result."""
+    for request, result in zip(requests, results, strict=True):
+        if type(result) is bytes:
+            request.complete_raw(result)
+        elif request.encoded:
+            request.complete_encoded(result)
+        else:
+            request.complete(result)
+
+
+def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
+    """Split requests into the groups of a log entry. Adjacent plain requests on the same database share one group."""
+    owners: list[list[PendingRequest]] = []
+    run: list[PendingRequest] = []
+    for request in requests:
+        if request.group is not None:
+            owners.append([request])
+            run = []
+        elif run and run[0].database == request.database:
+            run.append(request)
+        else:
+            run = [request]
+            owners.append(run)
+    return owners
+
+
+def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
+    """Encode the result of :func:`by_group`, as buffers to be joined."""
+    parts: list[bytes] = []
+    for requests in owners:
+        first = requests[0]
+        if first.group is not None:
+            parts.append(encode_group(first.group))
+        else:
+            parts += plain(
+                first.database,
+                sum([request.count for request in requests]),
+                [request.raw or b"" for request in requests],
+            )
+    return parts
+
+
+def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
+    """Complete the requests of one group with the result of applying it."""
+    try:
+        if type(result) is AbortedError:
+            for request in requests:
+                request.fail(result)
+        elif requests[0].group is not None:
+            requests[0].complete((result,))
+        elif type(result) is PerRequestResults:
+            complete_each(requests, result)
+        else:
+            at = 0
+            for request in requests:
+                request.complete(result[at : at + request.count])
+                at += request.count
+    except Exception as failure:  # noqa: BLE001 -- the other groups of the entry get their replies
+        containment.handle("reply", failure)

@@ -1,0 +1,48 @@
+"""RAFT.WATCH: stream key changes together with their log indexes (:mod:`raftkv.server.watch`)."""
+
+from __future__ import annotations
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, command, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.changes import Interest
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state import completed
+from raftkv.server.context import ServerContext
+
+_SINCE = "raftkv 0.1.0"
+_SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index]"
+
+
+def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
+    options = [(word.upper(), value) for word, value in zip(argv[1::2], argv[2::2], strict=False)]
+    interests = [Interest(database, name, word == b"PREFIX") for word, name in options if word in {b"KEY", b"PREFIX"}]
+    starts = [value for word, value in options if word == b"FROM"][:1]
+    if not interests or 1 + 2 * (len(interests) + len(starts)) != len(argv):
+        raise CommandError(f"syntax error: RAFT.WATCH {_SYNTAX}")
+    return interests, parse_int(starts[0], "FROM takes an index of the log, 1 or more", low=1) if starts else None
+
+
+@command("RAFT.WATCH", arity=-3, flags="noscript no_multi", group="raft", since=_SINCE, scope="server", syntax=_SYNTAX,
+         summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
+         "starts. Requires RESP3.",
+         complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot")  # fmt: skip
+async def watch(context: ServerContext, argv: Argv) -> Reply:
+    client = context.client
+    interests, first = _parse(argv, client.db)
+    if client.proto != 3:
+        raise CommandError("changes are pushed, which RESP2 cannot do: send HELLO 3 first")
+    if client.eventual:
+        raise CommandError(f"database {client.db} is eventual: its changes have no order. Watch a linearizable one")
+    if client.is_watcher:
+        raise CommandError("this connection watches already: name all keys and prefixes at once, after RAFT.UNWATCH")
+    await completed(context.node.replicator.read_barrier)
+    client.watch_command = argv
+    context.node.access.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier
+    return await context.node.watch_service.watch(client, interests, first)
+
+
+@command("RAFT.UNWATCH", arity=1, flags="noscript no_multi fast", group="raft", since=_SINCE, scope="server",
+         summary="Cancel this connection's RAFT.WATCH. Returns 1 if there was one.")  # fmt: skip
+def unwatch(context: ServerContext, _argv: Argv) -> Reply:
+    return int(context.node.watch_service.forget(context.client))

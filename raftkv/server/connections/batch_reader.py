@@ -1,0 +1,101 @@
+"""Reads all client sockets in one event loop callback.
+
+For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
+callback reads every ready socket and batches the simple commands, which are then executed and replied to together. Any
+other input goes to ``connection.data_received``, as usual in asyncio.
+
+The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+from typing import Final
+
+from raftkv.fast import ClientSocket, read_sockets
+from raftkv.server.client_state import UnpipelinedBatch
+from raftkv.server.connections.host import ConnectionHost, ReadableConnection
+from raftkv.server.telemetry import containment
+from raftkv.tls.transport import TlsTransport
+
+SOCKETS_MAX: Final = 256
+"""Maximum sockets read per event loop iteration. The rest are read in the next one."""
+
+
+class BatchReader:
+    """Polls a node's client sockets with its own epoll instance and batches their commands."""
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self._node = node
+        self._loop = asyncio.get_running_loop()
+        self._seats: dict[int, ClientSocket] = {}
+        self._epoll = select.epoll()
+        self._loop.add_reader(self._epoll.fileno(), self._read)
+
+    def close(self) -> None:
+        """Stop reading. The connections must already be closed."""
+        self._loop.remove_reader(self._epoll.fileno())
+        self._epoll.close()
+
+    # ------------------------------------------------------------ registration
+    def add(self, connection: ReadableConnection) -> None:
+        transport, seat = connection.transport, connection.client.seat
+        if transport.is_closing():
+            return
+        transport.pause_reading()
+        seat.owner = connection
+        seat.tls = transport if isinstance(transport, TlsTransport) else None
+        seat.socket = transport.get_extra_info("socket").fileno()
+        self._seats[seat.socket] = seat
+        if connection.reading:
+            self.set_reading(seat.socket, True)
+
+    def remove(self, seat: ClientSocket) -> None:
+        socket, seat.socket = seat.socket, -1
+        if self._seats.pop(socket, None) is not None:
+            with contextlib.suppress(OSError):  # not watched now
+                self._epoll.unregister(socket)
+
+    def set_reading(self, socket: int, enabled: bool) -> None:
+        if enabled:
+            self._epoll.register(socket, select.EPOLLIN)
+        else:
+            self._epoll.unregister(socket)
+
+    # ------------------------------------------------------------ reading
+    def _read(self) -> None:
+        node = self._node
+        events = self._epoll.poll(0, SOCKETS_MAX)
+        try:
+            batches, others = read_sockets(
+                events, self._seats, node.settings.proto_max_bulk_len, node.now, not node.routing.slow_path_only
+            )
+        except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
+            _close([self._seats[socket] for socket, _ in events if socket in self._seats], error)
+            return
+        for batch in batches:
+            _, seats, rows, *_ = batch
+            node.metrics.bytes_in += sum(map(len, rows))
+            try:
+                seats[0].owner.reader.add_unpipelined(UnpipelinedBatch(batch))
+            except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
+                _close(seats, error)
+        for socket, data in others:
+            seat = self._seats.get(socket)
+            if seat is None:
+                continue  # closed by another client's command just now
+            if data is None:  # EOF or error: let the transport handle it
+                self.remove(seat)
+                seat.owner.transport.resume_reading()
+            elif data:
+                seat.owner.data_received(data)
+
+
+def _close(seats: list[ClientSocket], error: Exception) -> None:
+    """Close the connections of a step that failed for all of them together."""
+    containment.handle("connection", error)
+    for seat in seats:
+        if seat.owner is not None:
+            seat.owner.client.close()

@@ -1,0 +1,343 @@
+"""Keeps a connection's commands and replies in order.
+
+Commands run in the order in which they were sent, and replies are sent in the same order. Several requests can be in
+flight as long as they are all reads or all writes. Commands that must wait for them go into the backlog. A command that
+replies later (WAIT, EXEC, ...) blocks the connection until it does.
+
+Replies are delivered by code that serves many connections, often inside the Raft tick. A method called by such code
+therefore never raises: it closes this connection instead (:meth:`ReplyWriter.abandon`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import dropwhile, islice
+from typing import Any, Final
+
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.fast.plain import Lane
+from raftkv.machine.results import EncodedReplies, encode_replies
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Reply
+from raftkv.protocol.sizes import exceeds, payload_bytes
+from raftkv.server.client_state import LINEARIZABLE, PendingRequest
+from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
+from raftkv.server.connections.reply_writer import ReplyWriter
+from raftkv.server.context import ServerContext
+from raftkv.server.telemetry import containment
+
+MAX_PENDING: Final = 64
+"""Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
+PENDING: Final = object()
+"""Returned in place of a reply when a callback will reply later."""
+
+
+class ReplySequencer(ReplyWriter):
+    """Decides when a connection's commands may start, and sends replies in order. The subclass executes commands."""
+
+    __slots__ = (
+        "_backlog",
+        "_blocked",
+        "_half_closed",
+        "_kind",
+        "_lane",
+        "_requests",
+        "context",
+        "fast_path",
+        "reader",
+        "reading",
+        "writer",
+    )  # fmt: skip
+
+    context: ServerContext
+
+    def __init__(self, node: ConnectionHost) -> None:
+        super().__init__(node)
+        self._requests: deque[PendingPipeline] = deque()
+        self._kind = 0
+        """Whether the requests in flight are READ or WRITE."""
+        self._backlog: deque[tuple[list[Argv], bytes | None]] = deque()
+        self._blocked = False
+        self._half_closed = False
+        """Whether the client has half-closed the connection."""
+        self.reading = True
+        self._lane: Lane | None = None
+        """The cached batching key for unpipelined commands, used while nothing is in flight."""
+        self.fast_path = True
+        """Whether this client's pipelines may take the fast path."""
+        self.reader: ReadPath = node.readers.linearizable
+        """The read path for the selected database and consistency level."""
+        self.writer: WritePath = node.forwarder
+        """The write path for the selected database."""
+
+    def _run(self, commands: list[Argv], raw: bytes | None) -> None:
+        """Execute ``commands`` (at least one), which are next in order."""
+        raise NotImplementedError
+
+    def _enable_batching(self) -> None:
+        """Enable batching of unpipelined commands if nothing is in flight."""
+        raise NotImplementedError
+
+    def _protocol_error(self) -> None:
+        """Report a protocol error. Called once all commands before the invalid input have been replied to."""
+        raise NotImplementedError
+
+    def _select_paths(self) -> None:
+        """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
+        client = self.client
+        eventual = self.node.eventual
+        client.eventual = eventual is not None and client.db in eventual
+        if eventual is not None and client.eventual:
+            self.reader = self.writer = eventual
+        else:
+            self._select_raft_paths()
+        self.fast_path = (
+            client.authenticated and client.transaction is None and client.reply_on and not client.reply_skip
+            and not client.in_subscribed_mode and not client.script_debug and (client.tracking is None or client.tracking.broadcast)
+            and (self.node.access.up_to_date or client.eventual)
+        )  # fmt: skip
+        self._lane = client.seat.lane = None
+
+    def refresh_dispatch(self) -> None:
+        """Call :meth:`_select_paths` without raising, for callers that must continue, such as an ACL change
+        in apply.
+        """
+        try:
+            self._select_paths()
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self.abandon("connection", error)
+
+    def _select_raft_paths(self) -> None:
+        client = self.client
+        # What is read between WATCH and EXEC must not be older than the watch.
+        consistency = LINEARIZABLE if client.watches else client.consistency
+        if consistency is not self.reader.consistency:
+            self.reader = self.node.readers.of(consistency)
+        self.writer = self.node.forwarder
+
+    # ------------------------------------------------------------ pending requests
+    def _muted(self) -> bool:
+        """Return whether CLIENT REPLY suppresses the next reply, consuming a pending SKIP."""
+        client = self.client
+        mute = not client.reply_on or client.reply_skip > 0
+        if client.reply_skip:
+            client.reply_skip -= 1
+            self._select_paths()
+        return mute
+
+    def completed(self, request: PendingPipeline) -> None:
+        """Handle a completed request: send every reply that is now next in order."""
+        requests = self._requests
+        if requests[0] is not request:
+            return
+        while requests:
+            reply = requests[0].reply
+            if reply is None:
+                return
+            if not requests.popleft().mute and not self._closed:
+                self.node.metrics.bytes_out += len(reply)
+                self._send(reply)
+        if self._blocked or self._half_closed:
+            self._blocked = False
+            self._drain_backlog()
+        if not self.reading and not self._closed and len(requests) + len(self._backlog) < MAX_PENDING // 2:
+            self.set_reading(True)
+        if not requests:
+            self._enable_batching()
+
+    def _limit_reading(self) -> None:
+        if self.reading and len(self._requests) + len(self._backlog) >= MAX_PENDING:
+            self.set_reading(False)
+
+    def set_reading(self, enabled: bool) -> None:
+        """Resume or pause reading from the socket."""
+        self.reading = enabled
+        if self.client.seat.socket >= 0:
+            self.node.batch_reader.set_reading(self.client.seat.socket, enabled)
+        elif enabled:
+            self.transport.resume_reading()
+        else:
+            self.transport.pause_reading()
+
+    def finish_reply(self, rest: bytes) -> None:
+        """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
+        self.client.seat.input_pending = self._blocked = False
+        try:
+            if rest and not self._closed:
+                self._send(rest)
+            self._drain_backlog()
+            self._enable_batching()
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self.abandon("reply", error)
+
+    # ------------------------------------------------------------ blocking
+    @property
+    def is_half_closed(self) -> bool:
+        """Whether the client has half-closed the connection. Outstanding replies are still sent."""
+        return self._half_closed
+
+    def has_pending_replies(self) -> bool:
+        """Return whether the client has a command that has not been replied to yet."""
+        return bool(self._blocked or self._requests or self._backlog or self.client.seat.in_flight)
+
+    def pause(self) -> None:
+        """Stop running commands until :meth:`resume` is called."""
+        self._blocked = True
+
+    def _block(self, commands: list[Argv], raw: bytes | None) -> None:
+        """Defer ``commands`` until the requests in flight have completed."""
+        self._backlog.appendleft((commands, raw))
+        self._blocked = True
+
+    def resume(self) -> None:
+        """Unblock the connection and process its backlog."""
+        self._blocked = False
+        try:
+            self._drain_backlog()
+            if not (self.reading or self._closed or self._blocked or self._requests):
+                self.set_reading(True)
+        except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
+            self.abandon("connection", error)
+
+    def _drain_backlog(self) -> None:
+        backlog = self._backlog
+        while backlog and not self._blocked:
+            commands, raw = backlog.popleft()
+            if commands:
+                self._run(commands, raw)
+            elif self._requests:
+                self._block(commands, raw)
+            else:
+                self._protocol_error()
+        if self._half_closed and not (backlog or self._requests or self._blocked):
+            self.close()
+
+    def defer_reply(
+        self, command: Command, argv: Argv, convert: Callable[[Any], Reply]
+    ) -> Callable[[Any, RaftKVError | None], None]:
+        """Block the connection. Return a callback that replies to ``argv`` with the converted result and
+        unblocks it.
+        """
+        started = self.node.clock.monotonic()
+        self._blocked = True
+
+        def done(result: Any, error: RaftKVError | None) -> None:
+            if error is None and isinstance(result, RaftKVError):
+                error = result
+            if not self.client.closing or self.node.clients.get(self.client.id) is not None:
+                try:
+                    self.finish(command, argv, started, error if error is not None else convert(result))
+                except Exception as failure:  # noqa: BLE001 -- the caller answers other clients next
+                    self.abandon("reply", failure)
+                self.resume()
+
+        return done
+
+    # ------------------------------------------------------------ one command
+    def finish(self, command: Command, argv: Argv, started: float, value: Reply) -> None:
+        """Record a slow-path command and send its reply."""
+        self.node.account.record_command(command, argv, started, value, self.client)
+        self.reply(value)
+        self.refresh_dispatch()
+        if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
+            self.close()
+
+    def command_failed(self, error: Exception) -> UnknownOutcomeError:
+        """Return the reply to a server command that raised unexpectedly. The connection closes once it is sent."""
+        containment.handle("command", error)
+        self.client.closing = True
+        return UnknownOutcomeError(
+            "internal error: the command may have taken effect. This is a bug in raftkv; see the server log"
+        )
+
+    def reply(self, value: Reply) -> None:
+        """Send the reply to a slow-path command, unless CLIENT REPLY suppresses it."""
+        if isinstance(value, RaftKVError):
+            self.node.metrics.error(value.code)
+        if self._muted():
+            return
+        if exceeds((value,), self.max_reply_bytes):
+            self._disconnect_over_limit(payload_bytes(value))
+        else:
+            self.write(encode(value, self.client.proto))
+
+
+class PendingPipeline(PendingRequest):
+    """A pending request for the commands of one pipeline."""
+
+    __slots__ = ("_connection", "client", "counts", "mute", "reply")
+
+    encoded = True
+
+    def __init__(
+        self, connection: ReplySequencer, commands: list[Argv] | None, count: int, raw: bytes | None,
+        counts: dict[bytes, int] | None, *, mute: bool,
+    ) -> None:  # fmt: skip
+        # Hot path: set the base class fields directly to save a call.
+        self.parsed = commands
+        self.count = count
+        self.raw = raw
+        self.client = client = connection.client
+        self.database = client.db
+        self.counts = counts
+        self.mute = mute
+        self.reply: bytes | None = None
+        self._connection = connection
+
+    @property
+    def proto(self) -> int:
+        return self._connection.client.proto
+
+    @property
+    def max_reply_bytes(self) -> int:
+        return self._connection.max_reply_bytes
+
+    def successors(self) -> Iterable[PendingRequest]:
+        return islice(dropwhile(lambda request: request is not self, self._connection._requests), 1, None)
+
+    @property
+    def is_first(self) -> bool:
+        return self._connection._requests[0] is self
+
+    def complete_encoded(self, result: EncodedReplies) -> None:
+        self.complete_raw(self._connection.check_replies(result))
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        try:
+            self.complete_encoded(encode_replies(self.commands, replies, self.proto, self.max_reply_bytes))
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self._connection.abandon("reply", error)
+
+    def complete_raw(self, replies: bytes) -> None:
+        self.reply = replies
+        try:
+            self._connection.completed(self)
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self._connection.abandon("reply", error)
+
+    def fail(self, error: RaftKVError) -> None:
+        self.complete([error] * self.count)
+
+
+class PendingTrackedReads(PendingPipeline):
+    """A read request from a client with CLIENT TRACKING on."""
+
+    __slots__ = ()
+
+    def complete_encoded(self, result: EncodedReplies) -> None:
+        try:
+            track_reads(self._connection, self.commands)
+        except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
+            self._connection.abandon("reply", error)
+        super().complete_encoded(result)
+
+
+def track_reads(connection: ReplySequencer, commands: Iterable[Argv], *, local: bool = True) -> None:
+    """Track the keys that ``commands`` have just read. ``local`` says whether they were read from this node's state."""
+    client, tracking = connection.client, connection.node.tracking
+    found = ((lookup(argv), argv) for argv in map(unwrap_script, commands))
+    keys = [key for command, argv in found if not command.write for key in command.keys_of(argv)]
+    (tracking.read if local and not client.eventual else tracking.read_elsewhere)(client, keys)

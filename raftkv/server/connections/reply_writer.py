@@ -1,0 +1,159 @@
+"""Writes replies to a client and enforces its output buffer limits.
+
+A client is disconnected at ``client_output_buffer_limit``, whether it stops reading or requests too much at once. This
+keeps replies from exhausting the server's memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftkv.machine.results import EncodedReplies
+from raftkv.server.client_state import Client
+from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.telemetry import Where, contain, containment
+
+MAX_COALESCED_BYTES: Final = 1 << 16
+"""Coalesced output is flushed as soon as it exceeds this size."""
+
+
+class ReplyWriter(asyncio.Protocol):
+    """The output half of a connection."""
+
+    __slots__ = ("_closed", "_coalesced", "client", "node", "transport")
+
+    transport: asyncio.Transport
+    client: Client
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self.node = node
+        self._closed = False
+        self._coalesced: bytearray | None = None
+        """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
+        after them.
+        """
+
+    def write(self, data: bytes) -> None:
+        """Send bytes that are already RESP-encoded."""
+        if not self.transport.is_closing():
+            self.node.metrics.bytes_out += len(data)
+            self._send(data)
+
+    def push(self, data: bytes) -> None:
+        """Send a push message, and disconnect the client if it leaves too many unread.
+
+        Messages from one event loop iteration are coalesced, because a system call per subscriber and message would
+        dominate the cost.
+        """
+        try:
+            buffer = self._coalesced
+            if buffer is None:
+                buffer = self._coalesced = bytearray()
+                asyncio.get_running_loop().call_soon(self._end_coalescing)
+            buffer += data
+            self.client.seat.drained = False
+            self.node.metrics.bytes_out += len(data)
+            if len(buffer) > MAX_COALESCED_BYTES:
+                self._flush_messages()
+        except Exception as error:  # noqa: BLE001 -- the other subscribers get their message
+            self.abandon("pubsub", error)
+
+    def _end_coalescing(self) -> None:
+        try:
+            self._flush_messages()
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            self.abandon("pubsub", error)
+        self._coalesced = None
+
+    def _flush_messages(self) -> None:
+        self._flush()
+        if not self.client.seat.drained and not self.transport.is_closing():
+            size = self.transport.get_write_buffer_size()
+            limit = self.node.settings.pubsub_output_buffer_limit
+            if size > limit:
+                self._disconnect(
+                    "client disconnected: its unread messages are above pubsub_output_buffer_limit", size, limit
+                )
+
+    def _send(self, data: bytes) -> None:
+        buffer = self._coalesced
+        if buffer is None:
+            self._write_to_transport(data)
+        else:
+            buffer += data
+            self.client.seat.drained = False  # no reply may overtake it
+            if len(buffer) > MAX_COALESCED_BYTES:
+                self._flush()
+
+    def _flush(self) -> None:
+        """Send the coalesced output."""
+        if self._coalesced:
+            data = bytes(self._coalesced)
+            self._coalesced.clear()
+            if not self.transport.is_closing():
+                self._write_to_transport(data)
+
+    def _write_to_transport(self, data: bytes) -> None:
+        self.transport.write(data)
+        self.client.seat.drained = not self.transport.get_write_buffer_size()
+
+    def close(self) -> None:
+        """Flush what is buffered, then close."""
+        self._closed = self.client.closing = True
+        self._flush()
+        self.node.batch_reader.remove(self.client.seat)  # stop reading now, even if flushing takes long
+        self.transport.close()
+
+    def abandon(self, where: Where, error: Exception) -> None:
+        """Close the connection after an unexpected exception: its state, and so the order of replies, is in doubt.
+
+        A client that loses its connection knows that the outcome of its unanswered commands is unknown.
+        """
+        containment.handle(where, error)
+        with contain(where, self.transport.abort):
+            self.close()
+
+    # ------------------------------------------------------------ output limits
+    @property
+    def max_reply_bytes(self) -> int:
+        """The maximum size of the replies to one request, in bytes."""
+        return self.node.settings.client_output_buffer_limit
+
+    def check_replies(self, result: EncodedReplies) -> bytes:
+        """Count the errors and return the encoded replies. If they exceed the limit, disconnect and return nothing."""
+        try:
+            if result.errors:
+                self.node.account.record_errors(result.errors)
+            if result.size <= self.max_reply_bytes:
+                return result.replies
+            self._disconnect_over_limit(result.size)
+        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+            self.abandon("reply", error)
+        return b""
+
+    def pause_writing(self) -> None:
+        """Disconnect the client. asyncio calls this when the write buffer exceeds the limit."""
+        self._disconnect_over_limit(self.transport.get_write_buffer_size())
+
+    def _disconnect_over_limit(self, size: int) -> None:
+        self._disconnect(
+            "client disconnected: its unread replies are above client_output_buffer_limit", size, self.max_reply_bytes
+        )
+
+    def _disconnect(self, text: str, size: int, limit: int) -> None:
+        self.node.metrics.slow_readers_closed += 1
+        self.node.log.warning(
+            text, client=self.client.address, id=self.client.id, bytes=size, limit=limit,
+            remedy="read replies faster, or request less data at once",
+        )  # fmt: skip
+        self._closed = self.client.closing = True
+        self.transport.abort()
+
+
+def address_of(name: Any) -> str:
+    """Format a socket address as host:port."""
+    if isinstance(name, tuple):
+        host, port = name[:2]
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return str(name or "?:0")

@@ -1,0 +1,135 @@
+"""Reacts to disk problems: raises an alarm when the disk is full, warns when it is slow, and exits when it fails."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from persistence.files import DiskSpace, OsFiles
+from persistence.reserve import Reserve
+from raftkv.commands.registry import Argv
+from raftkv.config import Settings
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import RaftKVError
+from raftkv.machine.alarms import NOSPACE, Alarm
+from raftkv.machine.machine import StateMachine
+from raftkv.replicator import Applied
+from raftkv.server.client_state import PendingGroup, PendingRequest
+from raftkv.server.disk.failure import EXIT_DISK, schedule_exit
+from raftkv.server.disk.space import SpaceAlarmPolicy, SpacePoller, alarm_group
+from raftkv.server.disk.state import DiskStatus
+from raftkv.server.telemetry import Logger, Metrics
+from raftkv.util.clock import Clock
+
+
+class DiskMonitor:
+    """Monitors the node's disk. It runs on the event loop, except for the :class:`SpacePoller` thread."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        path: str,
+        reserve: Reserve,
+        clock: Clock,
+        raft: RaftNode,
+        machine: StateMachine,
+        metrics: Metrics,
+        log: Logger,
+        submit: Callable[[PendingRequest], None],
+        alarms_changed: Callable[[], None],
+    ) -> None:
+        """``path`` is the data directory. ``submit`` sends a write to the leader."""
+        self.settings = settings
+        """The current settings. Code that changes the node's settings must update this attribute too."""
+        self.state = DiskStatus()
+        self.failed = asyncio.Event()
+        """Set when the log can no longer be written."""
+        self._reserve = reserve
+        self._clock = clock
+        self._raft = raft
+        self._machine = machine
+        self._metrics = metrics
+        self._log = log
+        self._submit = submit
+        self._alarms_changed = alarms_changed
+        self._alarms: tuple[Alarm, ...] = ()
+        self._stalled = False
+        receiver = raft.replica.snapshots.receiver
+        self._space_alarms = SpaceAlarmPolicy(
+            settings.node_id, reserve, lambda: machine.alarms, self._propose, lambda: receiver.shortage
+        )
+        loop = asyncio.get_running_loop()
+        self.poller = SpacePoller(
+            path, reserve, OsFiles(), lambda: self.settings.disk_low_bytes,
+            lambda space: loop.call_soon_threadsafe(self._on_space, space),
+        )  # fmt: skip
+        machine.on_alarms = self._on_alarms
+        raft.on_log_failed = self._on_log_failed
+        raft.on_snapshot.append(self._on_snapshot_failed)
+        self._on_alarms()
+
+    # ------------------------------------------------------------ space
+    def _on_space(self, space: DiskSpace) -> None:
+        settings, reserve, disk = self.settings, self._reserve, self.state
+        disk.free_bytes, disk.total_bytes = space.free, space.total
+        disk.reserve_bytes = reserve.held_bytes
+        now = self._clock.monotonic()
+        self._space_alarms.update(now, space.free, settings.disk_low_bytes, settings.disk_high_bytes)
+        if self._raft.is_leader and self._machine.alarms.active:
+            self._space_alarms.clear_removed_members(now, self._raft.replica.membership.latest.ids)
+
+    def _propose(self, argv: Argv) -> None:
+        self.propose_alarm(argv, _ignore_result)
+
+    def propose_alarm(self, argv: Argv, done: Applied) -> None:
+        """Propose an ALARM group through the leader."""
+        self._submit(PendingGroup(alarm_group(argv), [argv], 2, done))
+
+    def _on_alarms(self) -> None:
+        """React to raised or cleared alarms, which decide whether commands that consume space are rejected."""
+        before, self._alarms = self._alarms, self._machine.alarms.active
+        if self._alarms == before:
+            return
+        self._alarms_changed()
+        for alarm in set(self._alarms) - set(before):
+            self._log.warning("alarm raised", node=alarm.node, kind=alarm.kind, reason=alarm.reason)
+        for alarm in set(before) - set(self._alarms):
+            self._log.warning("alarm cleared", node=alarm.node, kind=alarm.kind, reason=alarm.reason)
+        own = (self.settings.node_id, NOSPACE)
+        if own in {alarm[:2] for alarm in self._alarms} - {alarm[:2] for alarm in before}:
+            # A snapshot allows the log to be compacted, and the log may be what fills the disk.
+            asyncio.get_running_loop().call_soon(self._raft.replica.take_snapshot)
+
+    def _on_snapshot_failed(self, _index: int, size_bytes: int, _seconds: float) -> None:
+        error = self._raft.replica.snapshots.error
+        if not size_bytes and isinstance(error, OSError) and self._reserve.release_if_full(error, "a snapshot"):
+            self._log.warning("the reserve was released for a snapshot", bytes=self._reserve.size_bytes)
+
+    # ------------------------------------------------------------ slow, failed
+    def check_syncs(self, now: float) -> None:
+        """Log slow and stalled syncs. Called from the node's periodic housekeeping."""
+        stall = self._raft.replica.stall
+        self.state.waits_s = stall.waits_s
+        if stall.stalled != self._stalled:
+            self._stalled = stall.stalled
+            if stall.stalled:
+                self._log.error("the disk is not responding: the log has been waiting for longer than disk_stall_ms",
+                               waits_ms=round(1000 * stall.waits_s), leads=self._raft.is_leader)  # fmt: skip
+            else:
+                self._log.warning("the disk is responding again")
+        self.state.slow_syncs = self._metrics.slow_syncs.total
+        news = self._metrics.slow_syncs.take_report(now)
+        if news is not None:
+            count, slowest_s = news
+            self._log.warning("slow disk: syncs of the log took longer than disk_slow_ms", syncs=count,
+                             slowest_ms=round(1000 * slowest_s), disk_slow_ms=self.settings.disk_slow_ms)  # fmt: skip
+
+    def _on_log_failed(self, error: Exception) -> None:
+        schedule_exit()
+        self._log.error("the disk failed: this process will exit, and recovers from the disk when it is restarted",
+                       reason=str(error), exit_code=EXIT_DISK)  # fmt: skip
+        self.failed.set()
+
+
+def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
+    return None

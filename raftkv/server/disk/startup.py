@@ -1,0 +1,118 @@
+"""Startup recovery: opens the log and the snapshot store, and loads the newest snapshot into a state machine.
+
+This takes seconds for a million keys, so it runs on a thread and reports progress while the event loop stays
+responsive. Damaged data is either moved aside so that peers can readmit the node (:mod:`raftkv.offline.repair`), or
+causes an error before the node is created, so that the node neither serves nor votes.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass
+
+from persistence.directory import DataDirectory
+from persistence.files import OsFiles
+from persistence.reserve import Reserve
+from persistence.snapshots import SnapshotInfo, SnapshotStore
+from persistence.wal import Log, LogOptions
+from raftkv.config import Settings
+from raftkv.consensus.repair.integrity import UnsoundError, check_intact, open_intact_log
+from raftkv.errors import RaftKVError
+from raftkv.machine.machine import StateMachine
+from raftkv.offline.repair import examine, require_other_voter, set_aside
+from raftkv.server.disk.logged_version import version_at
+from raftkv.server.telemetry import Metrics, Progress, TimedFiles, logs
+from raftkv.util.clock import Clock
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveredDisk:
+    """The recovered on-disk state from which a node starts."""
+
+    log: Log
+    store: SnapshotStore
+    machine: StateMachine
+    """The state loaded from ``snapshot``, or an empty state if there is none."""
+    snapshot: SnapshotInfo | None
+    """The newest valid snapshot."""
+    reserve: Reserve
+    """The disk space reserve, which may not be allocated yet."""
+
+
+def open_disk(
+    settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress
+) -> RecoveredDisk:
+    """Recover the log and load the newest snapshot. With ``repair = auto``, move damaged data aside and start empty.
+
+    Raises UnsoundError (durable data is corrupt), UnknownVersionError, InvariantError (unsupported snapshot version),
+    RaftKVError (damage that cannot be repaired automatically), OSError, AbandonedError.
+    """
+    try:
+        return _open(settings, directory, clock, metrics, progress)
+    except UnsoundError as damage:
+        _repair(settings, directory, damage)
+    return _open(settings, directory, clock, metrics, progress)
+
+
+def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) -> None:
+    if settings.repair == "manual":
+        raise RaftKVError(
+            f"{damage}. This node may have forgotten what it acknowledged, so it will not serve clients or vote. To have "
+            f"it repaired by its peers: raftkv repair {directory.path}, and start it again (repair is manual)"
+        ) from damage
+    report = logs.get_logger("raftkv.server")
+    diagnosis = examine(directory)
+    require_other_voter(diagnosis, settings.peers)
+    for item in diagnosis.damage:
+        report.error("damaged", file=item.file, offset=item.offset, reason=item.reason)
+    path = set_aside(directory, diagnosis, secrets.token_hex(8))
+    report.error(
+        "this node has lost some of its data: it waits for its peers to readmit it, and then resynchronizes from them",
+        former_disk=diagnosis.disk_id, disk=directory.disk_id, damaged_content=path, others=",".join(diagnosis.addresses),
+    )  # fmt: skip
+
+
+def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:
+    """Record a new log's salt in the identity, releasing ``reserve`` if the disk is full."""
+    try:
+        directory.begin_log(salt)
+    except OSError as error:
+        if not reserve.release_if_full(error, "the identity"):
+            raise
+        directory.begin_log(salt)
+
+
+def _open(
+    settings: Settings, directory: DataDirectory, clock: Clock, metrics: Metrics, progress: Progress
+) -> RecoveredDisk:
+    reserve = Reserve(directory.path, settings.disk_reserve_bytes, OsFiles())
+    metrics.slow_syncs.bound_s = settings.disk_slow_ms / 1000
+    progress.begin("log")
+    salt = secrets.randbelow((1 << 64) - 1) + 1  # for a log that has none
+    log = open_intact_log(
+        directory,
+        lambda: Log.open(
+            directory.log_path,
+            LogOptions(segment_bytes=settings.segment_bytes, fsync=settings.fsync, salt=salt),
+            TimedFiles(OsFiles(), clock.monotonic, metrics.observe_fsync),
+            reserve=reserve,
+            progress=progress.update,
+        ),
+    )
+    try:
+        _begin_log(directory, log.salt, reserve)
+        progress.begin("snapshot")
+        machine = StateMachine(digest_interval=settings.digest_interval, collect_replies=False)
+        store = SnapshotStore(directory.snapshot_path, reserve=reserve)
+        snapshot = store.load_newest(machine.load, progress.update)
+        check_intact(log, snapshot.index if snapshot else 0, store)
+        if snapshot is not None:
+            machine.cluster_version = version_at(snapshot.meta, machine.cluster_version, log)
+    except BaseException:
+        log.close()
+        raise
+    report = logs.get_logger("raftkv.consensus")
+    for name, reason in store.damaged.items():
+        report.error("damaged snapshot skipped", file=name, reason=reason)
+    progress.begin("replay")
+    return RecoveredDisk(log, store, machine, snapshot, reserve)

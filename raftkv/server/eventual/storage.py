@@ -1,0 +1,108 @@
+"""The log and snapshots of eventual databases. They use the same code as the Raft log, in their own directories."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from persistence.errors import CorruptionError
+from persistence.files import Files
+from persistence.snapshots import SnapshotMeta, SnapshotStore
+from persistence.wal import Log, LogOptions
+from raftkv.config import Settings
+from raftkv.consensus.snapshots.fork import ForkedWriter
+from raftkv.errors import RaftKVError
+from raftkv.eventual.disk_format import dump
+from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.states import rows_of
+from raftkv.eventual.store import Store
+from raftkv.eventual.timestamps import REPLICA_BYTES
+from raftkv.offline.eventual import LOG, SNAPSHOTS, TERM, recover
+from raftkv.server.telemetry import internal_errors, logs
+
+SALT_BYTES: Final = 8
+KEY_BYTES_LOGGED: Final = 256
+_log: Final = logs.get_logger("raftkv.server")
+
+
+@dataclass(slots=True)
+class EventualStorage:
+    """The recovered store of the eventual databases, with their open log and snapshot store."""
+
+    store: Store
+    log: Log
+    snapshots: SnapshotStore
+    writer: ForkedWriter
+    snapshot_index: int
+    """The index of the newest log entry that a snapshot covers."""
+    directory: str
+    pending_snapshot_index: int = 0
+    unchecked: int = 0
+    """After a failed snapshot: how many shards have yet to be searched for a key that cannot be encoded."""
+
+    def maintain(self, log_bytes_max: int) -> bool:
+        """Start a snapshot when the log has grown, and compact the log once the snapshot is written.
+
+        Call this periodically. Return True if the log was compacted and needs a sync.
+        """
+        if self.unchecked:
+            self.unchecked -= 1
+            rows_of(self.store, self.unchecked)  # quarantines and reports such a key, which the child process cannot do
+        if self.writer.running:
+            written = self.writer.poll()
+            if written is False and not self.unchecked:
+                _log.error("a snapshot of eventual databases failed", reason=str(self.writer.failure))
+                self.unchecked = SHARDS
+            if written:
+                self.snapshot_index = self.pending_snapshot_index
+                self.log.compact_to(self.snapshot_index)  # one entry stays: an empty log would count from 1 again
+                return True
+        elif self.store.withheld or self.store.staged or self.store.observed:
+            return False  # only the log has the writes to quarantined keys, and the chunks of an unfinished full sync
+        elif self.log.last_index > self.snapshot_index and self.log.bytes_on_disk > log_bytes_max:
+            self.pending_snapshot_index = self.log.last_index
+            self.writer.start(self.pending_snapshot_index, TERM, b"", lambda: dump(self.store))
+        return False
+
+
+def report(error: Exception, database: int, key: bytes | None) -> None:
+    """Count and log an unexpected exception, and log the key that it caused to be quarantined."""
+    internal_errors.report("eventual", error, database=database)
+    if key is not None:
+        _log.error(
+            "a key is quarantined; snapshots of eventual databases pause until a peer restores it or it is deleted",
+            database=database,
+            quarantined=repr(key[:KEY_BYTES_LOGGED])[1:],
+        )
+
+
+def open_storage(
+    settings: Settings, path: str, wall_ms: Callable[[], int], *, files: Files | None = None,
+    draw: Callable[[int], bytes] = secrets.token_bytes, make_writer: type[ForkedWriter] = ForkedWriter,
+) -> EventualStorage:  # fmt: skip
+    """Recover the eventual databases from ``path``, or create empty storage there.
+
+    ``draw`` returns random bytes. Raises RaftKVError if the files are corrupt.
+    """
+    directory = Path(path)
+    store = Store(draw(REPLICA_BYTES), wall_ms, report)
+    options = LogOptions(
+        segment_bytes=settings.segment_bytes,
+        fsync=settings.eventual_fsync,
+        salt=int.from_bytes(draw(SALT_BYTES), "big") or 1,
+    )
+    try:
+        log, snapshots, covered = recover(store, directory, options, files)
+    except CorruptionError as error:
+        raise RaftKVError(
+            f"{error}. The other members have this data: move {directory / LOG} and {directory / SNAPSHOTS} away, and start again"
+        ) from error
+    writer = make_writer(
+        lambda index, term, extra: snapshots.begin(SnapshotMeta(index, term, extra), settings.snapshot_level),
+        lambda index, term, extra: snapshots.adopt(SnapshotMeta(index, term, extra)),
+        lambda index, term, extra: snapshots.discard(SnapshotMeta(index, term, extra)),
+    )
+    return EventualStorage(store, log, snapshots, writer, covered, path)

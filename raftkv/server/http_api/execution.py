@@ -1,0 +1,146 @@
+"""Runs one request's commands: selects the database and consistency level, then executes the plan.
+
+A plan with an idempotency key runs at most once. Only the commands that a request needs are sent, so a user who may run
+nothing but GET can still read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from hashlib import sha256
+from typing import Any, Final
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import RaftKVError
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.commands.replication import acknowledged_index
+from raftkv.server.http_api.connection import LocalConnection
+from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.http_api.routes import Plan
+from raftkv.server.http_api.schemas import INDEX, REPLAYED, QueryParams, ReadParams
+
+INDEX_TIMEOUT_S: Final = 2.0
+"""How long a follower waits to learn a completed write's log index before it responds without the index."""
+_MULTI: Final = [b"MULTI"]
+
+
+async def log_in(connection: LocalConnection, credentials: tuple[bytes, bytes] | None) -> None:
+    """Authenticate the request. Raises ProblemError if authentication fails."""
+    if credentials is not None:
+        await connection.execute([b"AUTH", *credentials])
+    elif not connection.client.authenticated:
+        await connection.execute([b"PING"])  # rejected and counted by the normal access check
+
+
+async def run(
+    connection: LocalConnection, plan: Plan[Any], params: QueryParams, name: bytes | None, headers: dict[str, str]
+) -> Any:
+    """Run a plan and return its response. ``name`` is the idempotency key. Raises ProblemError.
+
+    Response headers are added to ``headers`` on both success and failure.
+    """
+    if params.db != "0":
+        await _select(connection, params.db)
+    if connection.client.eventual and plan.needs_consensus:
+        raise _not_eventual(plan.needs_consensus)
+    try:
+        if isinstance(params, ReadParams):
+            reply = await _read(connection, plan.commands, params.consistency, headers)
+        elif name is None:
+            reply = await _write(connection, plan.commands, headers)
+        else:
+            reply = await _write_once(connection, plan.commands, name, headers)
+    except ProblemError as error:
+        if error.code == "ERR":
+            raise ProblemError(plan.failure, error.message, definite=error.definite) from None
+        raise
+    return plan.respond(reply)
+
+
+async def _select(connection: LocalConnection, database: str) -> None:
+    try:
+        await connection.execute([b"SELECT", database.encode()])
+    except ProblemError as error:
+        if error.code == "ERR":
+            wrong = f"db is {database!r}; allowed: 0 to 15, and the names of the setting databases"
+            raise ProblemError("INVALID", wrong) from None
+        raise
+
+
+async def _read(
+    connection: LocalConnection, commands: list[Argv], consistency: str | None, headers: dict[str, str]
+) -> Any:
+    if connection.client.eventual:
+        if consistency not in {None, "local"}:
+            raise _not_eventual(f"consistency={consistency}")
+        return await _run_atomically(connection, commands, writes=False)
+    if consistency is not None:
+        await connection.execute([b"READ", *consistency.encode().split(b"-")])
+    reply = await _run_atomically(connection, commands, writes=False)
+    headers[INDEX] = str(connection.index)
+    return reply
+
+
+async def _write(connection: LocalConnection, commands: list[Argv], headers: dict[str, str]) -> Any:
+    node = connection.node
+    if connection.client.eventual:
+        return await _run_atomically(connection, commands, writes=True)
+    before = node.replicator.status()
+    reply = await _run_atomically(connection, commands, writes=True)
+    if before.role == "leader" and node.replicator.status().term == before.term:
+        headers[INDEX] = str(connection.index)
+    else:  # the leader's reply may arrive before the entry is applied here
+        with contextlib.suppress(RaftKVError, TimeoutError):
+            async with asyncio.timeout(INDEX_TIMEOUT_S):
+                await acknowledged_index(node)
+            headers[INDEX] = str(node.machine.index)
+    return reply
+
+
+async def _write_once(connection: LocalConnection, commands: list[Argv], name: bytes, headers: dict[str, str]) -> Any:
+    if connection.client.eventual:
+        raise _not_eventual("an idempotency key")
+    end = [b"RAFT.ONCE", name, sha256(encode_commands(commands)).hexdigest().encode()]
+    try:
+        receipt = await _transact(connection, commands, end, writes=True)
+    except ProblemError as error:
+        # A retry of a completed write must not fail for lack of space, so look up the cached result alone.
+        receipt = await _transact(connection, [], end, writes=False) if error.status == 507 else None
+        if receipt is None:
+            raise
+    index, repeated, replies = receipt
+    headers[INDEX] = str(index)
+    if repeated:
+        headers[REPLAYED] = "true"
+    if isinstance(replies, RaftKVError):
+        raise to_problem(replies)
+    return _last_reply(replies)
+
+
+async def _run_atomically(connection: LocalConnection, commands: list[Argv], *, writes: bool) -> Any:
+    # MOVED would name a port that does not speak HTTP. A transaction is always forwarded, regardless of the setting.
+    if len(commands) == 1 and connection.node.settings.redirect != "moved":
+        return await connection.execute(commands[0], writes=writes)
+    return _last_reply(await _transact(connection, commands, [b"EXEC"], writes=writes))
+
+
+async def _transact(connection: LocalConnection, commands: list[Argv], end: Argv, *, writes: bool) -> Any:
+    await connection.execute(_MULTI)  # sent alone: if it were rejected, the next commands would run individually
+    return await connection.execute(*commands, end, writes=writes)
+
+
+def _last_reply(replies: list[Any]) -> Any:
+    """Return a transaction's last reply, or raise its first error.
+
+    Plans are designed never to apply partially. If one does anyway, the error is not marked definite.
+    """
+    for reply in replies:
+        if isinstance(reply, RaftKVError):
+            untouched = all(not reply or isinstance(reply, RaftKVError) for reply in replies)
+            raise ProblemError(reply.code, reply.message, definite=untouched)
+    return replies[-1]
+
+
+def _not_eventual(what: str) -> ProblemError:
+    return ProblemError("CONFLICT", f"{what} needs a linearizable database, and this one is eventual")

@@ -1,0 +1,158 @@
+"""Parses the parts of a request, tolerating the quirks of common tools. Invalid input raises ProblemError."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import codecs
+import re
+from typing import Any, Final
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+import msgspec
+from aiohttp import HttpVersion11, web
+from aiohttp.http import HttpProcessingError
+
+from raftkv.server.http_api.problems import ProblemError
+from raftkv.server.http_api.routes import KEY, ROUTES
+from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_PATTERN, QueryParams
+
+BODY_TIMEOUT_S: Final = 60.0
+_AUTHORITY: Final = re.compile(r"\Ahttps?://[^/?]*")
+_LONE_PERCENT: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_CHARSETS: Final = frozenset({"utf-8", "utf8", "us-ascii", "utf-16", "utf-16le", "iso-8859-1", "windows-1252"})
+
+
+def parse_target(request: web.BaseRequest) -> tuple[str, bytes, str]:
+    """Return the route's declared path, the key and the query string.
+
+    They are parsed from the raw request, because a router would remove dot segments, merge slashes and leave non-UTF-8
+    bytes encoded.
+    """
+    path, _, query = _AUTHORITY.sub("", request.raw_path).partition("?")
+    first, _, key = path[1:].partition("/")
+    declared = f"/{first}/{KEY}"
+    if not key or declared not in ROUTES:
+        return path, b"", query
+    if _LONE_PERCENT.search(key):
+        raise ProblemError("INVALID", "a percent sign in a key is written %25")
+    return declared, unquote_to_bytes(_as_sent(key)), query
+
+
+def parse_parameters(query: str, shape: type[QueryParams]) -> QueryParams:
+    """Parse and validate the query string."""
+    try:
+        pairs = parse_qsl(_as_sent(query).decode(), keep_blank_values=True, errors="strict")
+        if len(dict(pairs)) < len(pairs):
+            raise ProblemError("INVALID", "a parameter is given twice")
+        if any(
+            name == "ttl" and value.lower() == "null" for name, value in pairs
+        ):  # msgspec would read null as "no expiry"
+            raise ProblemError("INVALID", "ttl is a number of seconds; leave it out for none")
+        return msgspec.convert(dict(pairs), shape, strict=False)
+    except (msgspec.ValidationError, UnicodeError) as error:
+        raise ProblemError("INVALID", f"parameters ({', '.join(shape.__struct_fields__)}): {error}") from None
+
+
+def parse_credentials(request: web.BaseRequest) -> tuple[bytes, bytes] | None:
+    """Return the user name and password from the Authorization header, or None if it is absent."""
+    header = _single_header(request, "Authorization")
+    if header is None:
+        return None
+    scheme, _, given = _as_sent(header).partition(b" ")
+    scheme, given = scheme.lower(), given.strip()
+    if scheme == b"basic":
+        try:
+            given = base64.b64decode(given, validate=True)
+        except ValueError:
+            given = b""
+    user, colon, password = given.partition(b":")
+    if colon and scheme in {b"basic", b"bearer"}:
+        return user or b"default", password
+    if given and scheme == b"bearer":
+        return b"default", given
+    raise ProblemError(
+        "NOAUTH", "Authorization takes Basic, 'Bearer USER:TOKEN', or 'Bearer TOKEN' for the default user"
+    )
+
+
+def parse_idempotency_key(request: web.BaseRequest) -> bytes | None:
+    """Return the idempotency key verbatim. Quotes that some clients put around it count as part of the key."""
+    given = _single_header(request, IDEMPOTENCY_KEY)
+    if given is not None and not re.fullmatch(IDEMPOTENCY_KEY_PATTERN, given):
+        raise ProblemError(
+            "INVALID", f"{IDEMPOTENCY_KEY} takes 1 to 255 ASCII characters without spaces, such as a UUID"
+        )
+    return None if given is None else given.encode()
+
+
+async def read_body(request: web.BaseRequest, shape: type | None, limit: int) -> Any:
+    """Read and decode the body as ``shape``. The media type is ignored: curl and PowerShell default to a form type."""
+    data = await _read(request, limit) if request.body_exists else b""
+    if shape is bytes:
+        return data
+    if shape is None:
+        if data.strip() not in {
+            b"",
+            b"{}",
+        }:  # a DELETE with its JSON path in the body must not delete the whole document
+            raise ProblemError("INVALID", f"{request.method} takes no body here; parameters belong in the URL")
+        return None
+    text = _decoded(data, (request.charset or "utf-8").lower())
+    try:
+        return msgspec.json.decode(text or "{}", type=shape)
+    except msgspec.ValidationError as error:
+        raise ProblemError("INVALID", f"body: {error}") from None
+    except msgspec.DecodeError as error:
+        hint = "if a shell has stripped its quotes, send it from a file; in PowerShell, use ConvertTo-Json"
+        raise ProblemError("INVALID", f"body: {error}; {hint}") from None
+    except RecursionError:
+        raise ProblemError("INVALID", "body: JSON is nested too deeply") from None
+
+
+async def _read(request: web.BaseRequest, limit: int) -> bytes:
+    if request.headers.get("Content-Encoding", "identity").lower() != "identity":
+        raise ProblemError("ENCODING", "send the body without Content-Encoding")
+    _check_size(request.content_length or 0, limit)
+    if request.version >= HttpVersion11 and request.headers.get("Expect", "").lower() == "100-continue":
+        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.writer.output_size = 0  # the real response has not started yet
+    data = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            while chunk := await request.content.readany():
+                data += chunk
+                _check_size(len(data), limit)
+    except TimeoutError:
+        raise ProblemError("SLOW", f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
+    except (web.RequestPayloadError, HttpProcessingError, ConnectionError) as error:
+        raise ProblemError("INVALID", f"the body cannot be read: {error}") from None
+    return bytes(data)
+
+
+def _check_size(size: int, limit: int) -> None:
+    if size > limit:
+        raise ProblemError("TOOLARGE", f"the body is above {limit} bytes; send less, or raise api_max_body_bytes")
+
+
+def _decoded(data: bytes, charset: str) -> str:
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # a file written by Windows PowerShell
+        charset = "utf-16"
+    if charset not in _CHARSETS:
+        raise ProblemError("ENCODING", f"the charset {charset!r} is not supported; send UTF-8")
+    try:
+        return data.decode(charset).removeprefix("\ufeff")
+    except UnicodeError:
+        remedy = "in PowerShell, add -ContentType 'application/json; charset=utf-8'; bytes go to /raw/{key}"
+        raise ProblemError("INVALID", f"the body is not {charset}; {remedy}") from None
+
+
+def _single_header(request: web.BaseRequest, header: str) -> str | None:
+    found = request.headers.getall(header, ())
+    if len(found) > 1:
+        raise ProblemError("INVALID", f"{header} is given twice")
+    return found[0].strip(" \t") if found else None
+
+
+def _as_sent(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")

@@ -1,0 +1,286 @@
+"""The API routes. Each translates a request into commands, and their reply into a response, without I/O.
+
+A function's signature declares the route: the types of ``query`` and ``body`` validate the request and, with the return
+type, generate the OpenAPI document. ``bytes`` means a raw body.
+
+The commands of a plan run as one transaction, which continues after an error. They are therefore chosen so that nothing
+has changed if one of them fails, and the error can be reported as ``definite``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar, get_args, get_type_hints
+
+from msgspec import Raw
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.errors import CommandError
+from raftkv.machine.batch import VERSION
+from raftkv.server.http_api import schemas
+from raftkv.server.http_api.problems import ProblemError
+from raftkv.server.http_api.schemas import Deleted, Done, QueryParams, ReadParams, to_bytes, to_text
+from raftkv.store.keyspace import Keyspace
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+KEY: Final = "{key}"
+"""The placeholder at the end of a path. It matches the rest of the path, including slashes."""
+_SCRATCH: Final = Context(Keyspace(), version=VERSION)
+"""An empty scratch keyspace for validating commands."""
+_CONDITIONS: Final = {None: [], "absent": [b"NX"], "present": [b"XX"]}
+
+
+@dataclass(frozen=True, slots=True)
+class Plan(Generic[T]):
+    """The commands to run for one request, and how to build the response."""
+
+    commands: list[Argv]
+    respond: Callable[[Any], T]
+    """Builds the response from the reply to the last command."""
+    needs_consensus: str = ""
+    """Names the feature that needs a linearizable database, if any. An eventual database might run it only partly."""
+    failure: str = "ERR"
+    """The code that replaces ERR, for plans where only the key's current value can cause that error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The handler and types for one HTTP method on one path."""
+
+    plan: Callable[..., Plan[Any]]
+    takes: frozenset[str]
+    """The parameters that the handler takes, out of key, query and body."""
+    query: type[QueryParams]
+    body: type | None
+    response: type
+
+    @property
+    def writes(self) -> bool:
+        """Whether the route can modify data, regardless of its HTTP method."""
+        return not issubclass(self.query, ReadParams)
+
+
+ROUTES: Final[dict[str, dict[str, Route]]] = {}
+"""All routes, by path and then by method."""
+
+
+def route(method: str, path: str, query: type[QueryParams] = QueryParams) -> Callable[[F], F]:
+    """Declare a route. ``query`` gives the parameter type for a handler that has no ``query`` argument."""
+
+    def declare(plan: F) -> F:
+        types = get_type_hints(plan)
+        (answer,) = get_args(types.pop("return"))
+        declared = Route(plan, frozenset(types), types.get("query", query), types.get("body"), answer)
+        assert not (method == "GET" and declared.writes)
+        ROUTES.setdefault(path, {})[method] = declared
+        return plan
+
+    return declare
+
+
+# ---------------------------------------------------------------- strings
+@route("GET", "/kv/{key}", ReadParams)
+def get_value(key: bytes) -> Plan[schemas.Value]:
+    """Read a string."""
+    return Plan([[b"GET", key]], lambda reply: schemas.Value(to_text(_found(reply))))
+
+
+@route("POST", "/kv/{key}")
+def set_value(key: bytes, body: schemas.NewValue) -> Plan[Done]:
+    """Store a string, replacing any existing value."""
+    command = [b"SET", key, to_bytes(body.value), *_expiry(body.ttl), *_CONDITIONS[body.only_if]]
+    return Plan([command], _done_unless(f"the key is not {body.only_if}"))
+
+
+@route("DELETE", "/kv/{key}")
+def delete_key(key: bytes) -> Plan[Deleted]:
+    """Delete a key of any type."""
+    return Plan([[b"DEL", key]], Deleted)
+
+
+@route("GET", "/raw/{key}", ReadParams)
+def get_bytes(key: bytes) -> Plan[bytes]:
+    """Read a string as raw bytes."""
+    return Plan([[b"GET", key]], _found)
+
+
+@route("POST", "/raw/{key}")
+def set_bytes(key: bytes, query: schemas.TtlParams, body: bytes) -> Plan[Done]:
+    """Store the raw request body as a string."""
+    return Plan([[b"SET", key, body, *_expiry(query.ttl)]], _done)
+
+
+# ---------------------------------------------------------------- documents
+@route("GET", "/json/{key}")
+def get_document(key: bytes, query: schemas.ReadPathParams) -> Plan[schemas.Document]:
+    """Read a document, or what a path matches in it."""
+    path = [] if query.path is None else [query.path.encode()]
+    return Plan([[b"JSON.GET", key, *path]], lambda reply: schemas.Document(Raw(_found(reply))))
+
+
+@route("POST", "/json/{key}")
+def set_document(key: bytes, query: schemas.WritePathParams, body: schemas.NewDocument) -> Plan[Done]:
+    """Store a document, replacing any existing value, or set the parts that a path matches."""
+    command = [b"JSON.SET", key, query.path.encode(), bytes(body.value)]
+    if query.path != "$":
+        if body.ttl is not None:
+            raise ProblemError(
+                "INVALID", "a part of a document has no ttl; POST /ttl/{key} sets the ttl of the whole document"
+            )
+        return Plan([command], _done_unless("the path matches nothing in this document"))
+    _validate_document(command[-1])
+    expire = [] if body.ttl is None else [[b"PEXPIRE", key, _milliseconds(body.ttl)]]
+    return Plan([[b"DEL", key], command, *expire], _done, needs_consensus="a document")
+
+
+def _validate_document(document: bytes) -> None:
+    """Dry-run JSON.SET, so that an invalid document is rejected before the old value is deleted."""
+    try:
+        for argv in ([b"JSON.SET", b"", b"$", document], [b"DEL", b""]):
+            lookup(argv).function(_SCRATCH, argv)
+    except CommandError as error:
+        raise ProblemError("INVALID", error.message) from None
+
+
+@route("PATCH", "/json/{key}")
+def merge_document(key: bytes, query: schemas.WritePathParams, body: schemas.Patch) -> Plan[Done]:
+    """Merge a patch into a document, or into what a path matches."""
+    command = [b"JSON.MERGE", key, query.path.encode(), bytes(body.value)]
+    return Plan([command], _done_unless("the path matches nothing in this document"))
+
+
+@route("DELETE", "/json/{key}")
+def delete_document(key: bytes, query: schemas.WritePathParams) -> Plan[Deleted]:
+    """Delete a document, or what a path matches in it."""
+    return Plan([[b"JSON.DEL", key, query.path.encode()]], Deleted)
+
+
+# ---------------------------------------------------------------- counters
+@route("GET", "/counters/{key}", ReadParams)
+def get_counter(key: bytes) -> Plan[schemas.Number]:
+    """Read a counter."""
+
+    def answer(reply: bytes | None) -> schemas.Number:
+        try:
+            return schemas.Number(parse_int(_found(reply)))
+        except CommandError as error:
+            raise ProblemError("CONFLICT", error.message) from None
+
+    return Plan([[b"GET", key]], answer)
+
+
+@route("POST", "/counters/{key}")
+def increment(key: bytes, body: schemas.Increment) -> Plan[schemas.Number]:
+    """Increment a counter. A new counter starts at 0."""
+    add = [b"INCRBY", key, b"%d" % body.by]
+    if body.ttl is None:
+        return Plan([add], schemas.Number, failure="CONFLICT")
+    begin = [b"SET", key, b"0", b"NX", *_expiry(body.ttl)]
+    return Plan([begin, add], schemas.Number, needs_consensus="a counter's ttl", failure="CONFLICT")
+
+
+# ---------------------------------------------------------------- lists
+@route("GET", "/lists/{key}")
+def get_list(key: bytes, query: schemas.Range) -> Plan[schemas.Values]:
+    """Read a list, or a range of it. A missing list is empty."""
+    return Plan([[b"LRANGE", key, b"%d" % query.start, b"%d" % query.stop]], _values)
+
+
+@route("POST", "/lists/{key}")
+def push(key: bytes, body: schemas.Push) -> Plan[schemas.Length]:
+    """Add elements to a list."""
+    return Plan([[b"LPUSH" if body.side == "left" else b"RPUSH", key, *map(to_bytes, body.values)]], schemas.Length)
+
+
+@route("POST", "/pop/{key}")
+def pop(key: bytes, body: schemas.Pop) -> Plan[schemas.Values]:
+    """Remove and return elements from a list."""
+    return Plan([[b"LPOP" if body.side == "left" else b"RPOP", key, b"%d" % body.count]], _values)
+
+
+# ---------------------------------------------------------------- expiry
+@route("GET", "/ttl/{key}", ReadParams)
+def get_ttl(key: bytes) -> Plan[schemas.Ttl]:
+    """Read a key's remaining time to live."""
+    return Plan([[b"PTTL", key]], lambda ms: schemas.Ttl(None if _found(ms, missing=-2) < 0 else ms / 1000))
+
+
+@route("POST", "/ttl/{key}")
+def set_ttl(key: bytes, body: schemas.NewTtl) -> Plan[Done]:
+    """Set the time to live of a key of any type."""
+    return Plan([[b"PEXPIRE", key, _milliseconds(body.ttl)]], lambda reply: _done(_found(reply, missing=0)))
+
+
+@route("DELETE", "/ttl/{key}")
+def delete_ttl(key: bytes) -> Plan[Deleted]:
+    """Remove a key's time to live."""
+    return Plan([[b"PERSIST", key]], Deleted)
+
+
+# ---------------------------------------------------------------- many keys
+@route("POST", "/batch/get", ReadParams)
+def get_values(body: schemas.Keys) -> Plan[schemas.Values]:
+    """Read several strings atomically."""
+    return Plan([[b"MGET", *map(to_bytes, body.keys)]], _values)
+
+
+@route("POST", "/batch/set")
+def set_values(body: schemas.Items) -> Plan[Done]:
+    """Store several strings atomically."""
+    return Plan([[b"SET", to_bytes(item.key), to_bytes(item.value), *_expiry(item.ttl)] for item in body.items], _done)
+
+
+@route("POST", "/batch/delete")
+def delete_keys(body: schemas.Keys) -> Plan[Deleted]:
+    """Delete several keys of any type atomically."""
+    return Plan([[b"DEL", *map(to_bytes, body.keys)]], Deleted)
+
+
+@route("GET", "/keys")
+def list_keys(query: schemas.Scan) -> Plan[schemas.Page]:
+    """List keys, page by page."""
+
+    def answer(reply: tuple[bytes, list[bytes]]) -> schemas.Page:
+        cursor, keys = reply
+        return schemas.Page([*map(to_text, keys)], None if cursor == b"0" else cursor.decode())
+
+    return Plan(
+        [[b"SCAN", query.cursor.encode(), b"MATCH", query.match.encode(), b"COUNT", b"%d" % query.count]], answer
+    )
+
+
+# ---------------------------------------------------------------- arguments and replies
+def _milliseconds(seconds: float) -> bytes:
+    return b"%d" % math.ceil(seconds * 1000)
+
+
+def _expiry(seconds: float | None) -> Argv:
+    return [] if seconds is None else [b"PX", _milliseconds(seconds)]
+
+
+def _found(reply: Any, missing: int | None = None) -> Any:
+    if reply == missing:
+        raise ProblemError("NOKEY", "there is no such key")
+    return reply
+
+
+def _done(_reply: object) -> Done:
+    return Done()
+
+
+def _done_unless(why_nil: str) -> Callable[[object], Done]:
+    def answer(reply: object) -> Done:
+        if reply is None:
+            raise ProblemError("CONFLICT", why_nil)
+        return Done()
+
+    return answer
+
+
+def _values(reply: list[bytes | None] | None) -> schemas.Values:
+    return schemas.Values([None if item is None else to_text(item) for item in reply or ()])

@@ -1,0 +1,141 @@
+"""Handles an API request: checks the origin, routes, authenticates, parses, runs the commands and responds.
+
+The body is read only after authentication. This uses aiohttp's low-level server, because its ``Application`` would
+route on a normalized path, request bodies from unauthenticated clients and produce some error responses itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import closing
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from raftkv import __version__
+from raftkv.config import Settings
+from raftkv.server.connections import ConnectionHost
+from raftkv.server.http_api import browsers, parsing
+from raftkv.server.http_api.connection import LocalConnection
+from raftkv.server.http_api.execution import log_in, run
+from raftkv.server.http_api.openapi import BYTES, JSON, describe
+from raftkv.server.http_api.problems import ProblemError
+from raftkv.server.http_api.routes import ROUTES, Route
+from raftkv.server.monitoring import KEEPALIVE_TIMEOUT_S
+from raftkv.server.telemetry import internal_errors
+
+_DESCRIPTION: Final = "/openapi.json"
+_PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
+
+
+class Api(web.Server):
+    """The HTTP server for ``api_listen``."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(self._handle, handler_cancellation=True)
+        self._first_settings = settings
+        self.node: ConnectionHost | None = None
+        """The running node, or None during recovery and shutdown."""
+
+    def __call__(self) -> web.RequestHandler:
+        return _Protocol(
+            self, loop=asyncio.get_running_loop(), keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+            auto_decompress=False,
+            access_log=None,  # type: ignore[arg-type]  # as aiohttp documents it
+        )  # fmt: skip
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        headers = dict(browsers.SECURITY_HEADERS)
+        try:
+            headers |= browsers.check_origin(request, self._first_settings if self.node is None else self.node.settings)
+            response = await self._dispatch(request, headers)
+        except ProblemError as error:
+            response = error.response()
+        except Exception as error:  # noqa: BLE001 -- fails only this request
+            internal_errors.report("http", error, method=request.method)
+            response = ProblemError("INTERNAL", "internal error; see the server log", definite=False).response()
+        response.headers.update(headers)
+        if (
+            not request.content.is_eof()
+        ):  # if the client awaits 100 Continue, its next request would be read as this body
+            response.force_close()
+        return response
+
+    async def _dispatch(self, request: web.BaseRequest, headers: dict[str, str]) -> web.Response:
+        path, key, query = parsing.parse_target(request)
+        methods: Collection[str] = ("GET",) if path in _PUBLIC else ROUTES.get(path, ())
+        if not methods:
+            raise ProblemError("NOROUTE", f"the routes are {', '.join(ROUTES)}; {_DESCRIPTION} describes them")
+        method = "GET" if request.method == "HEAD" else request.method
+        if method not in methods:
+            allowed = ", ".join(methods)
+            if method == "OPTIONS":
+                return browsers.preflight(allowed)
+            raise ProblemError("METHOD", f"{path} takes {allowed}", headers={"Allow": allowed})
+        if path in _PUBLIC:
+            return _response(describe() if path == _DESCRIPTION else self._health())
+        return _response(await self._serve(request, ROUTES[path][method], key, query, headers))
+
+    async def _serve(
+        self, request: web.BaseRequest, route: Route, key: bytes, query: str, headers: dict[str, str]
+    ) -> object:
+        node = self._serving()
+        if request.transport is None:
+            raise ProblemError("CLOSED", "the client is gone")
+        with closing(LocalConnection(node, request.transport)) as connection:
+            await log_in(connection, parsing.parse_credentials(request))
+            params = parsing.parse_parameters(query, route.query)
+            name = parsing.parse_idempotency_key(request) if route.writes else None
+            body = await parsing.read_body(request, route.body, node.settings.api_max_body_bytes)
+            given = {"key": key, "query": params, "body": body}
+            return await run(
+                connection, route.plan(**{take: given[take] for take in route.takes}), params, name, headers
+            )
+
+    def _serving(self) -> ConnectionHost:
+        if self.node is None:
+            raise ProblemError("LOADING", "this node is starting or stopping; use another node, or try again")
+        return self.node
+
+    def _health(self) -> dict[str, str]:
+        if self._serving().replicator.status().halted:
+            raise ProblemError("MISCONF", "this node has halted; its log says why")
+        return {"status": "ok", "name": "raftkv", "version": __version__, "openapi": _DESCRIPTION}
+
+
+class _Protocol(web.RequestHandler):
+    """One HTTP connection."""
+
+    __slots__ = ()
+
+    def handle_error(
+        self,
+        _request: web.BaseRequest,
+        _status: int = 500,
+        exc: BaseException | None = None,
+        message: str | None = None,
+    ) -> web.StreamResponse:
+        """Respond to a request that aiohttp cannot parse. No other errors arrive here, because the handler catches
+        them.
+        """
+        cause = (message or type(exc).__name__).partition(":")[
+            0
+        ]  # the rest quotes the line, which may contain a password
+        response = ProblemError(
+            "INVALID", f"no HTTP request: {cause}; keys and parameters in a URL are percent-encoded"
+        ).response()
+        response.headers.update(browsers.SECURITY_HEADERS)
+        response.force_close()
+        return response
+
+    def log_exception(self, *args: object, **kw: object) -> None:
+        """Ignore malformed bodies of rejected requests, so that unauthenticated clients cannot flood the log."""
+
+
+def _response(answer: object) -> web.Response:
+    if isinstance(answer, bytes):
+        return web.Response(body=answer, content_type=BYTES)
+    # Without the charset, Windows PowerShell reads Latin-1.
+    return web.Response(body=msgspec.json.encode(answer) + b"\n", content_type=JSON, charset="utf-8")

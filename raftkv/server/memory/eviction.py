@@ -1,0 +1,124 @@
+"""Selects keys to evict: draws ``samples`` random keys per victim, and takes the coldest of the whole sample.
+
+Redis evicts one key at a time and keeps the runners-up in a pool, which is equivalent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import groupby, islice
+from operator import itemgetter
+from random import Random
+from typing import Final, TypeAlias, TypeVar
+
+from raftkv.store.memory import DEADLINE_BYTES
+from raftkv.store.usage import MemoryUsage
+
+T = TypeVar("T")
+Row: TypeAlias = tuple[int, int, bytes]
+"""(coldness, size, key)."""
+
+SAMPLES_MAX: Final = 64
+POOL: Final = 8
+"""Samples are drawn for at least this many victims. With fewer, hot keys would be evicted too often."""
+
+
+class EvictionSelector:
+    """One selection of victims from the databases in ``usages``. They stay in :attr:`MemoryUsage.evicting` until
+    :meth:`release`.
+    """
+
+    def __init__(self, usages: Mapping[int, MemoryUsage], policy: str, samples: int, rng: Random) -> None:
+        which, _, self._order = policy.partition("-")
+        self.expiring = which == "volatile"
+        self.keys: dict[int, list[bytes]] = {}
+        self.freed = 0
+        """The bytes that evicting the selected keys will free."""
+        self._usages = {number: usage for number, usage in usages.items() if self._order and self._candidates(usage)}
+        self._key_bytes = {number: usage.key_bytes for number, usage in self._usages.items()}
+        self._samples = 1 if self._order == "random" else min(samples, SAMPLES_MAX)
+        self._rng = rng
+
+    @property
+    def possible(self) -> bool:
+        """Whether the policy allows any key to be evicted."""
+        return bool(self._usages)
+
+    def _candidates(self, usage: MemoryUsage) -> int:
+        database = usage.database
+        return database.expires_count if self.expiring else database.size
+
+    def choose(self, wanted: int, most: int | None = None) -> None:
+        """Select keys until ``wanted`` bytes are :attr:`freed`, ``most`` keys are selected, or no candidate is left."""
+        usages = self._usages.values()
+        if not usages:
+            return
+        candidates = sum(map(self._candidates, usages))
+        mean = sum([usage.used for usage in usages]) // sum([usage.database.size for usage in usages])
+        least = POOL
+        while self.freed < wanted:
+            count = (wanted - self.freed) // mean + 1
+            if most is not None:
+                count = min(count, most - sum(map(len, self.keys.values())))
+                if count <= 0:
+                    return
+            share = max(count, least) * self._samples / candidates
+            found = {
+                number: rows for number, usage in self._usages.items() if (rows := self._draw(usage, share, count))
+            }
+            if not found:
+                if share >= 1:
+                    return
+                least = 4 * max(count, least)
+            for number, rows in self._first(found, count):
+                self._take(number, rows, wanted)
+
+    def take(self, order: Iterable[tuple[int, bytes]], wanted: int, most: int) -> None:
+        """Like :meth:`choose`, but take the (database, key) pairs from the front of ``order``."""
+        for number, key in islice(order, most):
+            if self.freed >= wanted:
+                return
+            self._take(number, [(0, self._usages[number].ledger.row(key)[0], key)], wanted)
+
+    def _first(self, found: dict[int, list[Row]], count: int) -> list[tuple[int, list[Row]]]:
+        """Return the ``count`` best victims in eviction order, grouped into runs from the same database."""
+        if len(found) == 1:
+            return [(number, self._ordered(rows)[:count]) for number, rows in found.items()]
+        mixed = self._ordered([(row[0], number, row) for number, rows in found.items() for row in rows])
+        return [(number, [item[2] for item in run]) for number, run in groupby(mixed[:count], itemgetter(1))]
+
+    def _ordered(self, rows: list[tuple[int, int, T]]) -> list[tuple[int, int, T]]:
+        if self._order == "random":
+            self._rng.shuffle(rows)
+        else:
+            rows.sort(key=itemgetter(0), reverse=True)
+        return rows
+
+    def _draw(self, usage: MemoryUsage, share: float, most: int) -> list[Row]:
+        """Sample the fraction ``share`` of a database's candidates, and return at least the ``most`` coldest."""
+        database, ledger = usage.database, usage.ledger
+        count = int(share * self._candidates(usage) + self._rng.random())
+        if self._order == "ttl":
+            keys = database.sample_expiring(count, self._rng)
+            return [(-database.expiries[key], ledger.row(key)[0], key) for key in keys if key not in usage.evicting]
+        among = database.sample_expiring(count, self._rng) if self.expiring else count
+        return ledger.coldest(among, count if self._order == "random" else most, usage.evicting)
+
+    def _take(self, number: int, rows: list[Row], wanted: int) -> None:
+        usage, freed, taken = self._usages[number], self.freed, []
+        doomed, expiries, overhead = usage.evicting, usage.database.expiries, self._key_bytes[number]
+        for _, size, key in rows:
+            if freed >= wanted:
+                break
+            if key not in doomed:
+                doomed.add(key)
+                taken.append(key)
+                freed += size + overhead + (DEADLINE_BYTES if key in expiries else 0)
+        if taken:
+            self.keys.setdefault(number, []).extend(taken)
+            self.freed = freed
+
+    def release(self) -> None:
+        """Unmark the selected keys, once they have been evicted or the eviction has failed."""
+        for number, keys in self.keys.items():
+            self._usages[number].evicting.difference_update(keys)

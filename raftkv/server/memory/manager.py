@@ -1,0 +1,175 @@
+"""Enforces a node's :class:`MemoryBudget`: adds evictions to the leader's entries and exchanges reports with peers.
+
+Reads create no log entries, so ten times a second each member sends its peers the keys that it has read, and its memory
+limit. A lost report only makes the choice of eviction victims slightly worse.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.machine.memory import MemoryState
+from raftkv.server.memory.budget import MemoryBudget
+from raftkv.server.telemetry import Logger
+from raftkv.server.writes import Preface, Proposer, Ticker
+from raftkv.util.setting_types import MIB
+from raftkv.versions import V3
+
+MEMORY_MARK: Final = b"M"
+"""The type prefix of a memory report."""
+ELEMENTS_PER_STEP: Final = 20_000
+"""The number of elements of modified large values that are measured per step (ten times a second)."""
+WARN_AGAIN_S: Final = 60.0
+"""A warning is logged again only after its condition has been clear for this long."""
+_WARNINGS: Final = {1: "memory is above memory_warning_threshold", 2: "memory is full: writes are refused"}
+PROCESS_BYTES: Final = 128 * MIB
+"""The approximate memory overhead of a busy node, besides its data."""
+
+
+class _Report(msgspec.Struct, array_like=True):
+    limit: Annotated[int, msgspec.Meta(ge=0)]
+    revision: int
+    """The sender's revision of the cluster settings. Its limit is ignored unless the revision matches ours."""
+    reads: dict[int, tuple[list[bytes], bytes]]
+    """By database: keys, and their counters."""
+
+
+_decode = msgspec.msgpack.Decoder(_Report).decode
+
+
+class MemoryManager:
+    """Implements :class:`raftkv.server.writes.Governor`."""
+
+    def __init__(
+        self, budget: MemoryBudget, memory: MemoryState, raft: RaftNode, proposer: Proposer, ticker: Ticker,
+        monotonic: Callable[[], float], log: Logger,
+    ) -> None:  # fmt: skip
+        self._budget = budget
+        self._memory = memory
+        self._raft = raft
+        self._proposer = proposer
+        self._ticker = ticker
+        self._monotonic = monotonic
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._limits: dict[str, int] = {}
+        """The limits of the reachable peers."""
+        self._busy = False
+        self._severity, self._severity_at = 0, 0.0
+        self._announced: object = (0, "noeviction")
+        memory.on_settings = self._on_settings
+        raft.on_link.append(self._on_link)
+
+    @property
+    def _now_ms(self) -> int:
+        return int(1000 * self._monotonic())
+
+    def _on_settings(self) -> None:
+        self._limits.clear()
+        self._budget.set_peer_limit(0)
+        self._budget.read_settings()
+        self._proposer.governor = self
+        self._schedule()
+
+    def step(self) -> None:
+        """Update usage, send the report and log warnings. Called ten times a second."""
+        self._work(ELEMENTS_PER_STEP)
+        if self._budget.accounting_enabled:
+            self._report()
+        self._log_status()
+
+    def _schedule(self) -> None:
+        self._loop.call_soon(self._work)
+
+    def _work(self, effort: int = 0) -> None:
+        """Measure keys and evict without waiting for a client write. Reschedules itself until nothing is left to do."""
+        budget = self._budget
+        budget.refresh(self._now_ms, effort)
+        governs = budget.accounting_enabled or self._memory.full or self._memory.headroom is not None
+        self._proposer.governor = self if governs else None
+        if self._busy:
+            return
+        if not budget.complete:
+            self._busy = True
+            self._loop.call_soon(self._continue, None, None)
+        elif self._leads and budget.is_due:
+            self._busy = True
+            self._ticker.tick(self._continue)  # an empty entry to carry the directives
+
+    def _continue(self, _result: object, error: RaftKVError | None) -> None:
+        self._busy = False
+        if error is None:
+            self._schedule()
+
+    # ------------------------------------------------------------ the leader
+    @property
+    def _leads(self) -> bool:
+        """Whether this node leads and has applied all entries of earlier terms. Until then its usage figures
+        are stale.
+        """
+        core = self._raft.replica.core
+        return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3
+
+    def preface(self, entry_bytes: int) -> Preface | None:
+        return self._budget.directives(self._now_ms, entry_bytes, self._proposer.version) if self._leads else None
+
+    def allows(self, in_flight_bytes: int) -> bool:
+        """Return whether another entry may be proposed with ``in_flight_bytes`` still unapplied.
+
+        Entries in flight are not counted yet, and small keys use several times the bytes of their commands.
+        """
+        budget = self._budget
+        return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)
+
+    # ------------------------------------------------------------ peers
+    def _report(self) -> None:
+        reads = {number: usage.ledger.take_reads() for number, usage in self._budget.usages.items() if usage.ledger}
+        data = MEMORY_MARK + msgspec.msgpack.encode(_Report(self._budget.own_limit, self._memory.revision, reads))
+        for peer in list(self._raft.links.info):
+            if self._raft.supports(peer, V3):
+                self._raft.send_application(peer, data)
+
+    def on_message(self, peer: str, data: bytes) -> None:
+        """Handle a peer's report. Raises ProtocolError if it is malformed."""
+        try:
+            report = _decode(data[len(MEMORY_MARK) :])
+        except msgspec.DecodeError as error:
+            msg = f"memory report of {len(data)} bytes cannot be read ({error})"
+            raise ProtocolError(msg) from error
+        self._set_peer_limit(peer, report.limit if report.revision == self._memory.revision else 0)
+        for number, usage in self._budget.usages.items():
+            if number in report.reads:
+                usage.ledger.merge_reads(*report.reads[number])
+
+    def _on_link(self, peer: str, up: bool) -> None:
+        if not up:
+            self._set_peer_limit(peer, 0)
+
+    def _set_peer_limit(self, peer: str, limit: int) -> None:
+        self._limits[peer] = limit
+        self._budget.set_peer_limit(min(filter(None, self._limits.values()), default=0))
+
+    # ------------------------------------------------------------ logging
+    def _log_status(self) -> None:
+        budget, now = self._budget, self._monotonic()
+        limit, policy = budget.limit, budget.settings.maxmemory_policy
+        if (limit, policy) != self._announced:
+            self._announced = limit, policy
+            given = b",".join(self._memory.settings).decode(errors="replace")
+            self._log.info("memory limit", maxmemory=limit, policy=policy, by_config_set=given or "nothing")
+            if limit and 2 * limit + PROCESS_BYTES > budget.available:
+                self._log.warning(
+                    "maxmemory leaves too little for a snapshot under heavy writes, which may double the data",
+                    maxmemory=limit, available=budget.available,
+                )  # fmt: skip
+        severity = 2 if self._memory.full else int(budget.above_warning)
+        if severity > self._severity:
+            self._log.warning(_WARNINGS[severity], used_memory=budget.used, maxmemory=limit, policy=policy)
+        if severity >= self._severity or now > self._severity_at + WARN_AGAIN_S:
+            self._severity, self._severity_at = severity, now

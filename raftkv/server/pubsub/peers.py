@@ -1,0 +1,210 @@
+"""Tracks the subscriptions on peer nodes and forwards published messages to them.
+
+Each node announces its subscriber count per name to its peers. A publisher therefore sends a message only to nodes with
+subscribers, and knows the receiver count without a round trip. A subscription is confirmed to the client once the peers
+have acknowledged it. From then on the client receives every message published on any node. An unresponsive peer is
+awaited for at most :data:`ACK_TIMEOUT_S`; when it returns, it receives the subscription before anything else.
+
+Updates, messages and acknowledgements share one ordered link. When a link breaks, the peer's subscriptions are dropped.
+When it is restored, both sides send their full state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol, TypeAlias
+
+import msgspec
+
+from raftkv.errors import CommandError, ProtocolError
+from raftkv.server.client_state import SubscriptionType
+from raftkv.server.pubsub.table import KINDS, SubscriptionTable
+from raftkv.server.telemetry import containment
+from raftkv.versions import V3
+
+CHANNELS_MARK: Final = b"P"
+"""The type prefix of pub/sub messages between peers, like :data:`raftkv.server.writes.CALL_MARK` for calls."""
+ACK_TIMEOUT_S: Final = 1.0
+
+
+class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
+    """The sender's current subscriber counts for some names."""
+
+    counts: list[tuple[int, bytes, int]]
+    """(kind, name, clients)."""
+    number: int = 0
+    """The sequence number to acknowledge; 0 if no acknowledgement is needed."""
+    complete: bool = False
+    """Whether ``counts`` is the sender's full state."""
+    wants_full_state: bool = False
+    """Whether the sender requests the receiver's full state."""
+
+
+class SubscriptionAck(msgspec.Struct, array_like=True, tag=1):
+    """Acknowledges a :class:`SubscriptionUpdate`."""
+
+    number: int
+
+
+class Published(msgspec.Struct, array_like=True, tag=2):
+    """A published message for the receiving node's subscribers."""
+
+    kind: int
+    channel: bytes
+    message: bytes
+    after: int = 0
+    """The entry that has to be applied first (:mod:`raftkv.server.pubsub.ordering`). Older versions ignore it."""
+
+
+Item: TypeAlias = SubscriptionUpdate | SubscriptionAck | Published
+_decode = msgspec.msgpack.Decoder(list[Item]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Links(Protocol):
+    """The transport to peer nodes."""
+
+    def supports(self, peer: str, version: int) -> bool:
+        """Return whether the peer is reachable and supports the cluster version."""
+        ...
+
+    def send_application(self, peer: str, data: bytes) -> bool: ...
+
+
+CallLater: TypeAlias = Callable[[float, Callable[[], object]], Any]
+"""Schedules a function to be called after a delay in seconds."""
+
+
+@dataclass(slots=True)
+class _PendingAck:
+    peers: set[str]
+    done: Callable[[], None]
+
+
+class PeerSubscriptions:
+    """The subscriptions of the peers, and the exchange of pub/sub traffic with them."""
+
+    def __init__(self, links: Links, peers: Callable[[], Iterable[str]], call_later: CallLater) -> None:
+        self._links = links
+        self._peers = peers
+        self.call_later = call_later
+        self._names: dict[str, SubscriptionTable[int]] = {}
+        """The subscriber counts of each peer."""
+        self._outbox: dict[str, list[Item]] = {}
+        """The items to send at the end of this event loop iteration."""
+        self._number = 0
+        self._waiting: dict[int, _PendingAck] = {}
+        self.local_counts: Callable[[], list[tuple[int, bytes, int]]] = list
+        """Returns this node's subscriber counts."""
+        self.deliver: Callable[[SubscriptionType, bytes, bytes, int], object] = lambda *_: None
+        """Delivers a message to this node's subscribers."""
+
+    # ------------------------------------------------------------ out
+    def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int) -> int:
+        """Send a message to the peers that have subscribers, and return the number of those subscribers."""
+        receivers = 0
+        for peer, names in self._names.items():
+            if count := sum(names.matching(kind, channel)):
+                receivers += count
+                self._send(peer, Published(kind, channel, message, after))
+        return receivers
+
+    def receivers(self, kind: SubscriptionType, channel: bytes) -> int:
+        """Return the number of clients on peers that would receive a message on this channel."""
+        return sum(sum(names.matching(kind, channel)) for names in self._names.values())
+
+    def announce(self, counts: list[tuple[int, bytes, int]], on_acked: Callable[[], None] | None = None) -> None:
+        """Send changed counts to the peers. ``on_acked`` is called, maybe at once, when all reachable peers
+        have acked.
+        """
+        peers = [peer for peer in self._peers() if self._links.supports(peer, V3)]
+        number = 0
+        if on_acked is not None and peers:
+            self._number = number = self._number + 1
+            self._waiting[number] = _PendingAck(set(peers), on_acked)
+            self.call_later(ACK_TIMEOUT_S, lambda: self._acknowledge(number, None))
+        for peer in peers:
+            self._send(peer, SubscriptionUpdate(counts, number))
+        if on_acked is not None and not peers:
+            on_acked()
+
+    def _send(self, peer: str, item: Item) -> None:
+        if not self._outbox:
+            self.call_later(0, self._flush)
+        self._outbox.setdefault(peer, []).append(item)
+
+    def _flush(self) -> None:
+        outbox, self._outbox = self._outbox, {}
+        for peer, items in outbox.items():
+            if not self._links.send_application(peer, CHANNELS_MARK + _encode(items)):
+                self.call_later(
+                    ACK_TIMEOUT_S, partial(self.on_link, peer, True)
+                )  # the link was full: resend the full state
+
+    # ------------------------------------------------------------ in
+    def on_link(self, peer: str, up: bool) -> None:
+        """Handle a link to or from ``peer`` going up or down."""
+        if not up:
+            self._names.pop(peer, None)
+            for number in list(self._waiting):
+                self._acknowledge(number, peer)
+        elif self._links.supports(peer, V3):
+            self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True, wants_full_state=True))
+
+    def on_message(self, peer: str, data: bytes) -> None:
+        """Handle a peer's message. Raises ProtocolError if it is malformed."""
+        try:
+            items = _decode(data[len(CHANNELS_MARK) :])
+        except msgspec.DecodeError as error:
+            msg = f"pub/sub message of {len(data)} bytes cannot be read ({error})"
+            raise ProtocolError(msg) from error
+        for item in items:
+            try:
+                if isinstance(item, Published):
+                    self.deliver(KINDS[item.kind], item.channel, item.message, item.after)
+                elif isinstance(item, SubscriptionUpdate):
+                    self._apply_update(peer, item)
+                else:
+                    self._acknowledge(item.number, peer)
+            except Exception as error:  # noqa: BLE001 -- the remaining items are for other clients
+                containment.handle("pubsub", error)
+
+    def _apply_update(self, peer: str, update: SubscriptionUpdate) -> None:
+        if update.complete or peer not in self._names:
+            self._names[peer] = SubscriptionTable()
+        names = self._names[peer]
+        for number, name, clients in update.counts:
+            if clients:
+                with suppress(CommandError):  # older versions announce a pattern before they refuse it
+                    names.put(KINDS[number], name, clients)
+            else:
+                names.drop(KINDS[number], name)
+        if update.number:
+            self._send(peer, SubscriptionAck(update.number))
+        if update.wants_full_state:
+            self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True))
+
+    def _acknowledge(self, number: int, peer: str | None) -> None:
+        """Record an acknowledgement from ``peer``. None means a timeout: stop waiting for any peer."""
+        waiting = self._waiting.get(number)
+        if waiting is None:
+            return
+        waiting.peers.discard(peer or "")
+        if peer is None or not waiting.peers:
+            del self._waiting[number]
+            waiting.done()
+
+    # ------------------------------------------------------------ subscriber counts
+    def counts(self, kind: SubscriptionType) -> dict[bytes, int]:
+        """Return the subscriber counts by name, summed over all peers."""
+        found: dict[bytes, int] = {}
+        for names in self._names.values():
+            for name, clients in names.by_type[kind].items():
+                found[name] = found.get(name, 0) + clients
+        return found
+
+    def count(self, kind: SubscriptionType, name: bytes) -> int:
+        return sum(names.by_type[kind].get(name, 0) for names in self._names.values())

@@ -1,0 +1,85 @@
+"""Builds this node's Raft replica from its settings and its recovered disk state."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from persistence.apply_progress import ApplyProgress
+from persistence.directory import IDENTITY, DataDirectory
+from persistence.snapshots import SnapshotMeta
+from raftkv.config import Settings
+from raftkv.consensus.core import Timing
+from raftkv.consensus.membership.configuration import Configuration, Member
+from raftkv.consensus.node import RaftNode
+from raftkv.consensus.snapshots.compaction import CompactionPolicy
+from raftkv.consensus.snapshots.fork import ForkedWriter
+from raftkv.consensus.transport.links import NodeIdentity
+from raftkv.offline.repair import known_members
+from raftkv.replicator import Report
+from raftkv.server.disk import RecoveredDisk
+from raftkv.server.telemetry import logs
+from raftkv.util.clock import Clock
+from raftkv.util.setting_types import split_address
+
+
+def make_replica(
+    settings: Settings, directory: DataDirectory, clock: Clock, disk: RecoveredDisk, boot_id: str
+) -> RaftNode:
+    """Create the replica without starting it. ``boot_id`` is unique to each start of the process."""
+    store, report = disk.store, logs.get_logger("raftkv.consensus")
+    writer = ForkedWriter(
+        lambda index, term, extra: store.begin(SnapshotMeta(index, term, extra), settings.snapshot_level),
+        lambda index, term, extra: store.adopt(SnapshotMeta(index, term, extra)),
+        lambda index, term, extra: store.discard(SnapshotMeta(index, term, extra)),
+    )
+    waits = settings.join or bool(directory.repairs)
+    first = Configuration.of(Member(peer, address) for peer, address in settings.peers.items() if not waits)
+    known = {peer: address for peer, address in settings.peers.items() if peer != settings.node_id}
+    if directory.repairs:
+        known |= known_members(directory)
+    me = NodeIdentity(
+        settings.cluster_id, settings.node_id, boot_id, settings.advertise, settings.http_listen,
+        settings.peer_advertise, directory.disk_id, directory.repairs,
+        version_limit=settings.max_cluster_version,
+    )  # fmt: skip
+    minimum_s = settings.election_timeout_ms / 1000
+    return RaftNode(
+        me,
+        first,
+        known=known,
+        waits_to_join=waits,
+        listen=split_address(settings.peer_listen),
+        secret=settings.peer_secret.encode(),
+        log=disk.log,
+        store=store,
+        writer=writer,
+        machine=disk.machine,
+        loaded=disk.snapshot,
+        clock=clock,
+        timing=Timing(
+            settings.heartbeat_ms / 1000,
+            minimum_s,
+            2 * minimum_s,
+            settings.request_timeout_ms / 1000,
+            settings.disk_stall_ms / 1000,
+            settings.read_lease,
+        ),
+        compaction=CompactionPolicy(
+            settings.snapshot_log_bytes,
+            settings.snapshot_entries,
+            settings.log_retain_bytes,
+            hold_bytes=settings.snapshot_log_bytes,
+        ),
+        snapshot_file=str(Path(directory.path) / IDENTITY),
+        report=report,
+        progress=_open_progress(directory, report),
+    )
+
+
+def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:
+    """A full disk must not keep a node from starting, so the progress is then kept in memory."""
+    try:
+        return ApplyProgress.open(directory.path)
+    except OSError as error:
+        report.warning("apply-progress cannot be written; a restart will forget failed applies", reason=error.strerror)
+        return ApplyProgress()

@@ -1,0 +1,226 @@
+"""Full synchronization of Redis replicas: a forked child writes the state at the time of the fork to a socket as RDB.
+
+Later changes are recorded and sent after the RDB file (:mod:`raftkv.server.redis_replicas.stream`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from raftkv import __version__
+from raftkv.errors import BusyError, CommandError, RaftKVError
+from raftkv.machine.machine import StateMachine
+from raftkv.replicator import Replicator
+from raftkv.server.client_state import Client, ReplicaOptions
+from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
+from raftkv.server.telemetry import Logger, contain, containment
+from raftkv.store.keyspace import Database
+from raftkv.util import forked
+from raftkv.util.clock import Clock
+
+COPIES_MAX: Final = 2
+"""The maximum number of concurrent full syncs. Any more are rejected, and a Redis replica retries."""
+MARK_BYTES: Final = 20
+"""The size of the random marker that, in hex, ends a transfer whose length was not announced."""
+SIZE_BYTES: Final = 8
+
+
+class RedisReplicas:
+    """Manages the Redis replicas of one node. Any member can have them, not only the leader."""
+
+    def __init__(
+        self, run_id: str, replicator: Replicator, machine: StateMachine, clock: Clock, log: Logger,
+        eventual: Callable[[], Mapping[int, Database]], json_as: str,
+    ) -> None:  # fmt: skip
+        """``eventual`` returns the eventual databases, which are outside the state machine.
+
+        They are included only in RDB-only dumps, because their changes are not streamed to replicas.
+        """
+        self._eventual = eventual
+        self._modules = json_as == "module"
+        """Whether replicas have RedisJSON, which they do not announce. RDB-only dumps always keep the JSON type."""
+        self._run_id = run_id
+        self._replicator = replicator
+        self._machine = machine
+        self._clock = clock
+        self._log = log
+        self._streams: list[ReplicaStream] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._copies = 0
+        self._children: list[int] = []
+        """Killed child processes that have yet to be reaped."""
+
+    def __iter__(self) -> Iterator[ReplicaStream]:
+        """Iterate over the replicas that are syncing or streaming."""
+        return iter(self._streams)
+
+    # ------------------------------------------------------------ changes
+    def changed(self, database: int, key: bytes) -> None:
+        """Mark a key that the state machine changed as dirty for every replica."""
+        for stream in self._streams:
+            try:
+                stream.changed(database, key)
+            except Exception as error:  # noqa: BLE001 -- must not reach apply; the replica reconnects for a full copy
+                containment.handle("listener", error)
+                stream.client.close()
+
+    def replaced(self) -> None:
+        """Disconnect all replicas after a snapshot replaced the data. They reconnect and do a full sync."""
+        for stream in self._streams:
+            stream.client.close()
+
+    # ------------------------------------------------------------ full sync
+    async def copy(self, client: Client, *, announced: bool) -> None:
+        """Send the full state to a client and then, unless it asked only for the RDB file, stream changes.
+
+        ``announced`` means that the client sent PSYNC and expects a FULLRESYNC line first.
+        """
+        if self._copies >= COPIES_MAX:
+            raise BusyError(f"{COPIES_MAX} copies are being written already; ask again")
+        self._copies += 1
+        client.blocked = True
+        try:
+            await self._caught_up()
+            stream = ReplicaStream(client, lambda: self._machine.keyspace, self._clock.monotonic, modules=self._modules)
+            parent_end, child_end = socket.socketpair()
+            with parent_end, child_end:
+                await self._copy(stream, parent_end, child_end, announced=announced)
+        except ConnectionError:
+            client.close()
+        finally:
+            self._copies -= 1
+            client.blocked = False
+
+    async def _caught_up(self) -> None:
+        """Wait until this node has applied every acknowledged write."""
+        answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()
+
+        def done(_now_ms: int, error: RaftKVError | None) -> None:
+            if not answer.done():
+                answer.set_result(error)
+
+        self._replicator.read_barrier(done)
+        error = await answer
+        if error is not None:
+            raise CommandError(error.message, code="NOMASTERLINK")  # a Redis replica retries on this code
+
+    async def _copy(
+        self, stream: ReplicaStream, parent_end: socket.socket, child_end: socket.socket, *, announced: bool
+    ) -> None:
+        client = stream.client
+        options = client.replica or ReplicaOptions()
+        began = self._clock.monotonic()
+        # Do not yield to the event loop between the fork and the start of change tracking, or changes would be lost.
+        into = child_end.fileno()
+        sized = not options.eof
+        try:
+            child = forked.start("a copy for Redis", lambda: self._write(into, options, sized=sized), {into})
+        except OSError as error:
+            raise CommandError(f"no process can be started for a copy: {error.strerror}") from error
+        finally:
+            child_end.close()
+        if not options.rdb_only:
+            self._streams.append(stream)
+            self._listen()
+        self._log.info("a copy for Redis begins", client=client.address)
+        try:
+            size = await self._transfer(stream, parent_end, child, announced=announced, sized=sized)
+        except BaseException:
+            with suppress(ProcessLookupError):
+                os.kill(child, signal.SIGKILL)
+            self._children.append(child)
+            self._drop(stream)
+            raise
+        self._log.info("a copy for Redis was sent", client=client.address, bytes=size,
+                       seconds=round(self._clock.monotonic() - began, 3))  # fmt: skip
+        if options.rdb_only:
+            client.close()
+            return
+        task = asyncio.create_task(self._follow(stream))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _write(self, pipe: int, options: ReplicaOptions, *, sized: bool) -> None:
+        """Write the RDB file, preceded by its size if ``sized``. Runs in the forked child."""
+        facts = {"raftkv-ver": __version__, "redis-bits": "64", "ctime": str(self._clock.wall_ms() // 1000)}
+        eventual_databases = self._eventual() if options.rdb_only else {}
+        # A streaming replica gets functions as commands instead, which Redis before version 7 ignores.
+        read = partial(
+            self._machine.rdb,
+            facts,
+            empty=options.empty,
+            functions=options.rdb_only,
+            others=eventual_databases,
+            modules=options.rdb_only or self._modules,
+        )
+        with os.fdopen(pipe, "wb", 0) as file:
+            if sized:
+                file.write(sum(map(len, read())).to_bytes(SIZE_BYTES, "big"))
+            for chunk in read():
+                rest = memoryview(chunk)
+                while rest:
+                    rest = rest[os.write(pipe, rest) :]
+
+    async def _transfer(
+        self, stream: ReplicaStream, source: socket.socket, child: int, *, announced: bool, sized: bool
+    ) -> int:
+        """Relay the RDB file from the child to the client and return its size. Raises ConnectionError if either side
+        fails.
+        """
+        # No transport: if its set-up is cancelled, uvloop closes the descriptor, and its file object closes it again.
+        source.setblocking(False)
+        receive = partial(asyncio.get_running_loop().sock_recv, source)
+        mark = secrets.token_hex(MARK_BYTES).encode()
+        head = b"+FULLRESYNC %s 0\r\n" % self._run_id.encode() if announced else b""
+        size = await receive(SIZE_BYTES) if sized else b""  # the child sends the size in a single write
+        if sized and len(size) < SIZE_BYTES:
+            raise ConnectionError("the copy could not be written")
+        await stream.send(head + (b"$%d\r\n" % int.from_bytes(size, "big") if sized else b"$EOF:%s\r\n" % mark))
+        sent = 0
+        while chunk := await receive(CHUNK_BYTES):
+            await stream.send(chunk)
+            sent += len(chunk)
+            await asyncio.sleep(0)  # neither call above may block, so yield to other clients
+        while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
+            await asyncio.sleep(0.001)
+        if status:
+            self._log.error("a copy for Redis could not be written", reason=str(forked.failure(status) or "see above"))
+            raise ConnectionError("the copy could not be written")
+        if not sized:
+            await stream.send(mark)
+        return sent
+
+    async def _follow(self, stream: ReplicaStream) -> None:
+        try:
+            with contain("listener", stream.client.close):
+                await stream.follow()
+        finally:
+            self._drop(stream)
+
+    def _drop(self, stream: ReplicaStream) -> None:
+        if stream in self._streams:
+            self._streams.remove(stream)
+            self._listen()
+
+    def _listen(self) -> None:
+        """Subscribe to key changes only while there are replicas, so that writes pay nothing otherwise."""
+        self._machine.listen(self, wanted=bool(self._streams))
+
+    # ------------------------------------------------------------ lifecycle
+    def sweep(self) -> None:
+        """Reap killed child processes. Called periodically."""
+        self._children = [child for child in self._children if forked.exit_status(child) is None]
+
+    async def stop(self) -> None:
+        """Cancel the streams at shutdown, after the node has closed its clients."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

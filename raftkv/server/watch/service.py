@@ -1,0 +1,246 @@
+"""Tracks this node's watchers and delivers key changes to them.
+
+Each message contains all the changes of one log entry, so a client can resume on any node from the index of its last
+message. The stream never has gaps: if this node cannot deliver the next change, it ends the watch.
+
+A watcher that starts in the past waits for the next replay, which serves all watchers waiting at that time. Changes
+applied during the replay are buffered and sent after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.config import Settings
+from raftkv.consensus.node import RaftNode
+from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
+from raftkv.machine.changes import Change, ChangeCollector, Interest, InterestIndex
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Push
+from raftkv.server.client_state import Client, ContainedObserver
+from raftkv.server.telemetry import contain
+from raftkv.server.watch.log_replayer import LogReplayer, ReplayBase
+
+PROGRESS_S: Final = 0.5
+"""The interval between progress messages, which report the applied index and double as heartbeats."""
+LEADERLESS_S: Final = 3.0
+"""Watches end after this long without a leader, as the node may be partitioned. An ordinary election is shorter."""
+STUCK_S: Final = 5.0
+"""A client that reads nothing for this long during a replay is disconnected, because it delays the other watchers."""
+CHANGE_BYTES: Final = 100
+"""An upper bound on the size of a change in a message, excluding its key and value."""
+
+
+@dataclass(slots=True, eq=False)
+class Watcher:
+    """One client's watch."""
+
+    client: Client
+    interests: frozenset[Interest]
+    sent_index: int
+    """The index up to which all changes have been sent."""
+    is_live: bool = False
+    buffered: bytearray | None = None
+    """Live messages buffered until the watcher's replay has finished."""
+
+
+class WatchService:
+    """Serves RAFT.WATCH for the clients of this node."""
+
+    def __init__(
+        self, raft: RaftNode, machine: StateMachine, replayer: LogReplayer, settings: Callable[[], Settings],
+        monotonic: Callable[[], float],
+    ) -> None:  # fmt: skip
+        self._raft = raft
+        self._machine = machine
+        self._replayer = replayer
+        self._settings = settings
+        self._monotonic = monotonic
+        self._watchers: dict[int, Watcher] = {}
+        self._interests: InterestIndex[Watcher] = InterestIndex()
+        self._soon = soon = asyncio.get_running_loop().call_soon
+        self._changes = ChangeCollector(machine, self._interests, lambda: soon(self._deliver_pending), self._on_gap)
+        self._observer = ContainedObserver(self._changes, self._on_failure)
+        self._failed = False
+        """Whether a change may have been missed."""
+        self._replays: asyncio.Task[None] | None = None
+        self._progress_at = self._leader_seen_at = 0.0
+
+    @property
+    def _applied(self) -> int:
+        return self._raft.replica.core.applied
+
+    # ------------------------------------------------------------ registration
+    async def watch(self, client: Client, interests: Iterable[Interest], first: int | None) -> int:
+        """Start a watch at entry ``first`` (None: the next entry) and return the index before it.
+
+        Call this after a read barrier.
+        """
+        if first is None:
+            first = self._applied + 1
+        elif first > self._applied + 1:
+            raise CommandError(f"the log ends with entry {self._applied}: FROM {first} is not an index of this cluster")
+        elif first <= self._applied:
+            await self._replayer.find_base(first)
+        watcher = Watcher(client, frozenset(interests), first - 1, is_live=first > self._applied)
+        self._watchers[client.id], client.is_watcher = watcher, True
+        self._interests.add(watcher, watcher.interests)
+        self._machine.observe(self._observer, wanted=True)
+        if not watcher.is_live and (self._replays is None or self._replays.done()):
+            self._replays = asyncio.create_task(self._replay_all())
+        return watcher.sent_index
+
+    def forget(self, client: Client) -> bool:
+        """Remove the client's watch. Return whether it had one."""
+        watcher = self._watchers.pop(client.id, None)
+        if watcher is not None:
+            client.is_watcher, watcher.buffered = False, None
+            self._interests.remove(watcher, watcher.interests)
+            self._machine.observe(self._observer, wanted=bool(self._watchers))
+        return watcher is not None
+
+    def _end(self, watchers: Iterable[Watcher], error: RaftKVError) -> None:
+        for watcher in [watcher for watcher in watchers if self._watchers.get(watcher.client.id) is watcher]:
+            with contain("listener", watcher.client.close):
+                self.forget(watcher.client)
+                watcher.client.write(
+                    encode(Push([b"unwatched", watcher.sent_index, str(error).encode(errors="replace")]), 3)
+                )
+
+    # ------------------------------------------------------------ live changes
+    def _deliver_pending(self) -> None:
+        if self._raft.replica.core.halted:  # possibly mid-entry; a partial entry must not be delivered as complete
+            self._end(self._watchers.values(), NoLeaderError("this node has halted; resume on another node"))
+        if self._failed:
+            self._fail_all()
+        with contain("listener", self._fail_all):
+            for index, changes in self._changes.take().items():
+                for watcher, own in _changes_by_watcher(self._interests, index, changes).items():
+                    with contain("listener", watcher.client.close):
+                        self._deliver(watcher, index, own)
+
+    def _deliver(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
+        limit = self._settings().pubsub_output_buffer_limit
+        if watcher.is_live:
+            self._send(watcher, index, changes)
+        elif watcher.buffered is not None and len(watcher.buffered) + _size(changes) <= limit:
+            watcher.buffered += _message(index, changes)
+        else:
+            watcher.buffered = None  # the next replay delivers these changes
+
+    def _on_failure(self) -> None:
+        """Handle an exception raised while collecting changes mid-entry. The watches end once that entry is applied."""
+        if not self._failed:
+            self._failed = True
+            self._soon(self._deliver_pending)
+
+    def _fail_all(self) -> None:
+        self._failed = False
+        self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; resume with FROM"))
+
+    def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
+        settings, unread, size = self._settings(), watcher.client.buffers()[1], _size(changes)
+        if size > settings.client_output_buffer_limit:
+            self._end([watcher], CommandError(
+                f"the changes of entry {index} take {size} bytes, client_output_buffer_limit is "
+                f"{settings.client_output_buffer_limit}; raise it, or watch from now on and read the keys again"
+            ))  # fmt: skip
+        elif watcher.is_live and unread > settings.pubsub_output_buffer_limit:
+            self._end([watcher], BusyError("unread changes are above pubsub_output_buffer_limit; resume with FROM"))
+        else:
+            watcher.sent_index = index
+            watcher.client.write(_message(index, changes))
+
+    def _on_gap(self) -> None:
+        self._deliver_pending()
+        self._end(
+            self._watchers.values(),
+            BusyError("this node has replaced its state; resume with FROM on any node"),
+        )
+
+    def step(self, now: float) -> None:
+        """Send progress messages, and end all watches if there has been no leader for too long. Called periodically."""
+        if self._raft.leader_id:
+            self._leader_seen_at = now
+        if not self._watchers or now < self._progress_at:
+            return
+        self._progress_at = now + PROGRESS_S
+        self._deliver_pending()
+        if now - self._leader_seen_at > LEADERLESS_S:
+            self._end(self._watchers.values(), NoLeaderError("this node has no leader; resume on another node"))
+        for watcher in [watcher for watcher in self._watchers.values() if not watcher.client.buffers()[1]]:
+            self._send(watcher, self._applied if watcher.is_live else watcher.sent_index, [])
+
+    # ------------------------------------------------------------ replay
+    async def _replay_all(self) -> None:
+        with contain("listener", self._fail_all):
+            await self._catch_up()
+
+    async def _catch_up(self) -> None:
+        while behind := [watcher for watcher in self._watchers.values() if not watcher.is_live]:
+            oldest = min(watcher.sent_index for watcher in behind)
+            try:
+                base = await self._replayer.find_base(oldest + 1)
+            except RaftKVError as error:
+                self._end((watcher for watcher in behind if watcher.sent_index == oldest), error)
+                continue
+            try:
+                await self._replay(base, oldest + 1, behind)
+            except RaftKVError as error:
+                self._end(behind, BusyError(f"the replay failed: {error.message}; resume on another node"))
+
+    async def _replay(self, base: ReplayBase, first: int, watchers: list[Watcher]) -> None:
+        self._deliver_pending()
+        last = self._applied
+        interests: InterestIndex[Watcher] = InterestIndex()
+        for watcher in watchers:
+            watcher.buffered = bytearray()
+            interests.add(watcher, watcher.interests)
+        async with aclosing(self._replayer.changes(base, first, last, interests)) as found:
+            async for index, changes in found:
+                for watcher, own in _changes_by_watcher(interests, index, changes).items():
+                    if (
+                        await watcher.client.wait_drained(self._monotonic, STUCK_S)
+                        and self._watchers.get(watcher.client.id) is watcher
+                    ):
+                        self._send(watcher, index, own)
+        self._deliver_pending()
+        for watcher in watchers:
+            if watcher.client.closing:
+                self.forget(watcher.client)
+            elif watcher.buffered is None:
+                watcher.sent_index = last
+            elif self._watchers.get(watcher.client.id) is watcher:
+                watcher.client.write(bytes(watcher.buffered))
+                watcher.sent_index, watcher.buffered, watcher.is_live = self._applied, None, True
+
+    async def stop(self) -> None:
+        """Cancel any replay in progress."""
+        if self._replays is not None:
+            self._replays.cancel()
+            await asyncio.gather(self._replays, return_exceptions=True)
+
+
+def _changes_by_watcher(
+    interests: InterestIndex[Watcher], index: int, changes: list[Change]
+) -> dict[Watcher, list[Change]]:
+    found: dict[Watcher, list[Change]] = {}
+    for change in changes:
+        for watcher in interests.subscribers_of(change.database, change.key):
+            if watcher.sent_index < index and not watcher.client.closing:
+                found.setdefault(watcher, []).append(change)
+    return found
+
+
+def _size(changes: list[Change]) -> int:
+    return sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in changes)
+
+
+def _message(index: int, changes: list[Change]) -> bytes:
+    rows = [[change.key, change.cause, change.kind, change.value, change.expires_ms] for change in changes]
+    return encode(Push([b"changes", index, rows]), 3)

@@ -1,0 +1,54 @@
+"""Drains a member's unreplicated eventual writes before the member is removed.
+
+A write to an eventual database is acknowledged by a single node, and would be lost if that node were removed right
+afterwards. So before it commits a removal, the leader asks the member to drain. The member stops accepting eventual
+writes, and responds once another member has all of its operations. A member that does not respond is removed anyway.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from raftkv.util.clock import Clock
+
+DRAIN_HOLD_S: Final = 5.0
+"""After this long, a drained member asks a quorum whether it is still a member, and if so accepts writes again."""
+DRAIN_VALID_S: Final = 2.0
+"""How long the leader treats a completed drain as valid."""
+
+
+class PeerCaller(Protocol):
+    """Sends calls to members (see :class:`raftkv.server.writes.PeerCalls`)."""
+
+    def call(self, peer: str, task: Any, index: int, done: Callable[[Any, Any], None]) -> None: ...
+
+
+class MemberDrain:
+    """The leader's side of draining: requests the drain and tracks its completion."""
+
+    def __init__(self, calls: PeerCaller, clock: Clock, needs_drain: Callable[[str], bool]) -> None:
+        """``needs_drain`` returns whether a member has eventual databases and supports the drain call."""
+        self._calls = calls
+        self._clock = clock
+        self._needs_drain = needs_drain
+        self._drained_at: dict[str, float | None] = {}
+        """When each member responded; None while its call is outstanding."""
+
+    def is_drained(self, member: str) -> bool:
+        """Return whether the member may be removed now, starting a drain if needed. Poll until it returns True."""
+        if not self._needs_drain(member):
+            return True
+        drained_at = self._drained_at.get(member, -math.inf)
+        if drained_at is None:
+            return False
+        if self._clock.monotonic() - drained_at < DRAIN_VALID_S:
+            return True
+        self._drained_at[member] = None
+        self._calls.call(member, "part", 0, partial(self._on_response, member))
+        return False
+
+    def _on_response(self, member: str, *_: object) -> None:
+        self._drained_at[member] = self._clock.monotonic()

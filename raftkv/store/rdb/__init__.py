@@ -1,0 +1,1 @@
+"""Redis' serialization formats: RDB files and DUMP payloads."""

@@ -1,0 +1,80 @@
+"""Validates and decodes DUMP payloads written by raftkv or by Redis up to 7.2."""
+
+from __future__ import annotations
+
+import io
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftkv.documents import text
+from raftkv.documents.document import TYPE_NAME, Document
+from raftkv.errors import RaftKVError
+from raftkv.store.rdb.reader import RdbReader, Source
+from raftkv.store.rdb.stream_commands import KeylessCommand
+from raftkv.store.rdb.writer import CRC64, VERSION
+from raftkv.store.sets import IndexedSet
+from raftkv.store.zset import ZSet
+
+_VERSION_MAX: Final = 11
+"""The newest RDB version that RESTORE accepts. It must stay below the importer's limit, because a log in which RESTORE
+rejected a payload has to replay to the same state.
+"""
+_FOOTER_BYTES: Final = 10
+"""The size of the footer, which holds the RDB version and the checksum."""
+_CHECKSUM_BYTES: Final = 8
+
+_CONSTRUCTORS: Final[dict[str, Callable[[list[Any]], Any]]] = {
+    "string": lambda elements: elements[0],
+    "list": deque,
+    "set": IndexedSet.from_members,
+    "hash": dict,
+    "zset": ZSet,
+}
+
+
+class StreamSteps(list[KeylessCommand]):
+    """A decoded stream, as the commands that recreate it, without their key argument."""
+
+
+class PayloadError(RaftKVError):
+    """A payload has a valid checksum but does not encode a valid value."""
+
+
+def version_of(payload: bytes) -> int:
+    """Return the RDB version in a payload's footer."""
+    return int.from_bytes(payload[-_FOOTER_BYTES:-_CHECKSUM_BYTES], "little")
+
+
+def with_own_version(payload: bytes) -> bytes:
+    """Relabel a payload with the RDB version that raftkv writes, and recompute its checksum."""
+    body = payload[:-_FOOTER_BYTES] + VERSION.to_bytes(2, "little")
+    return body + int(CRC64.calc(body)).to_bytes(_CHECKSUM_BYTES, "little")
+
+
+def has_valid_footer(payload: bytes) -> bool:
+    """Return whether a payload has a supported version and a correct checksum."""
+    checksum = int.from_bytes(payload[-_CHECKSUM_BYTES:], "little")
+    return (
+        len(payload) > _FOOTER_BYTES
+        and version_of(payload) <= _VERSION_MAX
+        and int(CRC64.calc(payload[:-_CHECKSUM_BYTES])) == checksum
+    )
+
+
+def decode_payload(payload: bytes) -> Any:
+    """Decode the value in a payload that passed :func:`has_valid_footer`. Raises PayloadError."""
+    reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"))
+    try:
+        kind, elements = reader.value(reader.source.take(1)[0])
+        items = list(elements)
+    except RaftKVError as error:
+        raise PayloadError(error.message) from error
+    if kind == TYPE_NAME:
+        return Document.of(text.parse(items[0]))
+    if kind == "stream":
+        return StreamSteps(items)
+    value = _CONSTRUCTORS[kind](items) if items else ()
+    if kind != "string" and not 0 < len(value) == len(items):
+        raise PayloadError(f"the payload holds a {kind} that is empty, or has an element twice")
+    return value

@@ -1,0 +1,527 @@
+"""A streaming reader for RDB files of Redis up to 8.8 and Valkey up to 9.1. Large values are yielded in pieces.
+
+The format follows rdb.h, rdb.c and t_stream.c of Redis. The one maintained library (rdb-py 0.4) was not usable: it
+silently drops streams, does not verify the checksum, and reads only whole files by name, so it cannot read the RDB
+preamble of an append-only file.
+
+Unsupported data (most modules, hash field TTLs) either raises an error or is skipped and reported as :class:`Skipped`.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Protocol
+
+import anycrc
+
+from raftkv.documents.document import TYPE_NAME
+from raftkv.documents.text import parse
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.store.rdb import documents, newer_types
+from raftkv.store.rdb.encodings import PackedError, Unpack, intset, listpack, lzf, ziplist, zipmap
+from raftkv.store.rdb.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
+from raftkv.store.rdb.stream_commands import BEFORE_7, REDIS_7_0, REDIS_7_2, KeylessCommand
+from raftkv.store.rdb.stream_commands import read as read_stream
+
+MAGIC: Final = b"REDIS"
+VALKEY_MAGIC: Final = b"VALKEY"
+VERSION_MAX: Final = 14
+VALKEY_VERSION: Final = 80
+READ_BYTES: Final = 256 * 1024
+STRING_BYTES_MAX: Final = 512 << 20
+"""The Redis string limit (``proto-max-bulk-len``). A larger declared length indicates corruption."""
+
+_SLOT_INFO, _FUNCTION2, _FUNCTION, _MODULE_AUX, _IDLE, _FREQ, _AUX, _RESIZE, _EXPIRE_MS, _EXPIRE_S, _SELECT, _EOF = (
+    range(0xF4, 0x100)
+)
+_KEY_METADATA = _VALKEY_SLOT_IMPORT = 0xF3
+_STRING, _LIST, _SET, _ZSET, _HASH, _ZSET2, _MODULE1, _MODULE2 = range(8)
+_ZIPMAP, _LIST_ZIPLIST, _SET_INTSET, _ZSET_ZIPLIST, _HASH_ZIPLIST, _QUICKLIST = range(9, 15)
+_HASH_LISTPACK, _ZSET_LISTPACK, _QUICKLIST2 = range(16, 19)
+_SET_LISTPACK: Final = 20
+_PACKED: Final[dict[int, tuple[str, Unpack]]] = {
+    _ZIPMAP: ("hash", zipmap),
+    _LIST_ZIPLIST: ("list", ziplist),
+    _SET_INTSET: ("set", intset),
+    _ZSET_ZIPLIST: ("zset", ziplist),
+    _HASH_ZIPLIST: ("hash", ziplist),
+    _HASH_LISTPACK: ("hash", listpack),
+    _ZSET_LISTPACK: ("zset", listpack),
+    _SET_LISTPACK: ("set", listpack),
+}
+_PLAIN_NODE: Final = 1
+_OLD_FUNCTION: Final = "This library is in the format of Redis 7.0's release candidates: give its source a #!lua line and use FUNCTION LOAD"
+_OTHER_JSON: Final = (
+    "raftkv reads RedisJSON documents in encodings 2 and 3 only (RedisJSON 1 writes 0, RedisJSON 8 writes 4 or later): "
+    "copy these keys with JSON.GET and JSON.SET"
+)
+_CRC64: Final = anycrc.Model("CRC64-REDIS")
+
+
+class ImportedFileError(RaftKVError):
+    """A file cannot be imported. The message names the file and the offset of the problem."""
+
+
+class UnsupportedError(ImportedFileError):
+    """A file contains data of a type that raftkv does not support."""
+
+
+class Readable(Protocol):
+    """An open binary file, or a pipe."""
+
+    def read(self, size: int, /) -> bytes: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Skipped:
+    """An item that the import skipped."""
+
+    kind: str
+    """The kind of item, such as module, module data, function, empty list or a command name."""
+    name: str
+    advice: str = field(default="", compare=False)
+    """An extra sentence for the error message."""
+
+    def as_error(self, where: str) -> UnsupportedError:
+        """Return the error to raise when skipping was not requested."""
+        return UnsupportedError(
+            f"{where} contains data that raftkv does not support: {self.kind} ({self.name}); "
+            f"--skip-unsupported skips such data and lists it{self.advice and '. '}{self.advice}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Library:
+    """The source of a function library found in the file."""
+
+    text: bytes
+
+
+class Source:
+    """A buffered reader that tracks its offset and the Redis CRC-64 of the bytes consumed."""
+
+    def __init__(self, stream: Readable, name: str) -> None:
+        self.name = name
+        self.at = 0
+        """Offset of the next byte."""
+        self._stream = stream
+        self._buffer = b""
+        self._start = 0
+        self._summed = 0
+        self._crc = 0
+
+    def peek(self, size: int) -> bytes:
+        """Return the next ``size`` bytes without consuming them, or fewer at the end of the file."""
+        while len(self._buffer) - self._start < size and self._fill():
+            pass
+        return self._buffer[self._start : self._start + size]
+
+    def take(self, size: int) -> bytes:
+        """Consume ``size`` bytes. Raises ImportedFileError if the file ends first."""
+        end = self._start + size
+        if end <= len(self._buffer):
+            data = self._buffer[self._start : end]
+            self._start = end
+            self.at += size
+            return data
+        return self._take_long(size)
+
+    def _take_long(self, size: int) -> bytes:
+        """Consume bytes incrementally, so that a bogus declared length allocates no memory up front."""
+        parts: list[bytes] = []
+        left = size
+        while left:
+            if self._start == len(self._buffer) and not self._fill():
+                raise self.error_here(f"the file ends {left} bytes too early")
+            part = self._buffer[self._start : self._start + left]
+            self._start += len(part)
+            self.at += len(part)
+            left -= len(part)
+            parts.append(part)
+        return b"".join(parts)
+
+    def try_take(self, size: int) -> bytes | None:
+        """Like :meth:`read_sockets`, but return None if the file ends first."""
+        try:
+            return self.take(size)
+        except ImportedFileError:
+            return None
+
+    def line(self, limit: int) -> bytes | None:
+        """Consume a line and strip its terminator. Return None at the end of the file; raise ImportedFileError if it
+        exceeds ``limit``.
+        """
+        found = self.peek(limit).find(b"\n")
+        if found < 0:
+            if len(self.peek(limit)) < limit:
+                return None
+            raise self.error_here(f"a line is longer than {limit} bytes")
+        return self.take(found + 1)[:-1].removesuffix(b"\r")
+
+    def _fill(self) -> bool:
+        self._sum()
+        data = self._stream.read(READ_BYTES)
+        self._buffer = self._buffer[self._start :] + data
+        self._start = self._summed = 0
+        return bool(data)
+
+    def _sum(self) -> None:
+        if self._start > self._summed:
+            self._crc = int(_CRC64.calc(self._buffer[self._summed : self._start], self._crc))
+            self._summed = self._start
+
+    def checksum(self) -> int:
+        """Return the CRC-64 of all bytes consumed so far."""
+        self._sum()
+        return self._crc
+
+    def error_here(self, reason: str) -> ImportedFileError:
+        """Return an error that names the file and the current offset."""
+        return ImportedFileError(f"{self.name} at offset {self.at}: {reason}")
+
+
+@dataclass(slots=True)
+class RdbReader:
+    """Iterates over the keys, function libraries and skipped items of an RDB file, in file order.
+
+    Raises ImportedFileError, after which the rest of the file cannot be trusted.
+    """
+
+    source: Source
+    skip_unsupported: bool = False
+    version: int = 0
+    aux_fields: dict[str, str] = field(default_factory=dict)
+    """The file's AUX metadata, such as redis-ver, ctime and used-mem."""
+    _database: int = 0
+    _expire_at_ms: int | None = None
+    _name: str = ""
+    """The name of the key being read."""
+    _skipped: dict[str, Skipped] = field(default_factory=dict)
+    """The unsupported features of the key being read, by kind."""
+
+    def __iter__(self) -> Iterator[Piece | Skipped | Library]:
+        source = self.source
+        self._begin()
+        while True:
+            at = source.at
+            code = source.take(1)[0]
+            if code == _EOF:
+                break
+            try:
+                yield from self._opcode(code) if code >= _SLOT_INFO else self._key(code)
+            except PackedError as error:
+                raise ImportedFileError(f"{source.name} at offset {at}: {error.message}") from error
+        self._end()
+
+    def _begin(self) -> None:
+        source = self.source
+        head = source.take(9)
+        valkey = head.startswith(VALKEY_MAGIC)
+        digits = head.removeprefix(VALKEY_MAGIC if valkey else MAGIC)
+        if digits == head or not digits.isdigit():
+            raise ImportedFileError(
+                f"{source.name} is not an RDB file: it does not begin with {MAGIC.decode()} and a version"
+            )
+        self.version = int(digits)
+        if not (self.version == VALKEY_VERSION if valkey else 1 <= self.version <= VERSION_MAX):
+            raise ImportedFileError(
+                f"{source.name} is an RDB file of version {self.version}; versions 1 to {VERSION_MAX} (Redis up to 8.8) "
+                f"and Valkey's {VALKEY_VERSION} (up to 9.1) are known. Have its server write an append-only file with "
+                "aof-use-rdb-preamble no, and import that"
+            )
+
+    def _end(self) -> None:
+        if self.version < 5:
+            return
+        computed = self.source.checksum()
+        stored = int.from_bytes(self.source.take(8), "little")
+        if stored not in (0, computed):  # 0: rdbchecksum no
+            raise self.source.error_here(
+                f"the checksum does not match ({computed:016x}, not {stored:016x}): the file is damaged"
+            )
+
+    # ------------------------------------------------------------ numbers and strings
+    def take(self, size: int) -> bytes:
+        """Consume ``size`` raw bytes."""
+        return self.source.take(size)
+
+    def length(self) -> int:
+        """Read an RDB length, an unsigned number of up to 64 bits."""
+        length, special = self._length_or_form()
+        if special:
+            raise self.source.error_here("expected a length, found an encoded string")
+        return length
+
+    def _length_or_form(self) -> tuple[int, bool]:
+        take = self.source.take
+        first = take(1)[0]
+        form = first >> 6
+        if form == 0:
+            return first, False
+        if form == 1:
+            return (first & 0x3F) << 8 | take(1)[0], False
+        if form == 3:
+            return first & 0x3F, True
+        if first == 0x80:
+            return int.from_bytes(take(4), "big"), False
+        if first == 0x81:
+            return int.from_bytes(take(8), "big"), False
+        raise self.source.error_here(f"unknown length encoding {first:#x}")
+
+    def string(self) -> bytes:
+        """Read a string, decoding the integer and LZF encodings."""
+        length, special = self._length_or_form()
+        take = self.source.take
+        if not special:
+            return take(self._checked(length))
+        if length < 3:
+            return b"%d" % int.from_bytes(take(1 << length), "little", signed=True)
+        if length > 3:
+            raise self.source.error_here(f"unknown string encoding {length}")
+        packed, size = self._checked(self.length()), self._checked(self.length())
+        return lzf(take(packed), size)
+
+    def _checked(self, length: int) -> int:
+        if length > STRING_BYTES_MAX:
+            raise self.source.error_here(f"a string of {length} bytes is declared; the maximum is {STRING_BYTES_MAX}")
+        return length
+
+    def _old_double(self) -> float:
+        size = self.source.take(1)[0]
+        if size >= 253:
+            return self._as_score({253: b"nan", 254: b"inf", 255: b"-inf"}[size])
+        return self._as_score(self.source.take(size))
+
+    def _double(self) -> float:
+        score = float(struct.unpack("<d", self.source.take(8))[0])
+        return self._as_score(b"nan") if math.isnan(score) else score
+
+    def _as_score(self, text: bytes) -> float:
+        try:
+            score = float(text)
+        except ValueError:
+            score = math.nan
+        if math.isnan(score):
+            raise self.source.error_here(f"{text[:40]!r} is not a valid score")
+        return score
+
+    # ------------------------------------------------------------ opcodes
+    def _opcode(self, code: int) -> Iterator[Skipped | Library]:
+        take = self.source.take
+        if code == _SELECT:
+            self._database = self.length()
+        elif code == _EXPIRE_MS:
+            self._expire_at_ms = int.from_bytes(take(8), "little", signed=True)
+        elif code == _EXPIRE_S:
+            self._expire_at_ms = 1000 * int.from_bytes(take(4), "little", signed=True)
+        elif code == _AUX:
+            name, value = self.string(), self.string()
+            self.aux_fields[name.decode(errors="replace")] = value.decode(errors="replace")
+        elif code in {_RESIZE, _SLOT_INFO}:  # size hints: key and deadline counts, and a slot number
+            for _ in range(2 if code == _RESIZE else 3):
+                self.length()
+        elif code == _FREQ:
+            take(1)
+        elif code == _IDLE:
+            self.length()
+        elif code == _MODULE_AUX:
+            module, _form, _when = self.length(), self.length(), self.length()
+            if self._module_fields():  # a module that is loaded but unused writes only zeros
+                yield self._unsupported("module data", _module_name(module))
+        elif code == _FUNCTION:  # Redis 7 release candidate format: library, engine and description come first
+            name = self.string()
+            self.string()
+            if self.length():
+                self.string()
+            yield self._unsupported("function", name[:60].decode(errors="replace"), _OLD_FUNCTION)
+            self.string()
+        elif code == _FUNCTION2:
+            yield Library(self.string())
+
+    def _unsupported(self, kind: str, name: str, advice: str = "") -> Skipped:
+        skipped = Skipped(kind, name, advice)
+        if not self.skip_unsupported:
+            raise skipped.as_error(f"{self.source.name} at offset {self.source.at}")
+        return skipped
+
+    # ------------------------------------------------------------ keys
+    def report_unsupported(self, kind: str) -> None:
+        """Report that the key being read uses an unsupported feature."""
+        self._skipped[kind] = self._unsupported(kind, self._name)
+
+    def read_payload(self, key: bytes) -> Iterator[Piece | Skipped]:
+        """Read the source as the DUMP payload of ``key`` rather than as a file."""
+        try:
+            yield from self._key(self.take(1)[0], key)
+        except PackedError as error:
+            raise self.source.error_here(error.message) from error
+
+    def _key(self, code: int, key: bytes | None = None) -> Iterator[Piece | Skipped]:
+        if code == _VALKEY_SLOT_IMPORT and self.version == VALKEY_VERSION:
+            raise self.source.error_here(
+                "slots are being moved to this Valkey: import it when their migration has ended"
+            )
+        if annotated := code == _KEY_METADATA:
+            for _ in range(self.length()):
+                self.take(4)  # its class
+                self._module_fields()
+            code = self.take(1)[0]
+        key = self.string() if key is None else key
+        expire_at_ms, self._expire_at_ms = self._expire_at_ms, None
+        name = self._name = key.decode(errors="backslashreplace")
+        if annotated:
+            self.report_unsupported("key metadata of a module")
+        if code == _MODULE2 and not self._is_document():
+            yield self._module_value(self.length())
+            self._module_fields()
+        elif code == _MODULE1:
+            raise self.source.error_here(
+                f"key {name} belongs to the module {_module_name(self.length())} and is in the format of Redis 4.0's "
+                "release candidates, which cannot be skipped; delete the key in Redis and save again"
+            )
+        elif code == _STRING:
+            yield Piece(self._database, key, "string", [self.string()], expire_at_ms)
+        elif code in _PACKED or code in _ELEMENTS:
+            kind, elements = self.value(code)
+            yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), elements)
+        elif code in (newer := newer_types.VALKEY_TYPES if self.version == VALKEY_VERSION else newer_types.REDIS_TYPES):
+            kind, read = newer[code]
+            yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), read(self))
+        else:
+            raise self.source.error_here(f"key {name} is of unknown type {code}")
+        while self._skipped:
+            yield self._skipped.popitem()[1]
+
+    def _module_value(self, module: int) -> Skipped:
+        name = f"{self._name}, of {_module_name(module)}"
+        if not documents.is_redisjson(module):
+            return self._unsupported("module", name)
+        return self._unsupported("module", f"{name} in encoding {module & documents.ENCODING_MASK}", _OTHER_JSON)
+
+    def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
+        """Split elements into pieces, reading one element ahead so that the last piece can be marked as last."""
+        held: list[Any] = []
+        size, first = 0, True
+        for element in elements:
+            if len(held) >= PIECE_ELEMENTS_MAX or size >= PIECE_BYTES_MAX:
+                yield whole._replace(elements=held, first=first, last=False)
+                held, size, first = [], 0, False
+            held.append(element)
+            size += element_bytes(element)
+        if held:
+            yield whole._replace(elements=held, first=first)
+        elif whole.kind not in self._skipped:  # an old Redis bug wrote empty containers, and Redis skips them too
+            yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
+
+    def value(self, code: int) -> tuple[str, Iterator[Any]]:
+        """Read a value of RDB type ``code``. Return its TYPE name and its elements in the form that :class:`Piece`
+        uses.
+
+        Only types up to Redis 7.2 are supported. RESTORE accepts exactly what this method accepts, also when replaying
+        old logs.
+        """
+        if code not in _ELEMENTS and code not in _PACKED:
+            raise self.source.error_here(f"a value of unknown type {code}")
+        if code in _ELEMENTS:
+            kind, elements = _ELEMENTS[code]
+            return kind, elements(self)
+        kind, unpack = _PACKED[code]
+        found = unpack(self.string())
+        if kind in {"list", "set"}:
+            return kind, iter(found)
+        if len(found) % 2:
+            raise self.source.error_here(f"a {kind} has an odd number of items ({len(found)})")
+        pairs = zip(found[::2], found[1::2], strict=True)
+        if kind == "hash":
+            return kind, pairs
+        return kind, ((member, self._as_score(score)) for member, score in pairs)
+
+    def _one_string(self) -> Iterator[bytes]:
+        yield self.string()
+
+    def _strings(self) -> Iterator[bytes]:
+        for _ in range(self.length()):
+            yield self.string()
+
+    def _hash(self) -> Iterator[tuple[bytes, bytes]]:
+        for _ in range(self.length()):
+            yield self.string(), self.string()
+
+    def _zset_old(self) -> Iterator[tuple[bytes, float]]:
+        for _ in range(self.length()):
+            yield self.string(), self._old_double()
+
+    def _zset(self) -> Iterator[tuple[bytes, float]]:
+        for _ in range(self.length()):
+            yield self.string(), self._double()
+
+    def _quicklist(self) -> Iterator[bytes]:
+        for _ in range(self.length()):
+            yield from ziplist(self.string())
+
+    def _quicklist2(self) -> Iterator[bytes]:
+        for _ in range(self.length()):
+            form = self.length()
+            if form not in {1, 2}:
+                raise self.source.error_here(f"unknown list node encoding {form}")
+            node = self.string()
+            yield from [node] if form == _PLAIN_NODE else listpack(node)
+
+    def _stream(self, *, code: int) -> Iterator[KeylessCommand]:
+        return read_stream(self, code)
+
+    def _is_document(self) -> bool:
+        """Return whether the next module value is a readable JSON document, by peeking at its 64-bit module ID."""
+        return int.from_bytes(self.source.peek(9)[1:], "big") in documents.READABLE
+
+    def _document(self) -> Iterator[bytes]:
+        if self.length() not in documents.READABLE or self.length() != documents.STRING_FIELD:
+            raise self.source.error_here("a module value is not a JSON document")
+        text = self.string()
+        self._module_fields()
+        try:
+            parse(text)
+        except CommandError as error:
+            raise self.source.error_here(error.message) from error
+        yield text
+
+    # ------------------------------------------------------------ skipped data
+    def _module_fields(self) -> bool:
+        """Skip the fields of a module value. Return whether any of them was not the integer 0."""
+        used = False
+        while (form := self.length()) != 0:
+            used |= form > 2
+            if form in {1, 2}:
+                used |= self.length() != 0
+            elif form in {3, 4}:
+                self.source.take(4 if form == 3 else 8)
+            elif form == 5:
+                self.string()
+            else:
+                raise self.source.error_here(f"unknown module field encoding {form}")
+        return used
+
+
+_ELEMENTS: Final[dict[int, tuple[str, Callable[[RdbReader], Iterator[Any]]]]] = {
+    _STRING: ("string", RdbReader._one_string),
+    _LIST: ("list", RdbReader._strings),
+    _SET: ("set", RdbReader._strings),
+    _ZSET: ("zset", RdbReader._zset_old),
+    _HASH: ("hash", RdbReader._hash),
+    _ZSET2: ("zset", RdbReader._zset),
+    _MODULE2: (TYPE_NAME, RdbReader._document),
+    _QUICKLIST: ("list", RdbReader._quicklist),
+    _QUICKLIST2: ("list", RdbReader._quicklist2),
+    **{code: ("stream", partial(RdbReader._stream, code=code)) for code in (BEFORE_7, REDIS_7_0, REDIS_7_2)},
+}
+
+_MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+
+
+def _module_name(number: int) -> str:
+    """Decode a module's 9-character name, stored at six bits per character above the ten version bits."""
+    return "".join(_MODULE_LETTERS[number >> shift & 63] for shift in range(58, 9, -6))

@@ -1,0 +1,73 @@
+"""Writes a stream in the Redis 7.0 RDB format: listpack nodes, then consumer groups. Older Redis versions cannot read
+it.
+
+Source: rdb.c and t_stream.c of Redis. The reader is :mod:`raftkv.store.rdb.stream_commands`.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from raftkv.fast import stream_node
+from raftkv.store.consumers import Group
+from raftkv.store.listpack import element, integer, listpack
+from raftkv.store.stream import Block, Id, Stream
+
+STREAM: Final = 19
+"""The RDB type number of a stream."""
+SAME_FIELDS: Final = 2
+"""The flag of an entry whose field names equal those of its listpack's master entry."""
+
+_Length = Callable[[int], bytes]
+_U64: Final = 1 << 64
+
+
+def parts(stream: Stream, length: _Length) -> list[bytes]:
+    """Serialize a stream. ``length`` is the function that encodes an RDB length."""
+
+    def numbers(*ids: Id) -> Iterator[bytes]:
+        for item in ids:
+            yield from map(length, struct.unpack(">QQ", item))
+
+    blocks = [block for block in stream.blocks if block.live]
+    found = [length(len(blocks))]
+    for block in blocks:
+        packed = stream_node(block) or node(block)
+        found += (length(len(block.first)), block.first, length(len(packed)), packed)
+    found += (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))
+    found += (length(stream.added), length(len(stream.groups)))
+    for name, group in stream.groups.items():
+        found += (length(len(name)), name, *numbers(group.last_id), length(group.read % _U64), *_pending(group, length))
+    return found
+
+
+def node(block: Block) -> bytes:
+    """Encode a block as a listpack, with IDs stored as deltas from the block's first ID."""
+    first = struct.unpack(">QQ", block.first)
+    rows = [integer(block.live), integer(0), integer(len(block.fields)), *map(element, block.fields), integer(0)]
+    for entry_id, pairs in block.entries(0, block.live):
+        ms, sequence = (one - other for one, other in zip(struct.unpack(">QQ", entry_id), first, strict=True))
+        same = tuple(pairs[::2]) == block.fields
+        items = pairs[1::2] if same else pairs
+        rows += (integer(SAME_FIELDS if same else 0), integer(_signed(ms)), integer(_signed(sequence)))
+        if not same:
+            rows.append(integer(len(pairs) // 2))
+        rows += map(element, items)
+        rows.append(integer(len(items) + 3 + (not same)))
+    return listpack(rows)
+
+
+def _signed(number: int) -> int:
+    return (number + (1 << 63)) % _U64 - (1 << 63)
+
+
+def _pending(group: Group, length: _Length) -> Iterator[bytes]:
+    yield length(len(group))
+    for entry in group.pending():
+        yield entry.entry_id + entry.delivered_ms.to_bytes(8, "little") + length(entry.delivery_count)
+    yield length(len(group.consumers))
+    for consumer in group.consumers.values():
+        yield length(len(consumer.name)) + consumer.name + consumer.seen_ms.to_bytes(8, "little")
+        yield length(len(consumer.pending)) + consumer.pending.packed()

@@ -1,0 +1,146 @@
+"""Writes the keyspace as a version 9 RDB file, and single values as DUMP payloads.
+
+Redis 5 and later can load the file. Streams require Redis 7, and JSON documents require RedisJSON. Values use the plain
+encodings (strings and sequences of strings), which Redis compacts on load. :mod:`raftkv.store.rdb.reader` reads all
+encodings.
+
+As in :mod:`raftkv.store.dump`, the keyspace must not change between the first and the last chunk.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Any, Final
+
+import anycrc
+
+from raftkv.documents.document import TYPE_NAME, Document
+from raftkv.store.dump import CHUNK_BYTES, copy_without_refcounts
+from raftkv.store.keyspace import Database, type_name
+from raftkv.store.rdb import documents, stream_writer
+from raftkv.store.zset import ZSet
+
+MAGIC: Final = b"REDIS"
+VERSION: Final = 9
+CRC64: Final = anycrc.Model("CRC64-REDIS")
+AUX, RESIZE, EXPIRE_MS, _EXPIRE_S, SELECT, EOF = range(0xFA, 0x100)
+FUNCTION: Final = 0xF5
+"""The opcode that precedes the source of a function library."""
+STRING, LIST, SET, _ZSET1, HASH, ZSET = range(6)
+
+_SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
+_PAIR: Final = struct.Struct(">H")
+_LONG: Final = struct.Struct(">BI")
+_LONGER: Final = struct.Struct(">BQ")
+_DEADLINE: Final = struct.Struct("<Bq")
+
+
+def length(size: int) -> bytes:
+    """Encode an RDB length in the fewest bytes."""
+    if size < 1 << 6:
+        return _SHORT[size]
+    if size < 1 << 14:
+        return _PAIR.pack(0x4000 | size)
+    return _LONG.pack(0x80, size) if size < 1 << 32 else _LONGER.pack(0x81, size)
+
+
+def _strings(parts: Iterable[bytes], count: int) -> list[bytes]:
+    rows = [length(count)]
+    for part in parts:
+        rows += (length(len(part)), part)
+    return rows
+
+
+def _scored(value: ZSet) -> list[bytes]:
+    rows = [length(len(value))]
+    for member, score in value.scores.items():
+        rows += (length(len(member)), member, struct.pack("<d", score))
+    return rows
+
+
+_FORMS: Final[dict[str, tuple[int, Callable[[Any], list[bytes]]]]] = {
+    "string": (STRING, lambda value: [length(len(value)), value]),
+    "list": (LIST, lambda value: _strings(value, len(value))),
+    "set": (SET, lambda value: _strings(value, len(value))),
+    "hash": (HASH, lambda value: _strings(chain.from_iterable(value.items()), len(value))),
+    "zset": (ZSET, _scored),
+    "stream": (stream_writer.STREAM, lambda value: stream_writer.parts(value, length)),
+    TYPE_NAME: (documents.MODULE, lambda value: documents.parts(value, length)),
+}
+
+
+def without_modules(value: Any) -> Any:
+    """Convert a JSON document to a plain string, which Redis can hold without modules. Other values are returned
+    unchanged.
+    """
+    return value.text() if type(value) is Document else value
+
+
+def payload(value: Any) -> bytes:
+    """Serialize a value as a DUMP payload: type, content, version and checksum.
+
+    The inverse is :func:`raftkv.store.rdb.payloads.decode_payload`.
+    """
+    kind, parts = _FORMS[type_name(value)]
+    body = b"".join([bytes([kind]), *parts(value), VERSION.to_bytes(2, "little")])
+    return body + int(CRC64.calc(body)).to_bytes(8, "little")
+
+
+def dump(
+    databases: Iterable[Database], aux_fields: dict[str, str], functions: Iterable[bytes] = (), *, modules: bool = True
+) -> Iterator[bytes]:
+    """Yield an RDB file in chunks of about CHUNK_BYTES, or one large value. ``aux_fields`` become the file's AUX
+    metadata.
+
+    Function libraries require Redis 7 or later; older versions reject a file that contains any.
+
+    Keys that have expired by their database's clock are omitted. If ``modules`` is false, documents are written as
+    strings.
+    """
+    checksum = 0
+    pending: list[bytes] = [b"%s%04d" % (MAGIC, VERSION)]
+    for name, text in aux_fields.items():
+        pending += (bytes([AUX]), *_strings((name.encode(), text.encode()), 2)[1:])
+    pending += [part for text in functions for part in (bytes([FUNCTION]), *_strings((text,), 1)[1:])]
+    size = 0
+    for part in _databases(databases, modules=modules):
+        pending.append(part)
+        size += len(part)
+        if size >= CHUNK_BYTES:
+            chunk = b"".join(pending)
+            checksum = int(CRC64.calc(chunk, checksum))
+            yield chunk
+            pending, size = [], 0
+    chunk = b"".join([*pending, bytes([EOF])])
+    yield chunk + int(CRC64.calc(chunk, checksum)).to_bytes(8, "little")
+
+
+def _databases(databases: Iterable[Database], *, modules: bool) -> Iterator[bytes]:
+    for number, database in enumerate(databases):
+        if database.size:
+            yield bytes([SELECT]) + length(number)
+            yield bytes([RESIZE]) + length(database.size) + length(database.expires_count)
+            for slot in database.used_slots():
+                yield _slot(database, slot, database.now_ms, modules=modules)
+
+
+def _slot(database: Database, slot: int, now_ms: int, *, modules: bool) -> bytes:
+    """Serialize the keys of a slot from a copy, since reading the slot directly in a forked child would trigger
+    copy-on-write.
+    """
+    expiries, rows = database.expiries, []
+    for key, value in copy_without_refcounts(database.bucket(slot)).items():
+        at_ms = expiries.get(key) if expiries else None
+        if at_ms is not None:
+            if at_ms <= now_ms:
+                continue
+            rows.append(_DEADLINE.pack(EXPIRE_MS, at_ms))
+        if type(value) is bytes:
+            rows += (b"\0", length(len(key)), key, length(len(value)), value)
+        else:
+            written = value if modules else without_modules(value)
+            kind, parts = _FORMS[type_name(written)]
+            rows += (bytes([kind]), length(len(key)), key, *parts(written))
+    return b"".join(rows)

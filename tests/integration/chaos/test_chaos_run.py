@@ -1,0 +1,147 @@
+"""End-to-end tests of ``raftkv chaos``, against a dev cluster and against an existing cluster."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from chaos.checkers.models import CHECKERS
+from chaos.clients import IndeterminateResult
+from chaos.run import failover
+from chaos.run.nemeses import NEMESES, select_nemeses
+from chaos.run.results import Fault
+from chaos.run.start import select_workloads
+from chaos.workloads import WORKLOADS
+from raftkv.errors import ConfigError
+
+
+def chaos(*args, cwd, **environment):
+    command = [sys.executable, "-m", "raftkv", "chaos", *args]
+    return subprocess.run(
+        command, cwd=cwd, capture_output=True, text=True, check=False, timeout=240, env={**os.environ, **environment}
+    )
+
+
+def results(runs):
+    (directory,) = Path(runs).iterdir()
+    return directory, json.loads((directory / "results.json").read_text())
+
+
+@pytest.mark.integration
+def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
+    done = chaos(
+        "run", "--workload", "all", "--nemesis", "partition,kill-leader,clock,pause-leader", "--time", "14", "--concurrency", "26",
+        "--seed", "7", cwd=tmp_path,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    directory, found = results(tmp_path / "runs")
+    assert found["verdict"] == "ok"
+    assert found["seed"] == 7
+    assert set(found["workloads"]) == set(WORKLOADS) - {"mixed"}
+    assert {item["verdict"] for item in found["checks"]} == {"ok"}
+    assert {item["name"] for item in found["checks"] if item["judged"]} == CHECKERS.keys()
+    assert found["counts"]["ok"] >= 20 * (1 + len(found["faults"])), "writes are awaited before and after each fault"
+    assert found["faults"]
+    assert any(role == "leader" for _, role, _ in found["roles"]["n1"] + found["roles"]["n2"] + found["roles"]["n3"])
+    assert "<html" in (directory / "report.html").read_text()
+    assert "node started" in (directory / "logs" / "n1.log").read_text()
+    assert f"OK  runs/{directory.name}/report.html" in done.stdout
+
+    assert chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
+    lines = (directory / "history.jsonl").read_text().splitlines()
+    index = next(
+        number for number, line in enumerate(lines) if (event := json.loads(line))["type"] == "ok" and event["action"] == "transfer"
+    )  # fmt: skip
+    forged = json.loads(lines[index]) | {"action": "read", "value": [1, 2, 3]}
+    begun = next(
+        number
+        for number in range(index, -1, -1)
+        if json.loads(lines[number])["process"] == forged["process"] and number < index
+    )
+    lines[begun] = json.dumps(json.loads(lines[begun]) | {"action": "read", "value": None})
+    lines[index] = json.dumps(forged)
+    (tmp_path / "lie.jsonl").write_text("\n".join(lines))
+    checked = chaos("check", "lie.jsonl", cwd=tmp_path)
+    assert checked.returncode == 1
+    assert "the accounts hold 6 together, not 800" in checked.stdout
+
+
+@pytest.mark.soak
+@pytest.mark.integration
+def test_plain_clients_of_surviving_nodes_get_no_unknown_outcome(tmp_path):
+    done = chaos("run", "--plain", "-w", "all", "-n", "kill-leader", "--time", "25", "--seed", "7", cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    _, found = results(tmp_path / "runs")
+    assert len(found["faults"]) >= 2
+    assert found["counts"]["info"], "clients of the killed nodes do get them"
+    assert [item["verdict"] for item in found["checks"] if item["name"] == "failover"] == ["ok"]
+
+
+def test_only_a_broken_connection_to_a_killed_node_may_leave_an_outcome_unknown():
+    names, faults = {"h:1": "n1", "h:2": "n2"}, [Fault("kill-leader", "n1", 5.0, 8.0)]
+    assert failover.violations([(5.1, IndeterminateResult("h:1", True, "reset"))], faults, names) == []
+    for result in [
+        (5.1, IndeterminateResult("h:2", False, "UNKNOWN")),
+        (5.1, IndeterminateResult("h:2", True, "reset")),
+        (4.0, IndeterminateResult("h:1", True, "reset")),
+        (9.0, IndeterminateResult("h:1", False, "UNKNOWN")),
+    ]:
+        assert len(failover.violations([result], faults, names)) == 1, result
+    assert failover.applies(select_nemeses("kill-leader,kill-follower"), 3)
+    assert not failover.applies(select_nemeses("kill"), 3), "killing all nodes leaves no survivor"
+    assert not failover.applies(select_nemeses("kill-leader"), 2), "the survivor is no majority"
+
+
+@pytest.mark.integration
+def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, tmp_path):
+    with cluster.connect(0) as connection:
+        connection.request("ACL", "SETUSER", "ops", "on", ">chosen", "role:admin")
+        connection.request("ACL", "SETUSER", "default", "off")
+    hook = 'echo "$CHAOS_PHASE $CHAOS_FAULT" >> faults.txt'
+    done = chaos(
+        "run", "--cluster", ",".join(cluster.addresses), "--nemesis", "transfer,snapshots", "--workload", "append,bank,lock",
+        "--time", "6", "--concurrency", "9", "--on-fault", hook, "--user", "ops", "--password", "chosen", cwd=tmp_path,
+    )  # fmt: skip
+    assert done.returncode == 0, done.stdout + done.stderr
+    _, found = results(tmp_path / "runs")
+    assert found["cluster"]["kind"] == "attached"
+    assert found["verdict"] == "ok"
+    assert not any(
+        b"--password chosen" in path.read_bytes() for path in (tmp_path / "runs").rglob("*") if path.is_file()
+    )
+    assert f"begin {found['faults'][0]['name']}" in (tmp_path / "faults.txt").read_text()
+
+
+@pytest.mark.integration
+def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_path):
+    def refused(*args):
+        done = chaos("run", *args, cwd=tmp_path)
+        assert done.returncode == 2, done.stdout + done.stderr
+        assert not (tmp_path / "runs").exists()
+        return done.stderr
+
+    assert "no workload 'apend'; there are: register, append" in refused("--workload", "apend")
+    assert "no nemesis 'partitoin'; there are: partition-leader" in refused("--nemesis", "partitoin")
+    stderr = refused("--cluster", shared_cluster.addresses[0], "--nemesis", "kill")
+    assert "use transfer, snapshots" in stderr
+    assert "no raftkv node answers" in refused("--cluster", "127.0.0.1:1", "--nemesis", "none")
+
+
+def test_nemesis_name_selects_all_nemeses_with_that_prefix():
+    assert {nemesis.name for nemesis in select_nemeses("kill")} == {"kill-leader", "kill-follower", "kill-all"}
+    assert [nemesis.name for nemesis in select_nemeses("transfer,none")] == ["transfer"]
+    assert {nemesis.name for nemesis in select_nemeses("all")} == NEMESES.keys() - {"upgrade"}
+    assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
+    with pytest.raises(ConfigError, match="no nemesis 'x'"):
+        select_nemeses("kill,x")
+
+
+def test_list_shows_every_workload_and_nemesis(tmp_path):
+    listed = chaos("list", cwd=tmp_path).stdout
+    for item in [*WORKLOADS, *NEMESES]:
+        assert f"  {item} " in listed

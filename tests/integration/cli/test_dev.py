@@ -1,0 +1,181 @@
+"""``raftkv dev``, including the ports and files that scripts rely on."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv.admin.connection import Connection
+from raftkv.admin.topology import Member, fixed_layout, log_tail
+from tests.ports import free_fixed_layout
+
+Start = Callable[..., "Dev"]
+
+
+class Dev:
+    """A running ``raftkv dev``; what it prints is collected by a thread."""
+
+    def __init__(self, wait_until: Callable[..., object], data: Path, port: int, *words: str) -> None:
+        self.members: list[Member] = fixed_layout(3, port, data)
+        self._wait_until = wait_until
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "raftkv", "dev", "--port", str(port), "--data", str(data), *words],
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, process_group=0,
+        )  # fmt: skip
+        self.lines: list[str] = []
+        self._reader = threading.Thread(target=self._read)
+        self._reader.start()
+
+    def _read(self) -> None:
+        assert self.process.stdout is not None
+        for line in self.process.stdout:
+            self.lines.append(line.rstrip("\n"))
+
+    def reason(self, *parts: str) -> bool:
+        return any(all(part in line for part in parts) for line in list(self.lines))
+
+    def wait_printed(self, *parts: str) -> None:
+        self._wait_until(lambda: self.reason(*parts), f"{parts} is printed")
+
+    def wait_ready(self) -> None:
+        def ready_or_ended() -> bool:
+            return self.process.poll() is not None or any(line.startswith("ready") for line in list(self.lines))
+
+        try:
+            self._wait_until(ready_or_ended, "ready", within_s=60)
+            assert self.process.poll() is None, "it ended"
+        except AssertionError as error:
+            logs = [log_tail(member, lines=40) for member in self.members]
+            raise AssertionError("\n".join([str(error), *self.lines, *logs])) from None
+
+    def pids(self) -> list[int]:
+        return [int(member.pid_file.read_text()) for member in self.members]
+
+    def stop(self, number: signal.Signals = signal.SIGINT) -> int:
+        self.process.send_signal(number)
+        code = self.process.wait(30)
+        self._reader.join()
+        return code
+
+
+@pytest.fixture
+def start(tmp_path: Path, wait_until: Callable[..., object]) -> Iterator[Start]:
+    made: list[Dev] = []
+    port = free_fixed_layout(3, tmp_path)
+
+    def starts(*words: str, ready: bool = True) -> Dev:
+        dev = Dev(wait_until, tmp_path, port, *words)
+        made.append(dev)
+        if ready:
+            dev.wait_ready()
+        return dev
+
+    try:
+        yield starts
+    finally:
+        for dev in made:
+            if dev.process.poll() is None:
+                dev.stop(signal.SIGTERM)
+
+
+def call(member: Member, *words: str) -> object:
+    with Connection(*member.client, timeout_s=10) as connection:
+        return connection.request(*words)
+
+
+def gone(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return True
+    return False
+
+
+def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(start: Start):
+    dev = start()
+    first, second, third = dev.members
+    assert call(first, "SET", "greeting", "hello") == "OK"
+    assert call(second, "GET", "greeting") == b"hello"
+    assert call(third, "GET", "greeting") == b"hello"
+    for member in dev.members:
+        assert dev.reason(member.node_id, *(f"127.0.0.1:{port}" for port in member.ports))
+    call(first, "ACL", "SETUSER", "default", ">not known to dev")
+    pids = dev.pids()
+    assert len(set(pids)) == 3
+    assert dev.stop() == 0
+    assert all(map(gone, pids))
+    assert not any(member.pid_file.exists() for member in dev.members)
+    assert dev.reason("all stopped")
+
+    again = start()
+    with Connection(*third.client, timeout_s=10) as connection:
+        connection.handshake(password="not known to dev")
+        assert connection.request("GET", "greeting") == b"hello"
+    assert again.stop(signal.SIGTERM) == 0
+
+
+def test_a_second_cluster_on_the_same_ports_is_refused(start: Start):
+    dev = start()
+    second = start(ready=False)
+    assert second.process.wait(30) == 2
+    assert second.reason("in use", str(dev.members[0].client_port))
+    assert second.reason("which still runs", str(dev.pids()[0]))
+    assert call(dev.members[0], "PING") == "PONG"
+
+
+def test_a_killed_node_is_reported_and_the_rest_keep_running(start: Start):
+    dev = start()
+    pid = dev.pids()[1]
+    os.kill(pid, signal.SIGKILL)
+    dev.wait_printed("n2", str(pid), "killed by SIGKILL")
+    dev.wait_printed("node started", "id=n2")  # the end of its log
+    assert dev.stop() == 0
+
+
+def test_restart_brings_a_killed_node_back(start: Start, wait_until: Callable[..., object]):
+    dev = start("--restart")
+    assert call(dev.members[0], "SET", "kept", "1") == "OK"
+    before = dev.pids()[2]
+    os.kill(before, signal.SIGKILL)
+    dev.wait_printed("n3 started again")
+    assert dev.pids()[2] != before
+
+    def serves() -> bool:
+        try:
+            return call(dev.members[2], "GET", "kept") == b"1"
+        except Exception:  # noqa: BLE001 -- any error is retried until the deadline
+            return False
+
+    wait_until(serves, "the restarted node serves")
+    assert dev.stop() == 0
+
+
+def test_nodes_that_cannot_start_are_reported_with_their_error(start: Start):
+    dev = start()
+    assert dev.stop() == 0
+    first, second, _ = dev.members
+    first.data.rename(first.directory / "aside")
+    second.data.rename(first.data)  # another node's data
+    failed = start(ready=False)
+    assert failed.process.wait(30) == 1
+    assert failed.reason("n1", "ended: exit code 2")
+    assert failed.reason("n1 could not start")
+
+
+def test_nodes_are_stopped_although_the_output_is_closed(tmp_path):
+    port = free_fixed_layout(1, tmp_path)
+    (member,) = fixed_layout(1, port, tmp_path)
+    words = [sys.executable, "-m", "raftkv", "dev", "--nodes", "1", "--port", str(port), "--data", str(tmp_path)]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as dev:
+        assert any(line.startswith("ready") for line in dev.stdout)
+        pid = int(member.pid_file.read_text())
+        dev.stdout.close()
+        dev.terminate()
+    assert gone(pid)

@@ -1,0 +1,237 @@
+"""Kills, pauses and restarts nodes under the load of twenty clients.
+
+Failure classes covered (see chaos/): total loss on failover, duplicate execution on retry, error returned but
+committed, acked before fsync, term or vote lost over a restart, empty reads on restart, stale reads after an election.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from random import Random
+from typing import Any
+
+import pytest
+
+from chaos.checkers.availability import first_acknowledged_s, longest_gap_s
+from chaos.checkers.linearizability import check
+from chaos.load import Load
+from raftkv.admin.resp import ErrorText
+from tests.integration.load_checks import check_load, describe
+
+DEFAULT_TIMING = {"election_timeout_ms": 400, "heartbeat_ms": 50}
+"""The default settings, so that the printed measurements reflect what users get."""
+KILLS = 5
+
+
+# ---------------------------------------------------------------------- kill -9
+def kill_leader_repeatedly(cluster: Any, load: Load, kills: int) -> list[float]:
+    """Kill and restart the leader repeatedly, and return the time of each kill on the history's clock."""
+    moments = []
+    for _ in range(kills):
+        victim = cluster.leader()
+        cluster.kill(victim)
+        moments.append(load.now())
+        load.wait_acknowledged(100)
+        cluster.start(victim)
+        cluster.wait_ready()
+        load.wait_acknowledged(100)
+    return moments
+
+
+def test_leader_killed_five_times(make_cluster, load_on):
+    cluster = make_cluster(**DEFAULT_TIMING)
+    load = load_on(cluster)
+    moments = kill_leader_repeatedly(cluster, load, KILLS)
+    operations = check_load(cluster, load)
+    times = sorted(first_acknowledged_s(operations, moment) for moment in moments)
+    print(f"\n{describe(operations)}")
+    print(
+        f"leader killed {len(times)} times, first acknowledged write again after (s): median "
+        f"{statistics.median(times):.2f}, all {' '.join(f'{time:.2f}' for time in times)}"
+    )
+    assert statistics.median(times) < 3.0
+
+
+def test_all_killed_at_once(make_cluster, load_on):
+    cluster = make_cluster(**DEFAULT_TIMING)
+    load = load_on(cluster)
+    for _ in range(3):
+        cluster.kill(0, 1, 2)
+        moment = load.now()
+        cluster.start_all()
+        cluster.wait_ready()
+        load.wait_acknowledged(600)
+        print(f"\nall killed, first write {first_acknowledged_s(load.recorder.operations(), moment):.2f} s later")
+    print(describe(check_load(cluster, load)))
+
+
+def test_follower_killed(make_cluster, load_on):
+    cluster = make_cluster()
+    load = load_on(cluster)
+    victim = cluster.follower()
+    term = cluster.status(cluster.leader())["term"]
+    begin = load.now()
+    cluster.kill(victim)
+    load.wait_acknowledged(300)
+    cluster.start(victim)
+    cluster.wait_ready()
+    load.wait_acknowledged(100)
+    end = load.now()
+    assert cluster.status(cluster.leader())["term"] == term, "the death of a follower must not cost an election"
+    gap = longest_gap_s(check_load(cluster, load), begin, end)
+    print(f"\nfollower killed and restarted: longest time without an acknowledged write {gap * 1000:.0f} ms")
+
+
+# ---------------------------------------------------------------- stop, terminate
+def test_paused_leader_serves_no_stale_read_and_no_false_acknowledgement(make_cluster, load_on):
+    cluster = make_cluster(**DEFAULT_TIMING)
+    load = load_on(cluster)
+    old = cluster.leader()
+    with cluster.connect(old) as reader, cluster.connect(old) as writer:
+        assert reader.request("SET", "seen", "old") is not None
+        cluster.pause(old)
+        moment = load.now()
+        new = cluster.leader()
+        with cluster.connect(new) as other:
+            other.request("SET", "seen", "new")
+        load.wait_acknowledged(100)
+        reader.send(b"GET seen\r\n")
+        writer.send(b"RPUSH late value\r\n")
+        cluster.wait_until(lambda: load.now() - moment > 3.0, "three seconds")
+        cluster.resume(old)
+        seen = reader.read()
+        assert isinstance(seen, ErrorText) or seen == b"new"
+        pushed = writer.read()
+        cluster.wait_ready()
+        with cluster.connect(new) as other:
+            late = other.request("LRANGE", "late", 0, -1)
+        if isinstance(pushed, ErrorText):
+            assert pushed.startswith("UNKNOWN") or late == [], f"{pushed}, but it is there"
+        else:
+            assert (pushed, late) == (1, [b"value"])
+    operations = check_load(cluster, load)
+    print(
+        f"\nleader stopped for 3 s: first write after {first_acknowledged_s(operations, moment):.2f} s; {seen!r}, {pushed!r}"
+    )
+
+
+def test_stopped_leader_transfers_leadership(make_cluster, load_on):
+    cluster = make_cluster(**DEFAULT_TIMING)
+    load = load_on(cluster)
+    gaps = []
+    for _ in range(3):
+        leader = cluster.leader()
+        begin = load.now()
+        code = cluster.stop(leader)
+        assert code == 0, cluster.log(leader)
+        load.wait_acknowledged(100)
+        gaps.append((begin, load.now()))
+        cluster.start(leader)
+        cluster.wait_ready()
+    operations = check_load(cluster, load)
+    measured = [longest_gap_s(operations, begin, end) for begin, end in gaps]
+    print(
+        f"\nleader stopped: longest time without an acknowledged write (ms): {[round(item * 1000) for item in measured]}"
+    )
+    assert min(measured) < 0.4, "leadership was not handed over: it took an election timeout"
+
+
+# ----------------------------------------------------------- the checker detects injected bugs
+SKIPS_READ_BARRIER = """
+from raftkv.consensus.reads.read_index import ReadIndex
+
+ReadIndex.barrier = lambda self, done: done(0, None)
+"""
+LOSES_REPLIES = """
+from itertools import count
+
+from raftkv.server.connections.connection import Connection
+
+completed, answers = Connection.completed, count(1)
+
+
+def lose(self, ticket):
+    if ticket.group is not None and next(answers) % 20 == 0:  # of a session: other groups have another kind of ticket
+        ticket.mute = True
+        self.transport.abort()
+    completed(self, ticket)
+
+
+Connection.completed = lose
+"""
+FORGETS_SESSIONS = """
+from raftkv.machine.sessions import Sessions
+
+Sessions.find = lambda self, run, now_ms: None
+Sessions.keep = lambda self, run, reply: None
+"""
+
+
+def start_with(cluster: Any, patch: str) -> None:
+    for place in range(3):
+        cluster.start_patched(place, patch)
+    cluster.wait_ready()
+
+
+def test_injected_stale_reads_are_detected(make_cluster, load_on):
+    cluster = make_cluster(wait=False)
+    cluster.kill(0, 1, 2)
+    start_with(cluster, SKIPS_READ_BARRIER)
+    load = load_on(cluster)
+    load.wait_acknowledged(2000)
+    load.stop()
+    verdict = check(load.recorder.operations())
+    assert verdict.violations, "followers served stale reads, and the checker missed it"
+    assert {violation.operations[0].action for violation in verdict.violations} == {"read"}
+
+
+@pytest.mark.parametrize("forgets", [False, True], ids=["sessions", "no sessions"])
+def test_lost_replies_are_retried(make_cluster, load_on, forgets):
+    """Retries apply exactly once with sessions. With the injected bug they apply twice, and the checker detects it."""
+    cluster = make_cluster(wait=False)
+    cluster.kill(0, 1, 2)
+    start_with(cluster, LOSES_REPLIES + FORGETS_SESSIONS * forgets)
+    load = load_on(cluster)
+    load.wait_acknowledged(1500)
+    if not forgets:
+        check_load(cluster, load)
+        return
+    load.stop()
+    verdict = check(load.read_all(cluster.addresses[cluster.leader()]))
+    assert verdict.violations, "writes were applied twice, and the checker missed it"
+
+
+# ------------------------------------------------------------------------- soak
+@pytest.mark.soak
+def test_leader_killed_a_hundred_times(make_cluster, load_on):
+    cluster = make_cluster(**DEFAULT_TIMING)
+    load = load_on(cluster, pause_s=0.02)
+    moments = kill_leader_repeatedly(cluster, load, 100)
+    operations = check_load(cluster, load)
+    times = sorted(first_acknowledged_s(operations, moment) for moment in moments)
+    print(f"\n{describe(operations)}\nmedian {statistics.median(times):.2f} s, worst {times[-1]:.2f} s")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [1, 2])
+def test_any_nodes_killed_and_stopped_at_any_time(make_cluster, load_on, seed):
+    cluster = make_cluster(**DEFAULT_TIMING, segment_bytes="1mb", snapshot_log_bytes="1mb", log_retain_bytes=0)
+    load = load_on(cluster, pause_s=0.02, seed=seed)
+    rng = Random(seed)
+    for _ in range(60):
+        places = rng.sample(range(3), rng.choice([1, 1, 2, 3]))
+        if rng.random() < 0.3:
+            for place in places:
+                cluster.pause(place)
+            time.sleep(rng.uniform(0.1, 3))  # the pause is the fault itself, not a wait for a condition
+            for place in places:
+                cluster.resume(place)
+        else:
+            cluster.kill(*places)
+            for place in places:
+                cluster.start(place)
+        if rng.random() < 0.7:
+            cluster.wait_ready()
+            load.wait_acknowledged(rng.randrange(300))
+    print(describe(check_load(cluster, load)))

@@ -1,0 +1,159 @@
+"""Divergence and bad values in real processes: the majority wins, the minority is repaired, and no node halts.
+
+The bugs are injected by patching a command's function in the node's process before it starts, because the product has
+no hook for this. INCRBYFLOAT is used because the fast path does not bypass its function.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.cluster import Cluster, wait_until
+from raftkv.admin.resp import ErrorText
+
+BUG = """
+from collections import deque
+from raftkv.commands import registry
+
+command = registry.TABLE[b"INCRBYFLOAT"]
+right = command.function
+
+
+def wrong(context, argv):
+    reply = right(context, argv)
+    if argv[1] == b"poisoned":
+        return right(context, argv)
+    if argv[1] == b"bad":
+        context.db.set(b"bad", deque([1]))
+    return reply
+
+
+object.__setattr__(command, "function", wrong)
+"""
+
+
+def start(make_cluster, nodes: int, buggy: list[int], **settings: object) -> Cluster:
+    cluster: Cluster = make_cluster(nodes, start=False, **settings)
+    cluster.may_diverge = True
+    cluster.patches.update(dict.fromkeys(buggy, BUG))
+    cluster.start_all()
+    cluster.wait_ready()
+    return cluster
+
+
+def call(cluster: Cluster, place: int, *words: object) -> object:
+    with cluster.connect(place) as connection:
+        return connection.call(*words)
+
+
+def metric(cluster: Cluster, place: int, name: str) -> float:
+    lines = call(cluster, place, "RAFT.METRICS").decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"raftkv_{name} "))
+
+
+def verify_until(cluster: Cluster, condition, what: str) -> None:
+    wait_until(lambda: condition() or (call(cluster, cluster.leader(), "RAFT.VERIFY") and False), what)
+
+
+def lead(cluster: Cluster, place: int) -> None:
+    assert call(cluster, cluster.leader(), "RAFT.TRANSFER", f"n{place + 1}") == "OK"
+    wait_until(lambda: cluster.leader() == place, f"node {place} leads")
+
+
+@pytest.mark.parametrize("leader", [0, pytest.param(1, marks=pytest.mark.soak)], ids=["leader", "follower"])
+def test_a_diverged_replica_is_repaired_under_writes_and_keeps_its_old_snapshot(make_cluster, leader):
+    cluster = start(make_cluster, 3, [0], digest_interval=32)
+    lead(cluster, leader)
+    call(cluster, leader, "INCRBYFLOAT", "poisoned", 1)
+    assert call(cluster, 0, "GET", "poisoned") == b"2"
+    assert call(cluster, 0, "SAVE") == "OK"
+    acknowledged = []
+
+    def repaired() -> bool:
+        if call(cluster, 2, "SADD", "written", len(acknowledged)) in (0, 1):
+            acknowledged.append(len(acknowledged))
+        return metric(cluster, 0, "state_repairs_total") == 1
+
+    wait_until(repaired, "the diverged node is repaired")
+    assert [metric(cluster, place, "digest_mismatches_total") for place in range(3)] == [1, 0, 0]
+    assert "this replica has diverged from the majority" in cluster.log(0)
+    assert len(list((cluster.members[0].data / "snapshots" / "replaced").iterdir())) == 1
+    assert "internal error" not in cluster.log(0)
+    cluster.kill(0)
+    cluster.patches.clear()
+    cluster.heal()
+    cluster.wait_converged()
+    for place in range(3):
+        assert not cluster.status(place)["halted"]
+        assert call(cluster, place, "GET", "poisoned") == b"1"
+        assert set(map(int, call(cluster, place, "SMEMBERS", "written"))) >= set(acknowledged)
+
+
+def test_two_diverged_voters_report_a_conflict_and_serve_until_an_operator_chooses(make_cluster):
+    cluster = start(make_cluster, 2, [0])
+    call(cluster, 0, "INCRBYFLOAT", "poisoned", 1)
+    verify_until(cluster, lambda: all(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both see it")
+    assert "no majority" in cluster.status(1)["digest_conflict"]
+    assert "RAFT.REPAIR" in cluster.log(1)
+    assert [call(cluster, place, "GET", "poisoned") for place in (0, 1)] == [b"2", b"1"]
+    assert "only the leader" in str(call(cluster, cluster.follower(), "RAFT.VERIFY"))
+    for source in ("n1", "n9", b"\xff"):
+        assert "must be another member (n2); nothing was done" in str(call(cluster, 0, "RAFT.REPAIR", source))
+    assert call(cluster, 0, "RAFT.REPAIR", "n2") == "OK"
+    wait_until(lambda: metric(cluster, 0, "state_repairs_total"), "n1 is repaired")
+    verify_until(cluster, lambda: not any(metric(cluster, item, "digest_conflict") for item in (0, 1)), "both agree")
+    assert call(cluster, 0, "GET", "poisoned") == b"1"
+    cluster.kill(1)
+    wait_until(lambda: cluster.status(0)["role"] != "leader" and not cluster.status(0)["leader_id"], "n2 is missed")
+    assert "n2 is not connected" in str(call(cluster, 0, "RAFT.REPAIR", "n2"))
+
+
+def test_a_bad_value_is_reported_by_key_and_snapshots_resume_once_it_is_deleted(make_cluster):
+    cluster = start(make_cluster, 1, [0])
+    named = "key 'bad' in database 0 (TypeError)"
+    assert call(cluster, 0, "INCRBYFLOAT", "bad", 1) == b"1"
+    verify_until(cluster, lambda: metric(cluster, 0, "bad_values") == 1, "the digest has met it")
+    refusal = call(cluster, 0, "SAVE")
+    assert isinstance(refusal, ErrorText)
+    assert named in str(refusal)
+    assert call(cluster, 0, "RAFT.STATUS", "bad_values") == [b"bad_values", [named.encode()]]
+    assert f"raft_bad_values:{named}" in call(cluster, 0, "INFO", "raft").decode()
+    for finder in ("digest", "snapshot"):
+        assert f"a value cannot be put into a {finder}" in cluster.log(0)
+    assert call(cluster, 0, "DEL", "bad") == 1
+    assert metric(cluster, 0, "bad_values") == 0
+    wait_until(lambda: call(cluster, 0, "SAVE") == "OK", "a snapshot is written")
+
+
+def test_matching_replicas_are_not_repaired_regardless_of_history(make_cluster):
+    """Covers expiry, random choices, every value type and non-key state, with one replica restored from a snapshot."""
+    cluster = make_cluster()
+    leader, restarted = cluster.leader(), cluster.follower()
+    with cluster.connect(leader) as connection, cluster.connect(leader) as watcher:
+        watcher.request("WATCH", "list", "zset")
+        connection.request("ACL", "SETUSER", "reader", "on", "nopass", "~*", "+@read")
+        connection.request("XGROUP", "CREATE", "stream", "group", "$", "MKSTREAM")
+        for number in range(60):
+            connection.request("SET", f"short:{number}", number, "PX", 20 + number * 10)
+            connection.request("SADD", f"set:{number % 7}", *range(number, number + 9))
+            connection.request("ZADD", "zset", number / 3, f"m{number % 50}")
+            connection.request("HINCRBYFLOAT", "hash", f"f{number % 9}", "0.1")
+            connection.request("SPOP", f"set:{number % 7}", 2)
+            connection.request("EVAL", f"return redis.call('RPUSH', KEYS[1], {number % 5})", 1, "list")
+            connection.request("XADD", "stream", "*", "field", number)
+            connection.request("XREADGROUP", "GROUP", "group", f"c{number % 3}", "STREAMS", "stream", ">")
+            connection.request("JSON.SET", f"document:{number % 4}", "$", f'{{"n": {number}}}')
+            if number == 30:
+                assert call(cluster, restarted, "SAVE") == "OK"
+                cluster.kill(restarted)
+                cluster.heal()
+    began = [metric(cluster, place, "uptime_seconds") for place in range(3)]
+
+    def verified(place: int) -> bool:
+        return (
+            metric(cluster, place, "uptime_seconds") - metric(cluster, place, "digest_verified_age_seconds")
+            > began[place]
+        )
+
+    verify_until(cluster, lambda: all(map(verified, range(3))), "every replica agreed with a majority")
+    cluster.wait_converged()

@@ -1,0 +1,66 @@
+"""Expiry on real nodes with skewed clocks while leadership moves: a key seen as expired never reappears."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from chaos.checkers.linearizability import check
+from chaos.history import Operation
+from tests.integration.load_checks import check_load
+
+SKEW_MS = (0, -2000, 2000)
+CLOCK = """
+from raftkv.util.clock import SystemClock
+
+wall_ms = SystemClock.wall_ms
+SystemClock.wall_ms = lambda self: wall_ms(self) + {apart_ms}
+"""
+READS_BY_THE_CLOCK = """
+from raftkv.store.keyspace import Keyspace
+
+Keyspace.meet = lambda self, at_ms: None
+"""
+
+
+def start(make_cluster: Any, patch: str = "") -> Any:
+    cluster = make_cluster(start=False)
+    for place, apart_ms in enumerate(SKEW_MS):
+        cluster.start_patched(place, CLOCK.format(apart_ms=apart_ms) + patch)
+    cluster.wait_ready()
+    return cluster
+
+
+def count_ttls(operations: list[Operation]) -> int:
+    """Return the number of TTLs that were set successfully."""
+    return sum(
+        operation.model == "expiring" and operation.outcome == "ok" and operation.action in {"write", "prolong"}
+        for operation in operations
+    )
+
+
+def transfer_leadership(cluster: Any) -> None:
+    """Transfer leadership to the next node, which has a different clock."""
+    leader = cluster.leader()
+    with cluster.connect(leader) as connection:
+        connection.call("RAFT.TRANSFER", f"n{(leader + 1) % 3 + 1}")
+
+
+@pytest.mark.parametrize("wanted", [300, pytest.param(10_000, marks=pytest.mark.soak)])
+def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, wanted):
+    cluster = start(make_cluster)
+    load = load_on(cluster, clients=12, expiring=1.0)
+    while count_ttls(load.recorder.operations()) < wanted:
+        transfer_leadership(cluster)
+        load.wait_acknowledged(wanted // 10)
+    check_load(cluster, load)
+
+
+def test_checker_detects_injected_clock_based_reads(make_cluster, load_on):
+    cluster = start(make_cluster, READS_BY_THE_CLOCK)
+    load = load_on(cluster, clients=12, expiring=1.0)
+    while count_ttls(load.recorder.operations()) < 1500:
+        load.wait_acknowledged(200)
+    load.stop()
+    assert check(load.recorder.operations()).violations, "keys reappeared, but the checker did not detect it"

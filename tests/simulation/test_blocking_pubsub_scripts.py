@@ -1,0 +1,173 @@
+"""Blocked clients, pub/sub and scripts across leader changes: each checker finds a bug injected for it.
+
+test_simulation.py shows that the profiles `waiting` and `channels` pass without them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import pytest
+
+from chaos.sim.checkers.invariants import Violation
+from chaos.sim.profiles import PROFILES
+from chaos.sim.simulation import Result, Simulation, run_checked, simulate
+from chaos.sim.workloads.clients import resp
+from chaos.sim.workloads.expiry import SequentialClient
+from raftkv.commands.scripts import runtime
+from raftkv.commands.scripts.runtime import ScriptRuntime
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.machine.blocked_clients import BlockedClients
+from raftkv.scripting import SEED
+from raftkv.server.blocking import BlockedClients as Waiters
+from raftkv.server.client_state import LOCAL
+from raftkv.server.pubsub import PeerSubscriptions, PubSub
+
+BANK = b"""#!lua name=bank
+redis.register_function('move', function()
+  local shares, sum = {}, 0
+  for _ = 1, 4 do shares['account' .. math.random(9)] = redis.call('TIME')[2] % 97 + 1 end
+  for account, share in pairs(shares) do
+    redis.call('HINCRBY', 'accounts', account, share + sum)
+    sum = sum + share + sum
+  end
+  return redis.call('HINCRBY', 'accounts', redis.call('HRANDFIELD', 'accounts'), -sum)
+end)
+"""
+"""A function whose transfers depend on time, randomness and iteration order, but always sum to zero."""
+
+
+class Banker(SequentialClient):
+    """Loads the function once, calls it on the leader, and checks the sum of the accounts on any node."""
+
+    answers = 0
+
+    def next(self) -> None:
+        leader, member = self.world.leader(), self.member()
+        if leader is None or member is None:
+            self.pause(0.02)
+            return
+        self.busy = True
+        words = (b"FCALL", b"move", b"0") if self.answers else (b"FUNCTION", b"LOAD", b"REPLACE", BANK)
+        member.read([b"HVALS", b"accounts"], self.add_up, LOCAL)
+        leader.propose(encode_group(Group(PLAIN, 0, 1, resp(*words))), self.done)
+
+    def done(self, result: Any, error: RaftKVError | None) -> None:
+        if error is None:
+            if isinstance(result[0], RaftKVError):
+                raise Violation("reply", str(result[0]))
+            self.answers += 1
+        self.pause(0.05)
+
+    def add_up(self, values: Any, error: RaftKVError | None) -> None:
+        if error is None and sum(map(int, values)):
+            raise Violation("half a script", f"the accounts have {values}")
+
+
+class Bank(Simulation):
+    def __init__(self, seed: int, nodes: int, storm_s: float) -> None:
+        weather = replace(
+            PROFILES["scripts"], storm_s=storm_s, calm_s=0.5, clients=1, think_s=0.2, retain_bytes=0, scripts=False
+        )
+        super().__init__(seed, weather, nodes)
+        self.clients.append(Banker(self, "banker"))
+
+
+def bank(seed: int, nodes: int = 3, storm_s: float = 4.0) -> Result:
+    return run_checked(partial(Bank, seed, nodes, storm_s), 0)
+
+
+def test_functions_are_atomic_and_deterministic_across_replicas():
+    results = [bank(seed) for seed in (4, 5)]
+    assert [result.violation for result in results] == ["", ""]
+    assert any(result.installed for result in results)
+    assert any(result.elections > 1 for result in results)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_functions_with_many_seeds(nodes):
+    for seed in range(1, 101):
+        assert not bank(seed, nodes, 10.0).violation, seed
+
+
+@pytest.mark.parametrize("call", [b"TIME", SEED], ids=["time", "chance"])
+def test_a_script_that_uses_node_local_time_or_randomness_is_detected(monkeypatch, call):
+    own = count()
+    monkeypatch.setitem(runtime._SPECIAL, call, lambda *_: next(own) if call == SEED else [0, next(own)])
+    assert bank(1).kind in {"digest", "halt"}
+
+
+# ---------------------------------------------------------------- bugs; each gets the method that it replaces
+def nothing(*_):
+    return None
+
+
+def twice(method, *args):
+    method(*args)
+    return method(*args)
+
+
+def backwards(flush, others):
+    for items in others._outbox.values():
+        items.reverse()
+    flush(others)
+
+
+def at_once(subscribe, *args, wait):
+    return subscribe(*args, wait=False)
+
+
+def omits_unsubscribes(tell, others, counts, heard=None):
+    tell(others, [count for count in counts if count[2]], heard)
+
+
+def got_nothing(forget, waiters, number, _got):
+    forget(waiters, number, 0)
+
+
+def hasty(pass_time, waiting, now_ms):
+    pass_time(waiting, now_ms + 250)
+
+
+def no_debit(call, runs, argv):
+    return 0 if argv[-1].startswith(b"-") else call(runs, argv)
+
+
+def serves_between(call, runs, argv):
+    for changed in list((runs._ctx.db.awaited or {}).values()):
+        changed.func.__self__.serve(runs._ctx)
+    return call(runs, argv)
+
+
+BUGS = (
+    ("waiting", BlockedClients, "_undo", nothing, "lost element"),
+    ("waiting", Waiters, "_submit_release", got_nothing, "given twice"),
+    ("waiting", BlockedClients, "_changed", nothing, "not given"),
+    ("waiting", Waiters, "resubmit_all", nothing, "forgotten"),
+    ("waiting", BlockedClients, "expire_timeouts", hasty, "early timeout"),
+    ("waiting", Waiters, "_time_out_locally", nothing, "late timeout"),
+    ("waiting", ScriptRuntime, "_call", serves_between, "invented"),
+    ("channels", PeerSubscriptions, "publish", twice, "message twice"),
+    ("channels", PeerSubscriptions, "_flush", backwards, "message order"),
+    ("channels", PeerSubscriptions, "on_link", nothing, "message lost"),
+    ("channels", PubSub, "subscribe", at_once, "message lost"),
+    ("channels", PubSub, "publish_from_entry", nothing, "message lost"),
+    ("channels", PeerSubscriptions, "_acknowledge", nothing, "no answer"),
+    ("channels", PeerSubscriptions, "announce", omits_unsubscribes, "subscribers"),
+    ("bank", ScriptRuntime, "_call", no_debit, "half a script"),
+)
+"""(profile, owner, patched attribute, bug, expected violation)."""
+
+
+@pytest.mark.parametrize("case", BUGS, ids=lambda case: f"{case[2]}-{case[4]}")
+def test_an_injected_bug_is_found(monkeypatch, case):
+    profile, owner, name, bug, kind = case
+    method = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args, **named: bug(method, *args, **named))
+    run = bank if profile == "bank" else partial(simulate, profile=replace(PROFILES[profile], storm_s=3.0, calm_s=0.5))
+    assert any(run(seed).kind == kind for seed in range(1, 31))

@@ -1,0 +1,99 @@
+"""The verdict of ``raftkv cluster status`` for states that are slow to reach with real nodes."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.admin.connection import ReplyError
+from raftkv.admin.endpoint import Endpoint
+from raftkv.cli.cluster import survey
+from raftkv.cli.cluster.health import Report, assess
+from raftkv.cli.cluster.members import health_text
+from tests.unit.cli.test_cluster import group, member
+
+DEAD = member("n4", "learner", connected=0)
+FOLLOWING = [member(name, lag=-1) for name in ("n1", "n2", "n3")]
+
+
+def leader(*more, status=None, confirmed=True, memory_full=False, **fields):
+    return Report("n1", "db1:1", group(*more, **fields), status or {}, memory_full, confirmed)
+
+
+def follower(name, status=None, confirmed=False, **fields):
+    return Report(name, f"{name}:1", group(members=FOLLOWING, **fields), status or {}, confirmed=confirmed)
+
+
+@pytest.mark.parametrize(
+    ("reports", "first"),
+    [
+        ([leader()], "healthy"),  # only the leader reaches the followers
+        ([follower("n2", confirmed=True)], "healthy"),
+        ([leader(confirmed=None)], "healthy"),
+        ([leader(DEAD, DEAD, DEAD)], "degraded: learner n4 is down"),
+        ([leader(member("n4", lag=5000))], "degraded: n4 is lagging: 5000 entries behind"),
+        ([leader(), follower("n2", {"halted": "bad disk"})], "degraded: n2 is halted: bad disk"),
+        ([leader(), follower("n2", leader_id="")], "degraded: n2 is disconnected"),
+        ([leader(confirmed=False), follower("n2", confirmed=True, term=8, leader_id="n3")], "degraded: n1 is"),
+        ([leader(confirmed=False)], "unavailable: leader n1 gets no confirmation"),
+        ([follower("n2", leader_id="")], "unavailable: no leader"),
+        ([leader(status={"apply_paused": "entry 9", "waiting_for": ["n3"]}, confirmed=False)], "unavailable: apply is"),
+        ([leader(status={"alarms": ["n2 NOSPACE: 1 MB free"]})], "unavailable: writes that need disk space"),
+        ([leader(memory_full=True)], "unavailable: writes that need memory"),
+    ],
+)
+def test_verdict(reports, first):
+    assert health_text(assess(reports)).startswith(first)
+
+
+def alone(last_contact_ms):
+    others = [member(name, lag=-1, connected=0, last_contact_ms=last_contact_ms) for name in ("n2", "n3")]
+    return [Report("n1", "db1:1", group(members=[FOLLOWING[0], *others], leader_id=""), {})]
+
+
+@pytest.mark.parametrize(
+    ("at_first", "lasts_s", "verdict", "waited_s"),
+    [
+        (ReplyError("LOADING the log"), 10, "healthy", 10),
+        (alone(last_contact_ms=-1), 10, "healthy", 10),  # the others have not started yet
+        ([follower("n2", leader_id="")], 10, "healthy", 10),
+        ([follower("n2", leader_id="")], 99, "unavailable", 15),
+        (alone(last_contact_ms=2000), 1, "healthy", 1),
+        (alone(last_contact_ms=2000), 99, "unavailable", 3),
+        ([leader(memory_full=True)], 99, "unavailable", 3),
+        ([leader(status={"apply_paused": "entry 9", "waiting_for": ["n3"]}, confirmed=False)], 99, "unavailable", 3),
+    ],
+)
+def test_only_a_start_or_an_election_is_awaited_until_the_timeout(at_first, lasts_s, verdict, waited_s, monkeypatch):
+    sleeps = []
+
+    def reports(_node):
+        if sum(sleeps) >= lasts_s:
+            return [leader()]
+        if isinstance(at_first, ReplyError):
+            raise at_first
+        return at_first
+
+    monkeypatch.setattr(survey, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
+    monkeypatch.setattr(survey, "_survey", reports)
+    assert survey.check_health(Endpoint("127.0.0.1", 1, timeout_s=15)).verdict == verdict
+    assert sum(sleeps) == pytest.approx(waited_s, abs=0.2)
+
+
+def test_a_barrier_that_outlasts_an_election_shows_the_new_leader(monkeypatch):
+    now = {"db1:7379": leader(), "db2:7379": follower("n2"), "db3:7379": follower("n3")}
+
+    def confirm(address, *_):
+        if address == "db1:7379":  # the old leader is cut off
+            return False
+        now[address] = follower(now[address].node, term=8, leader_id="n3")
+        return True
+
+    monkeypatch.setattr(Endpoint, "connect", lambda node, _timeout_s: nullcontext(node.address))
+    monkeypatch.setattr(survey, "_read", lambda _, address: replace(now[address], address=address, confirmed=False))
+    monkeypatch.setattr(survey, "_confirm", confirm)
+    membership = survey.check_health(Endpoint("db1", 7379, timeout_s=600)).membership
+    assert (membership["leader_id"], membership["term"]) == ("n3", 8)

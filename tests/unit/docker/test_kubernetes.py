@@ -1,0 +1,160 @@
+"""The manifests in docker/kubernetes are valid for Kubernetes and match what the chart renders."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import pytest
+import yaml
+from lightkube.models import apps_v1, core_v1, policy_v1
+
+FOLDER: Final = Path(__file__).parents[3] / "docker" / "kubernetes"
+CHART: Final = FOLDER / "chart"
+MANIFESTS: Final = FOLDER / "raftkv.yaml"
+KINDS: Final = {
+    "StatefulSet": apps_v1.StatefulSet,
+    "Service": core_v1.Service,
+    "Secret": core_v1.Secret,
+    "PodDisruptionBudget": policy_v1.PodDisruptionBudget,
+}
+"""The Kubernetes API models for each kind, from the latest version."""
+
+
+def documents(text: str) -> list[dict[str, Any]]:
+    return [item for item in yaml.safe_load_all(text) if item]
+
+
+def validation_error(document: dict[str, Any]) -> str:
+    """Return what Kubernetes would reject (a wrong type, or a missing or unknown field), or "" if the document is
+    valid.
+    """
+    try:
+        known = msgspec.convert(document, KINDS[document["kind"]]).to_dict()
+    except msgspec.ValidationError as error:
+        return str(error)
+    return "; ".join(unknown(document, known))
+
+
+def unknown(given: Any, known: Any, place: str = "$") -> Iterator[str]:
+    if isinstance(given, dict):
+        yield from (f"{place}.{name} is no field" for name in given.keys() - known.keys())
+        for name in given.keys() & known.keys():
+            yield from unknown(given[name], known[name], f"{place}.{name}")
+    elif isinstance(given, list):
+        for number, (one, other) in enumerate(zip(given, known, strict=True)):
+            yield from unknown(one, other, f"{place}[{number}]")
+
+
+def fingerprint() -> str:
+    """Return a hash of every file that the rendered manifests depend on."""
+    digest = hashlib.sha256()
+    for path in sorted(path for path in CHART.rglob("*") if path.is_file()):
+        digest.update(path.relative_to(CHART).as_posix().encode() + b"\0" + path.read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def render(*flags: str, release: str = "raftkv", **values: Any) -> str:
+    """Render the chart with Helm. Skips the test if Helm is not installed."""
+    helm = shutil.which("helm") or shutil.which(FOLDER.parents[1] / "build" / "helm" / "bin" / "helm")
+    if helm is None:
+        pytest.skip("helm is not installed; `make setup` gets it from conda-forge if micromamba is there")
+    words = [helm, "template", release, CHART, "--namespace", "default", "--values", "-", *flags]
+    given = yaml.safe_dump({"secret": {"name": "raftkv"}} | values)
+    done = subprocess.run(words, input=given, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise ValueError(done.stderr)
+    return done.stdout.removeprefix("---\n")
+
+
+@pytest.mark.parametrize("document", documents(MANIFESTS.read_text(encoding="utf-8")), ids=lambda item: item["kind"])
+def test_manifests_are_valid(document):
+    assert validation_error(document) == ""
+
+
+def test_invalid_manifest_is_detected():
+    service = {"apiVersion": "v1", "kind": "Service", "spec": {"ports": [{"port": 1}]}}
+    assert validation_error(service) == ""
+    assert (
+        validation_error(service | {"spec": {"ports": [{"port": "1"}]}})
+        == "Expected `int`, got `str` - at `$.spec.ports[0].port`"
+    )
+    assert (
+        validation_error(service | {"spec": {"ports": [{"port": 1, "prot": 2}]}}) == "$.spec.ports[0].prot is no field"
+    )
+
+
+def test_the_manifests_were_rendered_since_the_chart_changed():
+    """Set RAFTKV_RENDER=1 to render them again with Helm."""
+    if os.environ.get("RAFTKV_RENDER"):
+        head = (
+            "# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.\n"
+        )
+        MANIFESTS.write_text(f"{head}# chart {fingerprint()}\n---\n{render()}", encoding="utf-8")
+    text = MANIFESTS.read_text(encoding="utf-8")
+    assert f"# chart {fingerprint()}\n" in text, (
+        "the chart changed: RAFTKV_RENDER=1 pytest tests/unit/docker/test_kubernetes.py"
+    )
+
+
+def test_helm_renders_the_same():
+    assert documents(render()) == documents(MANIFESTS.read_text(encoding="utf-8"))
+
+
+def test_values_reach_the_manifests():
+    text = render(
+        replicas=5,
+        founders=5,
+        secret={"password": 'a"b: #1', "peerSecret": "0123"},
+        settings={"snapshot_entries": 2000000, "read_lease": True, "databases": "jobs=2,cache=3"},
+        storage={"className": "local", "size": "50Gi"},
+        antiAffinity="required",
+        tolerations=[{"key": "db", "operator": "Exists"}],
+        service={"type": "LoadBalancer", "annotations": {"a/b": "c"}},
+    )
+    made = {document["kind"]: document for document in documents(text)}
+    assert [validation_error(document) for document in documents(text)] == [""] * 6
+    assert made["Secret"]["stringData"] == {"password": 'a"b: #1', "peer-secret": "0123"}
+    container = made["StatefulSet"]["spec"]["template"]["spec"]["containers"][0]
+    env = {item["name"]: item.get("value") for item in container["env"]}
+    assert (env["RAFTKV_SNAPSHOT_ENTRIES"], env["RAFTKV_READ_LEASE"]) == ("2000000", "yes")
+    assert env["RAFTKV_DATABASES"] == "jobs=2,cache=3"
+    assert env["RAFTKV_PEERS"].count("=raftkv-") == 5
+
+
+@pytest.mark.parametrize(("http", "scheme"), [(True, "HTTPS"), ("no", None)])
+def test_certificates_reach_the_pods(http, scheme):
+    made = {document["kind"]: document for document in documents(render(tls={"secretName": "certs", "http": http}))}[
+        "StatefulSet"
+    ]
+    assert validation_error(made) == ""
+    pod = made["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    env = {item["name"]: item.get("value") for item in container["env"]}
+    mounts = {item["mountPath"]: item["name"] for item in container["volumeMounts"]}
+    secrets = {item["name"]: item.get("secret", {}).get("secretName") for item in pod["volumes"]}
+    assert secrets[mounts[str(Path(env["RAFTKV_TLS_KEY_FILE"]).parent)]] == "certs"
+    assert env["RAFTKV_ADVERTISE"] == f"$(RAFTKV_NODE_ID).{env['RAFTKV_TLS_PEER_DOMAIN']}:7379"
+    assert [container[item]["httpGet"].get("scheme") for item in ("livenessProbe", "readinessProbe")] == [scheme] * 2
+
+
+def test_the_api_can_be_switched_on():
+    made = documents(render(api={"enabled": True, "hosts": ["kv.example"]}))
+    assert not any(map(validation_error, made))
+    service, *_ = (item["spec"] for item in made if item["kind"] == "Service")
+    assert {"name": "api", "port": 9379, "targetPort": "api"} in service["ports"]
+    (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
+    env = {item["name"]: item.get("value") for item in container["env"]}
+    assert env["RAFTKV_API_LISTEN"] == "0.0.0.0:9379"
+    assert {"raftkv", "raftkv.$(POD_NAMESPACE).svc", "kv.example"} < set(env["RAFTKV_API_HOSTS"].split(","))
+
+
+def test_chart_requires_a_secret():
+    with pytest.raises(ValueError, match=r"set secret.password and secret.peerSecret, or secret.name"):
+        render(secret={})

@@ -1,0 +1,108 @@
+"""Work inside a single Lua instruction or command is charged, and the charge is the same on every replica."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.errors import CommandError
+from raftkv.scripting import engine
+from raftkv.versions import LATEST
+from tests.unit.scripting.script_replica import Replica
+
+STEPS = 5_000_000
+LIST = "local t = {} for i = 1, 30000 do t[i] = i end "
+MAP = "local t = {} for i = 1, 30000 do t[-i] = i end "
+EMPTIED = "for k in pairs(t) do t[k] = nil end "
+
+
+@pytest.fixture(autouse=True)
+def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=STEPS))
+
+
+def is_stopped(reply: object) -> bool:
+    return isinstance(reply, CommandError) and f"stopped after {STEPS} steps" in str(reply)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        LIST + EMPTIED + "for i = 1, 5000 do next(t) end",
+        MAP + EMPTIED + "for i = 1, 5000 do for k in pairs(t) do end end",
+        MAP + EMPTIED + "for i = 1, 5000 do cjson.encode(t) end",
+        LIST + "while table.remove(t) do end for i = 1, 5000 do next(t) end",
+        MAP + "for i = 1, 30000 do rawset(t, -i, nil) end for i = 1, 5000 do next(t) end",
+        MAP + "for i = 2, 30000 do t[-i] = nil end for i = 1, 5000 do next(t) end",
+        LIST + "for i = 1, 25000 do t[i] = nil end for i = 1, 5000 do next(t) end",
+        MAP + "while next(t) do t[next(t)] = nil end",
+        LIST + "local function f(...) for i = 1, 3e4 do select('#', ...) end end f(unpack(t, 1, 7000))",
+        "local function f(n) if n > 0 then return n, f(n - 1) end end for i = 1, 60 do f(4000) end",
+        "local s = string.rep('1', 10000) for i = 1, 5e4 do tonumber(s) end",
+        "local s = string.rep(' ', 10000) .. 1 for i = 1, 5e4 do math.floor(s) end",
+        "local s = string.rep('a', 40) for i = 1, 1e4 do s:find('a*b') end",
+        "local s = string.rep('a', 1e5) for i = 1, 200 do s:find('ab', 1, true) end",
+    ],
+)
+def test_work_within_an_instruction_is_charged(script: str) -> None:
+    assert is_stopped(Replica(LATEST).eval(script))
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        MAP + "local i = 0 while next(t) do i = i + 1 t[-(i * 7919 % 30000 + 1)] = nil end",
+        LIST + "while next(t) do table.remove(t) end",
+        LIST + "while table.remove(t) do end t[1] = 1 for i = 1, 20000 do next(t) end",
+        MAP + EMPTIED + "local small = {} for i = 1, 20000 do next(small) end",
+        "local t = {} for i = 1, 30000 do t[-i] = i t[-i] = nil next(t) end",
+        "local s = string.rep('a', 10000) for i = 1, 5e4 do tonumber(s) end",
+    ],
+)
+def test_similar_but_cheap_work_is_not_charged(script: str) -> None:
+    assert Replica(LATEST).eval(script + " return 1") == 1
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "'LINSERT', 'list', 'AFTER', 'last', 'x'",
+        "'LREM', 'list', 1, 'last'",
+        "'LREM', 'list', 2, 'first'",
+        "'GEOSEARCH', 'geo', 'FROMLONLAT', 0, 0, 'BYRADIUS', 5000, 'km', 'COUNT', 1",
+    ],
+)
+def test_a_command_is_charged_for_what_it_examined(command: str) -> None:
+    replica = Replica(LATEST)
+    replica.run("RPUSH", "list", *["first"] * 200, *range(50_000), *["last"] * 200)
+    replica.run("GEOADD", "geo", *[word for number in range(500) for word in (str(number / 100), 1, number)])
+    assert is_stopped(replica.eval(f"for i = 1, 100 do redis.call({command}) end"))
+
+
+def test_an_edit_near_the_head_of_a_long_list_is_cheap() -> None:
+    replica = Replica(LATEST)
+    replica.run("RPUSH", "list", *range(50_000))
+    script = "for i = 1, 500 do redis.call('LINSERT', 'list', 'AFTER', 0, 'x') redis.call('LREM', 'list', 1, 'x') end"
+    assert replica.eval(script + " return 1") == 1
+
+
+def test_charges_do_not_depend_on_earlier_scripts_or_on_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    script = """
+        local function count(...) return select('#', ...) end
+        local step = coroutine.wrap(function() while true do coroutine.yield(math.floor(tonumber('1.5'))) end end)
+        while true do
+          local t = {}
+          for i = 1, 600 do t[i] = step() end
+          count(unpack(t))
+          for i = 1, 600 do t[i] = nil next(t) end
+          local garbage = string.rep('x', 60000) .. 'y' .. redis.call('INCR', 'rounds')
+          for i = 1, 20 do redis.call('INCR', 'n') end
+        end"""
+    stopped_at = set()
+    for shared_kib in (3072, 24 * 1024):
+        monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=STEPS, shared_kib=shared_kib))
+        replica = Replica(LATEST)
+        for _ in range(2):
+            assert is_stopped(replica.eval(script))
+            stopped_at.add(replica.run("GETDEL", "n"))
+            replica.run("DEL", "rounds")
+    assert len(stopped_at) == 1

@@ -1,0 +1,132 @@
+"""The leader's clock continues across leader changes and converges to the wall clock."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.errors import NoLeaderError
+from raftkv.server.writes.leader_time import JUMP_MS, SAMPLE_INTERVAL_S, SLEW, LeaderTime
+
+START_MS = 1_700_000_000_000
+
+
+class Node:
+    """A member whose wall clock is ``skew_ms`` off the true time."""
+
+    def __init__(self, skew_ms=0):
+        self.now = 50.0
+        self.skew_ms = skew_ms
+        self.stamp_ms = 0
+        self.requests = []
+        self.time = LeaderTime(self, lambda: self.stamp_ms)
+
+    def monotonic(self):
+        return self.now
+
+    def wall_ms(self):
+        return START_MS + int(1000 * self.now) + self.skew_ms
+
+    @property
+    def offset_ms(self):
+        """The offset of this node's leader clock from the true time."""
+        return self.time.wall_ms() - START_MS - int(1000 * self.now)
+
+    def merge_reads(self, skew_ms, *, request_s=0.0, response_s=0.0):
+        """Sample a leader with the given skew, with the given request and response delays."""
+        self.time.follow(self.requests.append)
+        self.now += request_s
+        leader_ms = START_MS + int(1000 * self.now) + skew_ms
+        self.now += response_s
+        self.requests.pop()(leader_ms, None)
+
+
+def test_a_node_that_never_followed_uses_its_wall_clock():
+    node = Node(300)
+    assert node.offset_ms == 300
+    node.now += 1000
+    assert node.offset_ms == 300
+
+
+@pytest.mark.parametrize("apart_ms", [-400, 400])
+def test_a_new_leader_continues_from_the_previous_time_and_slews_to_its_own(apart_ms):
+    node = Node(apart_ms)
+    node.merge_reads(0)
+    assert abs(node.offset_ms) <= 1
+    node.now += 10
+    assert node.offset_ms == pytest.approx(100 if apart_ms > 0 else -100, abs=2)
+    for _ in range(40):
+        node.now += 1
+        assert abs(node.offset_ms) <= 400
+    assert node.offset_ms == pytest.approx(apart_ms, abs=2)
+
+
+def test_time_continues_from_the_log_when_the_clock_is_behind_it():
+    node = Node()
+    node.stamp_ms = START_MS + 3_600_000
+    first = node.time.wall_ms()
+    assert first == node.stamp_ms
+    node.now += 100
+    assert node.time.wall_ms() - first == pytest.approx(100_000 * (1 - SLEW), abs=2)
+
+
+def test_time_jumps_forward_after_a_suspend():
+    node = Node()
+    node.skew_ms = JUMP_MS + 1
+    assert node.offset_ms == JUMP_MS + 1
+    node.skew_ms += JUMP_MS - 1
+    node.now += 1
+    assert node.offset_ms == pytest.approx(JUMP_MS + 1 + 1000 * SLEW, abs=2)
+
+
+def test_a_slow_sample_does_not_replace_a_precise_one():
+    node = Node(200)
+    node.merge_reads(0, request_s=0.001, response_s=0.001)
+    node.now += SAMPLE_INTERVAL_S
+    node.merge_reads(0, request_s=3.0)
+    assert abs(node.offset_ms) < 50
+
+
+def test_the_first_sample_is_always_adopted():
+    node = Node(2000)
+    assert not node.time.is_known
+    node.merge_reads(0, request_s=0.1, response_s=0.1)
+    assert node.time.is_known
+    assert -101 <= node.offset_ms <= 0
+
+
+def test_the_leader_is_sampled_periodically():
+    node = Node()
+    for _ in range(30):
+        node.time.follow(node.requests.append)
+        node.now += SAMPLE_INTERVAL_S / 10
+    assert len(node.requests) == 3
+    node.requests.pop()(0, NoLeaderError("none"))
+    assert abs(node.offset_ms) <= 1
+
+
+@given(
+    st.integers(-5000, 5000),
+    st.lists(st.tuples(st.floats(0, 30), st.integers(-20_000, 20_000), st.integers(0, 30_000)), max_size=20),
+)
+def test_time_never_decreases(apart_ms, steps):
+    """This holds for any wall clock jumps and any log timestamps."""
+    node = Node(apart_ms)
+    last = node.time.wall_ms()
+    for passed_s, jump_ms, stamp_ms in steps:
+        node.now += passed_s
+        node.skew_ms += jump_ms
+        node.stamp_ms = max(node.stamp_ms, START_MS + stamp_ms)
+        now = node.time.wall_ms()
+        assert now >= max(last, node.stamp_ms)
+        last = now
+
+
+def test_a_node_does_not_learn_the_time_from_itself():
+    """The node requested a sample, became leader, and so received its own wall clock time as the response."""
+    node = Node(-3000)
+    node.time.follow(node.requests.append)
+    node.now += 0.1
+    node.requests.pop()(node.time.wall_ms(), None)
+    assert not node.time.is_known

@@ -1,0 +1,69 @@
+"""What a stopped or halted member does on a tick, and the severity of its reports."""
+
+from __future__ import annotations
+
+from functools import partial
+from types import SimpleNamespace
+
+from raftkv.consensus.core import Timing
+from raftkv.consensus.node import RaftNode
+
+TIMING = Timing(heartbeat_s=1 / 16)
+
+
+class Node(RaftNode):
+    """A RaftNode with only a clock, a loop, and a replica that counts ticks."""
+
+    def __init__(self):
+        self.now, self.ticks, self.timers = 128.0, 0, []
+        self._clock = SimpleNamespace(monotonic=lambda: self.now)
+        self._timing, self._loop = TIMING, SimpleNamespace(call_later=lambda *item: self.timers.append(item))
+        self._stopped, self._tick_scheduled = False, False
+        self.reports, self._reported_halt, self._snapshot_waiters, self._snapshot_error = [], "", [], ""
+        levels = ("info", "warning", "error")
+        self._report = SimpleNamespace(**{level: partial(self._reported, level) for level in levels})
+        core = SimpleNamespace(halted="", committed=0, applied=0, is_leader=False, log=SimpleNamespace(failed=None))
+        self.replica = SimpleNamespace(tick=self._count, core=core, has_more_to_do=False)
+
+    def _reported(self, level, event, **_fields):
+        self.reports.append((level, event))
+
+    def _count(self):
+        self.ticks += 1
+
+    def tick_after(self, seconds):
+        self.now += seconds
+        self._tick()
+        return self.ticks
+
+
+def test_a_node_that_was_stopped_meanwhile_ticks_no_more():
+    node = Node()
+    node._stopped = True
+    assert node.tick_after(10.0) == 0
+    assert node.timers == []
+
+
+def test_a_halted_node_fails_snapshot_requests():
+    node, results = Node(), []
+    node._snapshot_waiters = [lambda index, error: results.append((index, str(error)))]
+    node.replica.core.halted = "entry 7 is damaged"
+    node.tick_after(0.0)
+    node.take_snapshot(lambda index, error: results.append((index, str(error))))
+    assert results == 2 * [(0, "MISCONF entry 7 is damaged")]
+
+
+def test_problems_that_need_an_operator_are_warnings_or_errors():
+    node = Node()
+    node.replica.core.halted = "entry 7 is damaged"
+    node.tick_after(0.0)
+    node.tick_after(0.0)
+    node._on_readmission_blocked("no quorum")
+    node._reported_attempt, node.on_snapshot = 0.0, []
+    node.replica.snapshots = SimpleNamespace(failure="No space left on device", newest=None, started=0.0)
+    node._on_snapshot(9, False)
+    assert node.reports == [
+        ("error", "node stopped serving"),
+        ("warning", "a damaged member cannot be readmitted"),
+        ("warning", "snapshot failed, and will be tried again"),
+    ]

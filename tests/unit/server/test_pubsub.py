@@ -1,0 +1,336 @@
+"""Pub/sub across nodes: which clients receive a message, and in which order, under link faults."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections import deque
+from itertools import count
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.errors import CommandError, ProtocolError
+from raftkv.machine.batch import TXN, Group, encode_group, header
+from raftkv.machine.machine import StateMachine
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode_commands
+from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client
+from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub, ordering
+from raftkv.server.pubsub.peers import ACK_TIMEOUT_S, Published, SubscriptionUpdate
+from raftkv.versions import V3, V4
+
+
+class Net:
+    """Nodes in one process. Time passes, and messages arrive, only in :meth:`settle`."""
+
+    def __init__(self, *names):
+        self.now, self._timers, self._number = 0.0, [], count()
+        self.links = {(name, other): deque() for name in names for other in names if name != other}
+        self.cut, self.silent, self.full = [], set(), False
+        self.nodes = {name: Node(self, name, names) for name in names}
+        for one, other in self.links:
+            self.nodes[one].pubsub.peers.on_link(other, True)
+        self.settle()
+
+    def later(self, seconds, function):
+        heapq.heappush(self._timers, (self.now + seconds, next(self._number), function))
+
+    def run_timers(self, until):
+        while self._timers and self._timers[0][0] <= until:
+            self.now, _, function = heapq.heappop(self._timers)
+            function()
+
+    def settle(self, timeout_s=0.0):
+        """Deliver messages until none is in flight. Timers due within ``timeout_s`` fire too."""
+        while True:
+            self.run_timers(self.now + timeout_s)
+            arrived = [
+                (way, queue.popleft()) for way, queue in self.links.items() if queue and way[1] not in self.silent
+            ]
+            for (one, other), data in arrived:
+                self.nodes[other].pubsub.peers.on_message(one, data)
+            if not arrived and not (self._timers and self._timers[0][0] <= self.now):
+                return
+
+    def set_link(self, one, other, up):
+        if ({one, other} in self.cut) is up:
+            (self.cut.remove if up else self.cut.append)({one, other})
+        else:
+            return
+        for way in ((one, other), (other, one)):
+            self.links[way].clear()
+            self.nodes[way[0]].pubsub.peers.on_link(way[1], up)
+
+
+class Node:
+    def __init__(self, net, name, names):
+        self.net, self.name, self.clients = net, name, count(1)
+        self.applied = 0
+        others = PeerSubscriptions(self, lambda: [item for item in names if item != name], net.later)
+        self.pubsub = PubSub(others, applied=lambda: self.applied)
+
+    def apply(self, *messages):
+        """Apply the next entry, which publishes ``messages`` on the channel ``c``."""
+        self.applied += 1
+        for message in messages:
+            self.pubsub.publish_from_entry(b"PUBLISH", b"c", message)
+        self.pubsub.deliver_entry()
+
+    def supports(self, peer, _version):
+        return {self.name, peer} not in self.net.cut
+
+    def send_application(self, peer, data):
+        if self.net.full or {self.name, peer} in self.net.cut:
+            return False
+        self.net.links[self.name, peer].append(data)
+        return True
+
+    def connect(self):
+        return Listener(self)
+
+
+class Listener:
+    """A RESP3 client that records the messages it receives."""
+
+    def __init__(self, node):
+        self.node, self._parser, self.received = node, ReplyParser(), []
+        self.client = Client(
+            id=next(node.clients), address="", local_address="", created=0, close=lambda: None, write=lambda _: None,
+            push=self._start_scanned, proto=3,
+        )  # fmt: skip
+
+    def _start_scanned(self, data):
+        self.received += self._parser.feed(data)
+
+    def listen(self, kind, *names):
+        return self.node.pubsub.subscribe(self.client, kind, list(names), wait=False)
+
+
+def test_all_subscribers_receive_a_message_and_are_counted():
+    net = Net("a", "b", "c")
+    one, two, three = (net.nodes[name].connect() for name in "abc")
+    one.listen(CHANNEL, b"news")
+    two.listen(PATTERN, b"n*", b"x")
+    three.listen(SHARD, b"news")
+    net.settle()
+    assert net.nodes["c"].pubsub.publish(CHANNEL, b"news", b"1") == 2
+    assert net.nodes["a"].pubsub.publish(SHARD, b"news", b"2") == 1
+    net.settle()
+    assert one.received == [[b"message", b"news", b"1"]]
+    assert two.received == [[b"pmessage", b"n*", b"news", b"1"]]
+    assert three.received == [[b"smessage", b"news", b"2"]]
+
+
+def test_a_subscription_is_confirmed_when_peers_acknowledge_or_time_out():
+    net = Net("a", "b", "c")
+    listener = net.nodes["a"].connect()
+
+    async def confirmed_after(patience_s):
+        pending = asyncio.ensure_future(
+            net.nodes["a"].pubsub.subscribe(listener.client, CHANNEL, [b"%d" % len(net.silent)], wait=True)
+        )
+        await asyncio.sleep(0)
+        assert not pending.done()
+        net.settle(patience_s)
+        await asyncio.sleep(0)
+        return pending.done()
+
+    async def check():
+        assert await confirmed_after(0)
+        net.silent = {"c"}
+        assert not await confirmed_after(ACK_TIMEOUT_S / 2)
+
+    asyncio.run(check())
+
+
+def test_a_client_that_leaves_before_confirmation_is_removed_everywhere():
+    net = Net("a", "b")
+    listener = net.nodes["a"].connect()
+
+    async def check():
+        pending = asyncio.ensure_future(net.nodes["a"].pubsub.subscribe(listener.client, CHANNEL, [b"news"], wait=True))
+        await asyncio.sleep(0)
+        pending.cancel()
+        await asyncio.wait([pending])
+
+    asyncio.run(check())
+    net.settle()
+    assert net.nodes["b"].pubsub.publish(CHANNEL, b"news", b"1") == 0
+
+
+NAMES = st.sampled_from([b"a", b"b", b"ab", b"*", b"a*"])
+KINDS = st.sampled_from([CHANNEL, PATTERN, SHARD])
+NODES = st.sampled_from("xyz")
+STEPS = st.one_of(
+    st.tuples(st.just("listen"), st.integers(0, 5), KINDS, NAMES),
+    st.tuples(st.just("leave"), st.integers(0, 5), KINDS, NAMES),
+    st.tuples(st.just("forget"), st.integers(0, 5)),
+    st.tuples(st.just("link"), NODES, NODES, st.booleans()),
+    st.tuples(st.just("settle")),
+)
+
+
+@given(st.lists(STEPS, max_size=40), st.sampled_from([CHANNEL, SHARD]), NAMES)
+def test_after_any_faults_all_nodes_know_the_subscribers(steps, kind, channel):
+    net = Net("x", "y", "z")
+    listeners = [net.nodes["xyz"[place % 3]].connect() for place in range(6)]
+    for action, *details in steps:
+        if action == "listen":
+            listeners[details[0]].listen(*details[1:])
+        elif action == "leave":
+            one = listeners[details[0]]
+            one.node.pubsub.unsubscribe(one.client, details[1], [details[2]])
+        elif action == "forget":
+            listeners[details[0]].node.pubsub.forget(listeners[details[0]].client)
+        elif action == "settle":
+            net.settle()
+        elif details[0] != details[1]:
+            net.set_link(*details)
+    for one, other in ("xy", "yz", "xz"):
+        net.set_link(one, other, True)
+    net.settle()
+    for node in net.nodes.values():
+        for one in listeners:
+            one.received.clear()
+        receivers = node.pubsub.publish(kind, channel, b"m")
+        net.settle()
+        assert receivers == sum(len(listener.received) for listener in listeners)
+        assert all((channel in listener.client.subscribed(kind)) == ([b"smessage" if kind else b"message", channel, b"m"] in listener.received) for listener in listeners)  # fmt: skip
+
+
+@pytest.mark.parametrize("meanwhile", ["a new link", "another one leaves"])
+def test_an_unconfirmed_subscription_is_not_retracted(meanwhile):
+    async def play():
+        net = Net("a", "b", "c")
+        net.silent.add("c")
+        node = net.nodes["a"]
+        one, other = node.connect(), node.connect()
+        confirmed = asyncio.ensure_future(node.pubsub.subscribe(one.client, CHANNEL, [b"c"], wait=True))
+        await asyncio.sleep(0)
+        if meanwhile == "a new link":
+            net.set_link("a", "b", False)
+            net.set_link("a", "b", True)
+        else:
+            other.listen(CHANNEL, b"c")
+            node.pubsub.forget(other.client)
+        net.silent.clear()
+        net.settle()
+        await confirmed
+        assert net.nodes["b"].pubsub.publish(CHANNEL, b"c", b"1") == 1
+
+    asyncio.run(play())
+
+
+def test_order_is_kept():
+    net = Net("a", "b")
+    listener = net.nodes["b"].connect()
+    listener.listen(CHANNEL, b"c")
+    net.settle()
+    for number in range(100):
+        net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"%d" % number)
+        if number % 7 == 0:
+            net.run_timers(net.now)
+    net.settle()
+    assert [message[2] for message in listener.received] == [b"%d" % number for number in range(100)]
+
+
+def test_updates_dropped_by_a_full_link_are_resent():
+    net = Net("a", "b")
+    listener = net.nodes["b"].connect()
+    net.full = True
+    listener.listen(CHANNEL, b"c")
+    net.settle()
+    assert net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"1") == 0
+    net.full = False
+    net.settle(ACK_TIMEOUT_S)
+    assert net.nodes["a"].pubsub.publish(CHANNEL, b"c", b"2") == 1
+
+
+def test_a_malformed_message_is_a_protocol_error():
+    with pytest.raises(ProtocolError):
+        Net("a", "b").nodes["a"].pubsub.peers.on_message("b", CHANNELS_MARK + b"\xc1")
+
+
+def test_a_pattern_that_is_too_long_changes_nothing():
+    net = Net("a", "b")
+    one = net.nodes["a"].connect()
+    with pytest.raises(CommandError, match="pattern is longer"):
+        one.listen(PATTERN, b"short*", b"a" * 5000)
+    net.settle()
+    assert [node.pubsub.channels(PATTERN) for node in net.nodes.values()] == [{}, {}]
+    net.nodes["a"].pubsub.forget(one.client)
+
+
+def test_a_pattern_that_an_older_node_announces_and_then_refuses_is_ignored():
+    pubsub = Net("a", "b").nodes["a"].pubsub
+    update = SubscriptionUpdate([(PATTERN, b"a" * 5000, 1), (PATTERN, b"b*", 1)])
+    pubsub.peers.on_message("b", CHANNELS_MARK + msgspec.msgpack.encode([update]))
+    assert pubsub.channels(PATTERN) == {b"b*": 1}
+
+
+@pytest.fixture
+def lagging():
+    """Node ``b``, which has applied nothing, and the messages that its subscriber got. Publishers are at ``a``."""
+    net = Net("a", "b")
+    listener = net.nodes["b"].connect()
+    listener.listen(CHANNEL, b"c")
+    net.settle()
+
+    def publish(message, after):
+        assert net.nodes["a"].pubsub.publish(CHANNEL, b"c", message, after) == 1
+        net.settle()
+
+    return net, publish, lambda: [item[2] for item in listener.received]
+
+
+def test_a_direct_message_waits_for_its_publishers_transaction(lagging):
+    net, publish, got = lagging
+    publish(b"after 1", 1)
+    publish(b"after 2", 2)
+    publish(b"of another client", 0)
+    net.nodes["b"].apply(b"1a", b"1b")
+    net.nodes["b"].apply(b"2")
+    net.settle()
+    assert got() == [b"of another client", b"1a", b"1b", b"after 1", b"2", b"after 2"]
+
+
+def test_a_node_that_stays_behind_eventually_delivers_held_messages(lagging):
+    net, publish, got = lagging
+    publish(b"x", 1)
+    publish(b"y", 2)
+    assert got() == []
+    net.run_timers(net.now + ordering.HOLD_S)
+    assert got() == [b"x", b"y"]
+
+
+def test_held_messages_are_bounded(lagging, monkeypatch):
+    _, publish, got = lagging
+    monkeypatch.setattr(ordering, "HELD_BYTES_MAX", 2000)
+    publish(b"x" * 1000, 1)
+    publish(b"y" * 1000, 2)
+    assert got() == [b"x" * 1000]
+
+
+def test_older_nodes_can_read_a_message_that_names_an_entry():
+    class Released(msgspec.Struct, array_like=True, tag=2):
+        kind: int
+        channel: bytes
+        message: bytes
+
+    sent = msgspec.msgpack.encode(Published(0, b"c", b"m", 7))
+    assert msgspec.msgpack.decode(sent, type=Released) == Released(0, b"c", b"m")
+
+
+@pytest.mark.parametrize("version", [V3, V4])
+def test_apply_publishes_for_a_transaction_from_version_4(version):
+    machine, published = StateMachine(), []
+    machine.publish = lambda *words: published.append(words)
+    group = Group(TXN, 0, 2, encode_commands([[b"publish", b"c", b"1"], [b"SPUBLISH", b"c", b"2"]]))
+    (replies,) = machine.apply(7, header(1, version) + encode_group(group))
+    if version == V4:
+        assert (replies, published) == ([7, 7], [(b"PUBLISH", b"c", b"1"), (b"SPUBLISH", b"c", b"2")])
+    else:
+        assert ([type(reply) for reply in replies], published) == ([CommandError] * 2, [])

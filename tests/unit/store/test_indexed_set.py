@@ -1,0 +1,149 @@
+"""IndexedSet has the contents of a built-in set and the order of a list, and its scan misses no members."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.store.sets import IndexedSet
+
+MEMBERS = [b"%d" % number for number in range(12)]
+members = st.sampled_from(MEMBERS)
+changes = st.lists(st.tuples(st.sampled_from(["add", "discard", "pop_at", "update"]), members), max_size=60)
+
+
+def consistent(found: IndexedSet) -> bool:
+    """Return whether the position index matches the member list exactly."""
+    return {member: at for at, member in enumerate(found)} == dict(found.index) and len(found) == len(found.index)
+
+
+def change(target: IndexedSet, what: str, member: bytes) -> None:
+    if what == "add":
+        target.add(member)
+    elif what == "discard":
+        target.discard(member)
+    elif what == "update":
+        target.update([member, MEMBERS[0], member])
+    elif len(target):
+        target.pop_at(int(member) % len(target))
+
+
+@given(changes)
+def test_content_matches_a_builtin_set(steps: list[tuple[str, bytes]]) -> None:
+    found, model = IndexedSet(), set[bytes]()
+    for what, member in steps:
+        if what == "add":
+            assert found.add(member) is (member not in model)
+            model.add(member)
+        elif what == "discard":
+            assert found.discard(member) is (member in model)
+            model.discard(member)
+        elif what == "update":
+            assert found.update([member, MEMBERS[0], member]) == len({member, MEMBERS[0]} - model)
+            model |= {member, MEMBERS[0]}
+        elif model:
+            at = int(member) % len(found)
+            expected = found.at(at)
+            assert found.pop_at(at) == expected
+            model.remove(expected)
+        assert consistent(found)
+        assert set(found) == model
+        assert len(found) == len(model)
+        assert all((member in found) is (member in model) for member in MEMBERS)
+
+
+@given(changes)
+def test_restored_set_behaves_like_the_original(steps: list[tuple[str, bytes]]) -> None:
+    original = IndexedSet.from_members(MEMBERS[:5])
+    for at, (what, member) in enumerate(steps):
+        if at == len(steps) // 2:
+            restored, copied = IndexedSet.from_members(original), original.copy()
+            for later_what, later_member in steps[at:]:
+                for indexed_set in (original, restored, copied):
+                    change(indexed_set, later_what, later_member)
+            assert list(restored) == list(copied) == list(original)
+            assert restored == original == copied
+            return
+        change(original, what, member)
+
+
+def test_a_copy_is_independent() -> None:
+    original = IndexedSet.from_members([b"a", b"b"])
+    copied = original.copy()
+    copied.discard(b"a")
+    copied.add(b"c")
+    assert list(original) == [b"a", b"b"]
+    assert consistent(original)
+    assert consistent(copied)
+
+
+def test_discard_moves_only_the_last_member() -> None:
+    found = IndexedSet.from_members([b"a", b"b", b"c", b"d", b"b"])
+    assert found.discard(b"b")
+    assert list(found) == [b"a", b"d", b"c"]
+    assert found.discard(b"c")
+    assert list(found) == [b"a", b"d"]
+
+
+def test_order_is_part_of_equality_and_sets_are_not_hashable() -> None:
+    assert IndexedSet.from_members([b"a", b"b"]) != IndexedSet.from_members([b"b", b"a"])
+    assert IndexedSet() != set()
+    with pytest.raises(TypeError):
+        hash(IndexedSet())
+
+
+def test_at_beyond_the_end_raises() -> None:
+    with pytest.raises(IndexError):
+        IndexedSet.from_members([b"a"]).at(1)
+
+
+def test_an_undisturbed_scan_returns_each_member_once() -> None:
+    found = IndexedSet.from_members(MEMBERS)
+    cursor, seen, calls = 0, list[bytes](), 0
+    while True:
+        cursor, page = found.scan(cursor, 5)
+        seen += page
+        calls += 1
+        if not cursor:
+            break
+    assert sorted(seen) == sorted(MEMBERS)
+    assert calls == 3
+    assert IndexedSet().scan(0, 10) == (0, [])
+    assert found.scan(2**64 - 1, 3) == (9, MEMBERS[:8:-1])
+
+
+@given(
+    start=st.lists(members, min_size=1, unique=True),
+    rounds=st.lists(st.tuples(st.integers(1, 4), changes), min_size=1, max_size=15),
+)
+def test_scan_returns_every_member_that_is_present_throughout(
+    start: list[bytes], rounds: list[tuple[int, list[tuple[str, bytes]]]]
+) -> None:
+    found = IndexedSet.from_members(start)
+    stayed, seen, cursor = set(found), set[bytes](), 0
+    for turn in range(10_000):
+        count, steps = rounds[turn] if turn < len(rounds) else (1, [])
+        cursor, page = found.scan(cursor, count)
+        assert len(page) <= count
+        assert set(page) <= set(found)
+        seen |= set(page)
+        if not cursor:
+            break
+        for what, member in steps:
+            change(found, what, member)
+            stayed &= set(found)
+    else:
+        pytest.fail("the scan did not end")
+    assert stayed <= seen
+
+
+def test_forward_scan_would_miss_a_member() -> None:
+    """A scan in list order misses a member that was present throughout, which is why :meth:`IndexedSet.scan` runs
+    backwards.
+    """
+    found = IndexedSet.from_members([b"a", b"b", b"c"])
+    first_page = [found.at(0)]
+    found.discard(b"a")
+    second_page = [found.at(at) for at in range(1, len(found))]
+    assert b"c" not in first_page + second_page
