@@ -132,9 +132,12 @@ def _arguments() -> argparse.Namespace:
         "--only", type=_subset_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"a subset of {','.join(PARTS)}"
     )
     parser.add_argument(
-        "--systems", type=_subset_of(SYSTEM_NAMES), default=list(SYSTEM_NAMES), metavar="SYSTEMS",
+        "--systems",
+        type=_subset_of(SYSTEM_NAMES),
+        default=list(SYSTEM_NAMES),
+        metavar="SYSTEMS",
         help=f"run the rounds with a subset of {','.join(SYSTEM_NAMES)}",
-    )  # fmt: skip
+    )
     parser.add_argument("--rounds", type=int, help=f"default {FULL.rounds}")
     parser.add_argument("--seconds", type=float, help=f"duration of each case, default {FULL.seconds:g}")
     parser.add_argument("--directory", type=Path, default=tools.BUILD, help="where all systems keep their data")
@@ -153,9 +156,7 @@ def main() -> int:
         signal.signal(number, _interrupt)
     console = Console(width=None if sys.stdout.isatty() else 140, highlight=False)
     base = QUICK if arguments.quick else FULL
-    extent = replace(
-        base, rounds=arguments.rounds or base.rounds, seconds=arguments.seconds or base.seconds
-    )  # fmt: skip
+    extent = replace(base, rounds=arguments.rounds or base.rounds, seconds=arguments.seconds or base.seconds)
     began = time.monotonic()
     tools.build()
     arguments.directory.mkdir(parents=True, exist_ok=True)

@@ -140,9 +140,15 @@ def measure(run: Run, features: tuple[Feature, ...] = FEATURES) -> None:
 def table(results: Results) -> Table:
     """Build a table with a row for each feature and case that was measured in both systems."""
     result = Table(
-        "feature", "case", "raftkv", "factor (range)", "Redis", "factor (range)", "within Redis'",
+        "feature",
+        "case",
+        "raftkv",
+        "factor (range)",
+        "Redis",
+        "factor (range)",
+        "within Redis'",
         title="Leader CPU time per command, microseconds",
-    )  # fmt: skip
+    )
     medians = results.medians()
     for feature, case in product(FEATURES, CASES):
         cells, factors = [], []

@@ -16,13 +16,20 @@ ROUND_S: Final = 0.1
 SIZES: Final = {"200 B": 3, "100 KB": 1650, "1 MB": 16_000}
 """The number of records in a document of each size."""
 CHANGES: Final = (
-    "JSON.GET k $.items[2].name", "JSON.SET k $.items[2].price 9.5", "JSON.NUMINCRBY k $.items[2].id 1",
-    'JSON.MERGE k $.items[2] {"price":1}', "JSON.GET k $.items[?(@.price<0)]", "JSON.GET k",
-)  # fmt: skip
+    "JSON.GET k $.items[2].name",
+    "JSON.SET k $.items[2].price 9.5",
+    "JSON.NUMINCRBY k $.items[2].id 1",
+    'JSON.MERGE k $.items[2] {"price":1}',
+    "JSON.GET k $.items[?(@.price<0)]",
+    "JSON.GET k",
+)
 QUERIES: Final = (
-    'JSON.FIND users $.email=="777@example.org"', "JSON.FIND users $.age>30 LIMIT 10", "JSON.FIND users $.age==30 COUNT",
-    "JSON.FIND users $.id==777", "JSON.NUMINCRBY users:7 $.age 1",
-)  # fmt: skip
+    'JSON.FIND users $.email=="777@example.org"',
+    "JSON.FIND users $.age>30 LIMIT 10",
+    "JSON.FIND users $.age==30 COUNT",
+    "JSON.FIND users $.id==777",
+    "JSON.NUMINCRBY users:7 $.age 1",
+)
 
 
 def microseconds(call: Callable[[], object]) -> str:

@@ -109,5 +109,5 @@ def kill_leader(system: Cluster) -> float:
         killed = time.perf_counter()
         back: float = wait_until(
             lambda: writers.first_ack_after(killed), "a write is acknowledged again", BACK_WITHIN_S
-        )  # fmt: skip
+        )
     return back - killed

@@ -42,12 +42,15 @@ ETCD_PUTS: Final = ("etcd/put 50x1", "etcd/put 200x1", "etcd/put 1000x1")
 
 COST_GOALS: Final = tuple(
     Goal(
-        f"cost of {feature}, {case} : that in Redis", f"raftkv/{feature} {case}, on : off",
-        (f"redis/{feature} {case}, on : off",), 1.0, at_most=True,
+        f"cost of {feature}, {case} : that in Redis",
+        f"raftkv/{feature} {case}, on : off",
+        (f"redis/{feature} {case}, on : off",),
+        1.0,
+        at_most=True,
     )
     for feature in ("TLS", "ACL", "eviction")
     for case in ("SET 50x1", "SET 50x16", "GET 50x1", "GET 50x16")
-)  # fmt: skip
+)
 """Enabling a feature must not multiply the CPU time per command by more than in Redis (``benchmarks.costs``)."""
 
 GOALS: Final = (

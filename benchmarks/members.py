@@ -54,12 +54,18 @@ def _write_everywhere(system: ThreeEventual, pipeline: int, seconds: float, reco
         loads = [
             pool.submit(
                 partial(
-                    tools.resp, member.client_port, "set", clients=CLIENTS, pipeline=pipeline, seconds=seconds, keys=KEYS,
+                    tools.resp,
+                    member.client_port,
+                    "set",
+                    clients=CLIENTS,
+                    pipeline=pipeline,
+                    seconds=seconds,
+                    keys=KEYS,
                     first=system.first,
                 )
             )
             for member in system.members
-        ]  # fmt: skip
+        ]
         total = sum(load.result().per_second for load in loads)
     lags.sort()
     shape = f"{len(system.members)} x {CLIENTS}x{pipeline}"

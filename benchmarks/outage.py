@@ -123,7 +123,7 @@ def partition_leader(system: RaftKVOnHosts | Etcd, network: Network, seconds: fl
         network.heal(leader)
         back = wait_until(
             lambda: writers.first_ack_after(healed, leader), "the node that was cut off serves", BACK_WITHIN_S
-        )  # fmt: skip
+        )
         acks = [ack.acked for ack in writers.since(healed) if ack.acked <= back]
     return {
         "cut off s": again - cut,

@@ -156,7 +156,10 @@ def main() -> None:
                 for pipeline in (0, 50):
                     for _ in range(arguments.rounds):
                         found = measure(system, arguments.keys, pipeline)
-                        print(f"{system.name}, load {pipeline}: calm {found.baseline}; snapshot of {found.seconds:.1f} s {found.during}; {found.copied_mib:.0f} MiB more", flush=True)  # fmt: skip
+                        print(
+                            f"{system.name}, load {pipeline}: calm {found.baseline}; snapshot of {found.seconds:.1f} s {found.during}; {found.copied_mib:.0f} MiB more",
+                            flush=True,
+                        )
 
 
 if __name__ == "__main__":

@@ -51,9 +51,14 @@ class Reads:
         def load(at: int) -> float:
             port = system.members[self._order[at]].client_port
             sample = tools.resp(
-                port, "get", clients=CLIENTS // len(targets), pipeline=self._pipeline, seconds=self._seconds, keys=KEYS,
+                port,
+                "get",
+                clients=CLIENTS // len(targets),
+                pipeline=self._pipeline,
+                seconds=self._seconds,
+                keys=KEYS,
                 first=mode,
-            )  # fmt: skip
+            )
             if sample.errors:
                 raise BenchError(f"{name}, {mode}: {sample.errors} errors")
             return sample.per_second
@@ -92,9 +97,14 @@ def main() -> int:
     arguments = parser.parse_args()
     tools.build()
     table = Table(
-        "where", "mode", "GET/s", "leader us/read", "follower us/read", "all nodes us/read",
+        "where",
+        "mode",
+        "GET/s",
+        "leader us/read",
+        "follower us/read",
+        "all nodes us/read",
         title=f"{CLIENTS} clients, pipeline {arguments.pipeline}; load {os.getloadavg()[0]:.1f} at the beginning",
-    )  # fmt: skip
+    )
     directory = Path(tempfile.mkdtemp(prefix="reads-", dir=tools.BUILD))
     try:
         measure_all(directory, arguments.seconds, arguments.pipeline, table)

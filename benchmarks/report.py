@@ -127,17 +127,35 @@ def _cost(results: Results, name: str, role: str) -> str:
 
 def _loads(results: Results) -> Table:
     table = Table(
-        "system", "case", "ops/s", "p50 ms", "p99 ms", "leader us", "follower us", "rounds", "errors",
+        "system",
+        "case",
+        "ops/s",
+        "p50 ms",
+        "p99 ms",
+        "leader us",
+        "follower us",
+        "rounds",
+        "errors",
         title="Medians of the rounds; us: CPU time per command, user + system",
-    )  # fmt: skip
+    )
     for system in SYSTEMS:
         for name, samples in results.samples.items():
             if name.startswith(system + "/") and PREFIX not in name:
-                middle = [statistics.median(values) for values in zip(*((s.per_second, s.p50_ms, s.p99_ms) for s in samples), strict=True)]  # fmt: skip
+                middle = [
+                    statistics.median(values)
+                    for values in zip(*((s.per_second, s.p50_ms, s.p99_ms) for s in samples), strict=True)
+                ]
                 table.add_row(
-                    system, name.partition("/")[2], f"{middle[0]:,.0f}", f"{middle[1]:.2f}", f"{middle[2]:.2f}",
-                    _cost(results, name, "leader"), _cost(results, name, "follower"), str(len(samples)), _errors(samples),
-                )  # fmt: skip
+                    system,
+                    name.partition("/")[2],
+                    f"{middle[0]:,.0f}",
+                    f"{middle[1]:.2f}",
+                    f"{middle[2]:.2f}",
+                    _cost(results, name, "leader"),
+                    _cost(results, name, "follower"),
+                    str(len(samples)),
+                    _errors(samples),
+                )
     return table
 
 
@@ -149,17 +167,29 @@ def _errors(samples: list[Sample]) -> str:
 
 def _default_tests(results: Results, medians: dict[str, float]) -> Table:
     table = Table(
-        "test", "raftkv/s", "Redis/s", "ratio", f"wanted {DEFAULT_TEST_GOALS[0].wanted:g}", "leader us", "follower us",
-        "Redis us", "errors of raftkv",
+        "test",
+        "raftkv/s",
+        "Redis/s",
+        "ratio",
+        f"wanted {DEFAULT_TEST_GOALS[0].wanted:g}",
+        "leader us",
+        "follower us",
+        "Redis us",
+        "errors of raftkv",
         title=f"redis-benchmark's default tests, {CLIENTS} clients, pipeline {PIPELINE}",
-    )  # fmt: skip
+    )
     for test, goal in zip(TESTS, DEFAULT_TEST_GOALS, strict=True):
         subject, plain = goal.subject, goal.other[0]
         rates = [f"{medians[name]:,.0f}" if name in medians else "-" for name in (subject, plain)]
         table.add_row(
-            test.name, *rates, *_goal_cells(goal, medians), _cost(results, subject, "leader"), _cost(results, subject, "follower"),
-            _cost(results, plain, "leader"), _errors(results.samples.get(subject, [])),
-        )  # fmt: skip
+            test.name,
+            *rates,
+            *_goal_cells(goal, medians),
+            _cost(results, subject, "leader"),
+            _cost(results, subject, "follower"),
+            _cost(results, plain, "leader"),
+            _errors(results.samples.get(subject, [])),
+        )
     return table
 
 
@@ -213,7 +243,11 @@ def _plot(results: Results, path: Path) -> None:
     if not rows:
         return
     figure, axes = plt.subplots(figsize=(9, 0.3 * len(rows) + 1.5))
-    bars = axes.barh([name for name, _ in rows], [value for _, value in rows], color=[colors[name.partition("/")[0]] for name, _ in rows])  # fmt: skip
+    bars = axes.barh(
+        [name for name, _ in rows],
+        [value for _, value in rows],
+        color=[colors[name.partition("/")[0]] for name, _ in rows],
+    )
     axes.bar_label(bars, labels=[f"{value:,.0f}" for _, value in rows], padding=3, fontsize=7)
     axes.set_xscale("log")
     axes.set_xlabel("operations per second (median of the rounds)")

@@ -112,21 +112,23 @@ def _run_system(run: Run, name: str, parts: Collection[str]) -> None:
 
 def _sample(run: Run, system: LoadedSystem, case: Case) -> None:
     run.sample(
-        system.name, case.name,
+        system.name,
+        case.name,
         lambda: system.metered(
             lambda: system.load(
                 case.op, clients=case.clients, pipeline=case.pipeline, seconds=run.extent.seconds, keys=KEYS
             )
         ),
-    )  # fmt: skip
+    )
 
 
 def _default_tests(run: Run, system: LoadedSystem) -> None:
     for test in default_tests.TESTS:
         default_tests.prepare(system.port, test)
         run.sample(
-            system.name, default_tests.PREFIX + test.name,
+            system.name,
+            default_tests.PREFIX + test.name,
             lambda test=test: system.metered(  # type: ignore[misc]  # bound now
                 lambda: default_tests.run(system.port, test, run.extent.share)
             ),
-        )  # fmt: skip
+        )

@@ -66,11 +66,25 @@ class OneRaftKV(System):
     def launch_node(self) -> None:
         """Start the process."""
         command = [
-            *RAFTKV, "server", "--id", "n1", "--listen", f"{LOOPBACK}:{self.port}",
-            "--peer-listen", f"{LOOPBACK}:{self.peer_port}", "--http-listen", f"{LOOPBACK}:{self.http_port}",
-            "--peers", f"n1={LOOPBACK}:{self.peer_port}", "--data", str(self.directory / "data"),
-            "--snapshot-entries", "100000000", "--snapshot-log-bytes", "64gb",
-        ]  # fmt: skip
+            *RAFTKV,
+            "server",
+            "--id",
+            "n1",
+            "--listen",
+            f"{LOOPBACK}:{self.port}",
+            "--peer-listen",
+            f"{LOOPBACK}:{self.peer_port}",
+            "--http-listen",
+            f"{LOOPBACK}:{self.http_port}",
+            "--peers",
+            f"n1={LOOPBACK}:{self.peer_port}",
+            "--data",
+            str(self.directory / "data"),
+            "--snapshot-entries",
+            "100000000",
+            "--snapshot-log-bytes",
+            "64gb",
+        ]
         self.launch(0, command)
 
     def recover(self) -> tuple[float, float, float]:

@@ -32,9 +32,15 @@ STOP_WITHIN_S: Final = 20.0
 POLL_S: Final = 0.02
 FILL_WITHIN_S: Final = 300.0
 SYNCED: Final = (
-    "--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no",
-    "--auto-aof-rewrite-percentage", "0",
-)  # fmt: skip
+    "--appendonly",
+    "yes",
+    "--appendfsync",
+    "always",
+    "--no-appendfsync-on-rewrite",
+    "no",
+    "--auto-aof-rewrite-percentage",
+    "0",
+)
 """Options that make Redis fsync every write before it replies."""
 
 
@@ -215,10 +221,19 @@ class RedisStandalone(LoadedSystem):
             self.launch(
                 node,
                 [
-                    "redis-server", "--port", str(port), "--bind", LOOPBACK, "--save", "",
-                    "--dir", str(self.directory / f"data{node}"), *self.options, *follow,
+                    "redis-server",
+                    "--port",
+                    str(port),
+                    "--bind",
+                    LOOPBACK,
+                    "--save",
+                    "",
+                    "--dir",
+                    str(self.directory / f"data{node}"),
+                    *self.options,
+                    *follow,
                 ],
-            )  # fmt: skip
+            )
         for port in self.ports:
             wait_until(partial(probe.serves, (LOOPBACK, port)), f"redis at {port} serves")
         if self.count > 1:
@@ -273,16 +288,28 @@ class RaftKV(LoadedSystem):
         ports = (port for port in free_ports(200) if port < 20_000)
         self.members = next(
             layout for port in ports if not ports_in_use(layout := fixed_layout(self.count, port, data))
-        )  # fmt: skip
+        )
         self.ports = [member.client_port for member in self.members]
         command = [
-            *RAFTKV, "dev", "--nodes", str(self.count), "--port", str(self.members[0].client_port),
-            "--data", str(data), "--restart", *self.options,
-        ]  # fmt: skip
+            *RAFTKV,
+            "dev",
+            "--nodes",
+            str(self.count),
+            "--port",
+            str(self.members[0].client_port),
+            "--data",
+            str(data),
+            "--restart",
+            *self.options,
+        ]
         self.processes[0] = process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, process_group=0,
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            process_group=0,
             env={**os.environ, **search_path(), "RAFTKV_FSYNC": "always", **dict(self.variables)},
-        )  # fmt: skip
+        )
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
         self._output = b""
@@ -393,9 +420,19 @@ class RaftKVOnHosts(System):
         host = self.hosts[node]
         peers = ",".join(f"n{number}={host.peer}:{self.peer_port}" for number, host in enumerate(self.hosts))
         return [
-            *host.enter, *RAFTKV, "server", "--id", f"n{node}", "--insecure",
-            "--listen", f"{host.client}:{self.client_port}", "--peers", peers, "--data", str(self.directory / f"data{node}"),
-        ]  # fmt: skip
+            *host.enter,
+            *RAFTKV,
+            "server",
+            "--id",
+            f"n{node}",
+            "--insecure",
+            "--listen",
+            f"{host.client}:{self.client_port}",
+            "--peers",
+            peers,
+            "--data",
+            str(self.directory / f"data{node}"),
+        ]
 
     def leader(self) -> int:
         """Return the index of the serving leader."""
@@ -459,12 +496,29 @@ class Etcd(LoadedSystem):
         peers = [f"http://{host.peer}:{port}" for host, port in zip(self.hosts, self.peer_ports, strict=True)]
         client = f"http://{self.hosts[node].client}:{self.client_ports[node]}"
         return [
-            *self.hosts[node].enter, "etcd", "--name", f"e{node}", "--data-dir", str(self.directory / f"data{node}"),
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node],
-            "--initial-cluster", ",".join(f"e{number}={url}" for number, url in enumerate(peers)),
-            "--initial-cluster-state", "new", "--logger", "zap", "--log-level", "error",
-        ]  # fmt: skip
+            *self.hosts[node].enter,
+            "etcd",
+            "--name",
+            f"e{node}",
+            "--data-dir",
+            str(self.directory / f"data{node}"),
+            "--listen-client-urls",
+            client,
+            "--advertise-client-urls",
+            client,
+            "--listen-peer-urls",
+            peers[node],
+            "--initial-advertise-peer-urls",
+            peers[node],
+            "--initial-cluster",
+            ",".join(f"e{number}={url}" for number, url in enumerate(peers)),
+            "--initial-cluster-state",
+            "new",
+            "--logger",
+            "zap",
+            "--log-level",
+            "error",
+        ]
 
     def _post(self, node: int, path: str, body: dict[str, str], timeout_s: float = 1.0) -> dict[str, Any] | None:
         connection = http.client.HTTPConnection(self.hosts[node].client, self.client_ports[node], timeout=timeout_s)

@@ -87,7 +87,7 @@ def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, tim
     try:
         done = subprocess.run(
             args, env={**os.environ, **(env or {})}, timeout=timeout_s, capture_output=True, text=True, check=False
-        )  # fmt: skip
+        )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise BenchError(f"{args[0]}: {error}") from None
     if done.returncode != 0:
@@ -96,8 +96,16 @@ def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, tim
 
 
 def resp(
-    port: int, mode: str, *, clients: int, pipeline: int = 1, seconds: float, keys: int, wait_ms: int = 1000, first: str = ""
-) -> Sample:  # fmt: skip
+    port: int,
+    mode: str,
+    *,
+    clients: int,
+    pipeline: int = 1,
+    seconds: float,
+    keys: int,
+    wait_ms: int = 1000,
+    first: str = "",
+) -> Sample:
     """Run loadgen for ``seconds`` (``fill``: until each key is written, within that time).
 
     ``first`` is a command that each connection sends first, and that must return OK.
@@ -106,19 +114,41 @@ def resp(
     """
     out = run(
         [
-            BUILD / "loadgen", "-p", str(port), "-m", mode, "-c", str(clients), "-P", str(pipeline), "-n", "2000000000",
-            "-d", str(VALUE_BYTES), "-r", str(keys), "-t", str(wait_ms), "-T", str(seconds), "-j",
+            BUILD / "loadgen",
+            "-p",
+            str(port),
+            "-m",
+            mode,
+            "-c",
+            str(clients),
+            "-P",
+            str(pipeline),
+            "-n",
+            "2000000000",
+            "-d",
+            str(VALUE_BYTES),
+            "-r",
+            str(keys),
+            "-t",
+            str(wait_ms),
+            "-T",
+            str(seconds),
+            "-j",
             *(["-i", first] if first else []),
         ],
         timeout_s=seconds + SLACK_S,
-    )  # fmt: skip
+    )
     found = json.loads(out)
     if mode == "fill" and found["n"] != keys:
         raise BenchError(f"only {found['n']} of {keys} keys were written within {seconds:g} s")
     return Sample(
-        found["rps"], found["p50"], found["p99"], found["errs"] + found["miss"], found["n"],
+        found["rps"],
+        found["p50"],
+        found["p99"],
+        found["errs"] + found["miss"],
+        found["n"],
         found["err1"] or ("a key was missing" if found["miss"] else ""),
-    )  # fmt: skip
+    )
 
 
 def redis_benchmark(
@@ -126,9 +156,20 @@ def redis_benchmark(
 ) -> Sample:
     """Run one redis-benchmark test. It stops at the first error reply; the sample then has that error and no rate."""
     command = [
-        "redis-benchmark", "-p", str(port), "-c", str(clients), "-P", str(pipeline), "-n", str(requests),
-        "-r", str(random), "--csv", *args,
-    ]  # fmt: skip
+        "redis-benchmark",
+        "-p",
+        str(port),
+        "-c",
+        str(clients),
+        "-P",
+        str(pipeline),
+        "-n",
+        str(requests),
+        "-r",
+        str(random),
+        "--csv",
+        *args,
+    ]
     try:
         out = run(command)
     except CommandError as error:
@@ -144,14 +185,26 @@ def etcd(endpoint: str, op: str, *, clients: int, seconds: float, keys: int) -> 
     limit = [] if op == "fill" else ["-T", str(seconds)]
     out = run(
         [
-            BUILD / "etcdbench", "-endpoints", endpoint, "-op", op, "-c", str(clients), "-n", "2000000000",
-            "-d", str(VALUE_BYTES), "-r", str(keys), *limit,
+            BUILD / "etcdbench",
+            "-endpoints",
+            endpoint,
+            "-op",
+            op,
+            "-c",
+            str(clients),
+            "-n",
+            "2000000000",
+            "-d",
+            str(VALUE_BYTES),
+            "-r",
+            str(keys),
+            *limit,
         ],
         timeout_s=seconds + 3 * SLACK_S,
-    )  # fmt: skip
+    )
     found = _ETCDBENCH.search(out)
     if found is None:
         raise BenchError(f"etcdbench printed {out!r}")
     return Sample(
         float(found["rps"]), float(found["p50"]), float(found["p99"]), int(found["errors"]), int(found["commands"])
-    )  # fmt: skip
+    )

@@ -117,9 +117,17 @@ class RedisPyClient:
             self._address = next(self._nodes)
             host, _, port = self._address.rpartition(":")
             found = redis.Redis(
-                host=host, port=int(port), db=self._database, username=self._user, password=self._password, socket_timeout=self._timeout_s,
-                socket_connect_timeout=1.0, retry=Retry(NoBackoff(), 0), single_connection_client=False, **tls.arguments(),
-            )  # fmt: skip
+                host=host,
+                port=int(port),
+                db=self._database,
+                username=self._user,
+                password=self._password,
+                socket_timeout=self._timeout_s,
+                socket_connect_timeout=1.0,
+                retry=Retry(NoBackoff(), 0),
+                single_connection_client=False,
+                **tls.arguments(),
+            )
             try:
                 found.ping()
             except (redis.exceptions.RedisError, OSError) as error:

@@ -134,10 +134,13 @@ class Cluster:
         command = server_command(member, founders, args)
         with member.log.open("ab") as log:
             self.processes[node] = subprocess.Popen(
-                [*PYTHON, str(launcher), *command[command.index("server") :]], stdin=subprocess.DEVNULL,
-                stdout=log, stderr=log, process_group=0,
+                [*PYTHON, str(launcher), *command[command.index("server") :]],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,
                 env={**os.environ, **search_path(), **self.environment(node)},
-            )  # fmt: skip
+            )
 
     def environment(self, node: int) -> dict[str, str]:
         """Return the environment variables that a node gets in addition to those of this process."""

@@ -72,11 +72,19 @@ class EntriesHeader:
     def encode(self) -> bytes:
         rest = (
             _FIELDS.pack(
-                self.first, self.last, self.previous_term, self.last_term, self.first_stamp_ms, self.last_stamp_ms,
-                self.body_bytes, self.raw_bytes, self.body_crc, self.chain,
+                self.first,
+                self.last,
+                self.previous_term,
+                self.last_term,
+                self.first_stamp_ms,
+                self.last_stamp_ms,
+                self.body_bytes,
+                self.raw_bytes,
+                self.body_crc,
+                self.chain,
             )
             + self.cluster_id.encode()
-        )  # fmt: skip
+        )
         checked = Struct("<II").pack(FORMAT_VERSION, len(rest)) + rest
         return MAGIC + crc32c(checked).to_bytes(4, "little") + checked
 
@@ -117,9 +125,18 @@ class EntriesWriter:
         assert self._first is not None and self._last is not None  # noqa: PT018 -- both are set together
         self._body += self._compressor.flush()
         header = EntriesHeader(
-            self._cluster_id, self._first.index, self._last.index, self._previous_term, self._last.term,
-            self._first.stamp_ms, self._last.stamp_ms, len(self._body), self.raw_bytes, crc32c(self._body), self._chain,
-        )  # fmt: skip
+            self._cluster_id,
+            self._first.index,
+            self._last.index,
+            self._previous_term,
+            self._last.term,
+            self._first.stamp_ms,
+            self._last.stamp_ms,
+            len(self._body),
+            self.raw_bytes,
+            crc32c(self._body),
+            self._chain,
+        )
         return header, header.encode() + self._body
 
 

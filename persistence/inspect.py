@@ -252,7 +252,10 @@ def _segment(
     bad = _undecodable(content, found)
     indices = [record.entry_index for record in found if record.kind == ENTRY]
     return SegmentView(
-        name, number, len(content), header,
+        name,
+        number,
+        len(content),
+        header,
         end=found[-1].end if found else DATA_START,
         records=len(found),
         entries=len(indices),
@@ -261,7 +264,7 @@ def _segment(
         gaps=tuple(gaps + bad) if needed else (),
         records_behind=sum(record.offset > first_gap for record in found) if needed else 0,
         needed=needed,
-    )  # fmt: skip
+    )
 
 
 def _marker(content: bytes, number: int, header: SegmentHeader | None, following: SegmentHeader | None) -> int:

@@ -23,8 +23,14 @@ from raftkv.machine.batch import PLAIN, Group, encode_group
 LIST: Final = b"list"
 VALUE_BYTES: Final = 400
 PROFILE: Final = Profile(
-    "matrix", "no random faults", snapshot_entries=1 << 30, retain_bytes=0, segment_bytes=8192, cache_bytes=4096, preallocate=True
-)  # fmt: skip
+    "matrix",
+    "no random faults",
+    snapshot_entries=1 << 30,
+    retain_bytes=0,
+    segment_bytes=8192,
+    cache_bytes=4096,
+    preallocate=True,
+)
 ELECTION_S: Final = 1.0
 SNAPSHOT_S: Final = 0.12
 CATCH_UP_S: Final = 0.5

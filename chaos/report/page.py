@@ -128,11 +128,15 @@ def _timelines(axis: Axis, results: Results, series: Series) -> Element:
         faults = _section("Faults", _note("No faults were injected."))
     slices = [
         [
-            f"{item.begin:g} s", format_number(item.acknowledged), format_number(item.failed), format_number(item.unknown),
-            "" if item.median_s is None else format_duration(item.median_s), "" if item.p99_s is None else format_duration(item.p99_s),
+            f"{item.begin:g} s",
+            format_number(item.acknowledged),
+            format_number(item.failed),
+            format_number(item.unknown),
+            "" if item.median_s is None else format_duration(item.median_s),
+            "" if item.p99_s is None else format_duration(item.p99_s),
         ]
         for item in series.slices
-    ]  # fmt: skip
+    ]
     headings = ["from", "acknowledged", "failed", "indeterminate", "median", "99th percentile"]
     return element(
         "div",
@@ -219,11 +223,15 @@ def _evidence(results: Results, series: Series) -> list[Element]:
     if results.checks:
         rows = [
             [
-                f"{check.name}: {check.about}" if check.about else check.name, check.workload,
-                check.verdict, "" if check.judged is None else format_number(check.judged), format_duration(check.seconds) if check.seconds else "", check.note,
+                f"{check.name}: {check.about}" if check.about else check.name,
+                check.workload,
+                check.verdict,
+                "" if check.judged is None else format_number(check.judged),
+                format_duration(check.seconds) if check.seconds else "",
+                check.note,
             ]
             for check in results.checks
-        ]  # fmt: skip
+        ]
         headings = ["property", "workload", "verdict", "operations checked", "duration", "note"]
         sections.append(_section("Checker results", _table(headings, rows, "t  ff")))
     if results.violations:
@@ -235,11 +243,16 @@ def _reasons(reasons: Sequence[Reason]) -> Element:
     rows: list[list[Node]] = [
         [
             format_number(reason.operations),
-            element("span", element("bdi", truncate(reason.example)), f" and {format_count(reason.texts - 1, 'variant')} with other numbers" if reason.texts > 1 else ""),
-            f"{reason.first:.1f} s", f"{reason.last:.1f} s",
+            element(
+                "span",
+                element("bdi", truncate(reason.example)),
+                f" and {format_count(reason.texts - 1, 'variant')} with other numbers" if reason.texts > 1 else "",
+            ),
+            f"{reason.first:.1f} s",
+            f"{reason.last:.1f} s",
         ]
         for reason in reasons
-    ]  # fmt: skip
+    ]
     return _table(["operations", "reason", "first", "last"], rows, "ftff")
 
 
@@ -264,13 +277,15 @@ def _violation(one: Violation) -> Element:
     )
     rows: list[list[Node]] = [
         [
-            str(record.process), f"{record.invoked:.6f} s", "never" if record.completed is None else f"{record.completed:.6f} s",
+            str(record.process),
+            f"{record.invoked:.6f} s",
+            "never" if record.completed is None else f"{record.completed:.6f} s",
             element("bdi", timeline.format_request(record)),
             element("bdi", truncate(str(record.result)) if record.outcome != "ok" else timeline.format_result(record)),
             "anomaly" if record in one.witnesses else record.outcome,
         ]
         for record in records
-    ]  # fmt: skip
+    ]
     headings = ["process", "invoked", "completed", "operation", "result", ""]
     return element(
         "article",

@@ -86,14 +86,26 @@ def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") 
     nemeses, timeout_s = select_nemeses(bug.nemesis), BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     target = LocalCluster(
-        directory / "nodes", NODES, frozenset(nemesis.needs for nemesis in nemeses), rng, patch=patch, timeout_s=timeout_s,
+        directory / "nodes",
+        NODES,
+        frozenset(nemesis.needs for nemesis in nemeses),
+        rng,
+        patch=patch,
+        timeout_s=timeout_s,
         **dict(bug.settings),
-    )  # fmt: skip
+    )
     try:
         plan = Plan(
-            [WORKLOADS[bug.workload]], nemeses, bug.seconds, bug.clients, seed, directory, "raftkv chaos plants",
-            converged_within_s=timeout_s, writes_between=WRITES,
-        )  # fmt: skip
+            [WORKLOADS[bug.workload]],
+            nemeses,
+            bug.seconds,
+            bug.clients,
+            seed,
+            directory,
+            "raftkv chaos plants",
+            converged_within_s=timeout_s,
+            writes_between=WRITES,
+        )
         Run(plan, target, _discard_progress).execute()
     finally:
         target.close()

@@ -21,46 +21,83 @@ EXIT_CODES: Final = {"ok": 0, "refuted": 1, "unknown": 3}
 @connects
 def run(
     workload: Annotated[
-        str, typer.Option("--workload", "-w", metavar="NAME,...", help="Workloads to run, or all; see `raftkv chaos list`.")
+        str,
+        typer.Option("--workload", "-w", metavar="NAME,...", help="Workloads to run, or all; see `raftkv chaos list`."),
     ] = "append",
     nemesis: Annotated[
         str,
-        typer.Option("--nemesis", "-n", metavar="NAME,...", help="Faults to inject, or all, or none; see `raftkv chaos list`."),
+        typer.Option(
+            "--nemesis", "-n", metavar="NAME,...", help="Faults to inject, or all, or none; see `raftkv chaos list`."
+        ),
     ] = "partition,kill",
-    seconds: Annotated[float, typer.Option("--time", metavar="SECONDS", min=1, help="Duration of the load. The last fault and its recovery may extend it.")] = 60.0,
-    concurrency: Annotated[int, typer.Option("--concurrency", min=1, max=90, help="Number of clients; each workload gets at least one.")] = 20,
+    seconds: Annotated[
+        float,
+        typer.Option(
+            "--time",
+            metavar="SECONDS",
+            min=1,
+            help="Duration of the load. The last fault and its recovery may extend it.",
+        ),
+    ] = 60.0,
+    concurrency: Annotated[
+        int, typer.Option("--concurrency", min=1, max=90, help="Number of clients; each workload gets at least one.")
+    ] = 20,
     plain: Annotated[
         bool,
-        typer.Option("--plain", help="Use only redis-py clients, which never retry. Under kill-leader and kill-follower, also check that clients of surviving nodes get no unknown outcome."),
+        typer.Option(
+            "--plain",
+            help="Use only redis-py clients, which never retry. Under kill-leader and kill-follower, also check that clients of surviving nodes get no unknown outcome.",
+        ),
     ] = False,
     cluster: Annotated[
         str,
-        typer.Option("--cluster", metavar="dev|compose|HOST:PORT,...", help="dev: start a temporary cluster. compose or compose:PROJECT: use local containers. Or the addresses of your cluster."),
+        typer.Option(
+            "--cluster",
+            metavar="dev|compose|HOST:PORT,...",
+            help="dev: start a temporary cluster. compose or compose:PROJECT: use local containers. Or the addresses of your cluster.",
+        ),
     ] = "dev",
     nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Number of nodes of a dev cluster.")] = 3,
     user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin user of your cluster.")] = "",
-    password: Annotated[str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")] = "",
+    password: Annotated[
+        str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")
+    ] = "",
     seed: Annotated[
-        int | None, typer.Option("--seed", help="Random seed for faults and operations; the run prints it. Default: random.")
+        int | None,
+        typer.Option("--seed", help="Random seed for faults and operations; the run prints it. Default: random."),
     ] = None,
     toxiproxy: Annotated[
-        str, typer.Option("--toxiproxy", metavar="URL", help="A running toxiproxy. A dev cluster starts its own by default. For your cluster, the toxiproxy that its links go through.")
+        str,
+        typer.Option(
+            "--toxiproxy",
+            metavar="URL",
+            help="A running toxiproxy. A dev cluster starts its own by default. For your cluster, the toxiproxy that its links go through.",
+        ),
     ] = "",
     other: Annotated[
-        str, typer.Option("--other", metavar="DIR", help="Source tree of another version of raftkv, for --nemesis upgrade.")
+        str,
+        typer.Option("--other", metavar="DIR", help="Source tree of another version of raftkv, for --nemesis upgrade."),
     ] = "",
     on_fault: Annotated[
         str,
         typer.Option(
-            "--on-fault", metavar="COMMAND",
+            "--on-fault",
+            metavar="COMMAND",
             help="Shell command to run at the start and end of each fault, with CHAOS_PHASE, CHAOS_FAULT and CHAOS_WHAT in its environment.",
         ),
     ] = "",
     node_log: Annotated[
-        str, typer.Option("--node-log", metavar="PATH", help="With --cluster HOST:PORT,...: log files to keep with the run. {node} stands for a node's id.")
+        str,
+        typer.Option(
+            "--node-log",
+            metavar="PATH",
+            help="With --cluster HOST:PORT,...: log files to keep with the run. {node} stands for a node's id.",
+        ),
     ] = "",
-    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")] = Path("runs"),
-) -> None:  # fmt: skip
+    runs: Annotated[
+        Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")
+    ] = Path("runs"),
+) -> None:
     """Run clients against a cluster while injecting faults, then check the history.
 
     Writes history.jsonl, results.json, report.html and the nodes' logs. Exit code 0: valid; 1: invalid, or the cluster
@@ -70,9 +107,23 @@ def run(
     from raftkv.errors import RaftKVError
 
     options = RunOptions(
-        workload, nemesis, seconds, concurrency, cluster, nodes, user, password, seed, toxiproxy, other, on_fault, runs,
-        _masked_command_line(password), plain, node_log,
-    )  # fmt: skip
+        workload,
+        nemesis,
+        seconds,
+        concurrency,
+        cluster,
+        nodes,
+        user,
+        password,
+        seed,
+        toxiproxy,
+        other,
+        on_fault,
+        runs,
+        _masked_command_line(password),
+        plain,
+        node_log,
+    )
     try:
         validity = start(options)
     except RaftKVError as error:
@@ -84,8 +135,13 @@ def run(
 @app.command("check")
 def check(
     file: Annotated[Path, typer.Argument(help="A history in the format of history.jsonl, or a Jepsen history.edn.")],
-    within: Annotated[float, typer.Option("--within", metavar="SECONDS", min=1, help="Time limit. Keys that are not checked by then are unknown.")] = 600.0,
-) -> None:  # fmt: skip
+    within: Annotated[
+        float,
+        typer.Option(
+            "--within", metavar="SECONDS", min=1, help="Time limit. Keys that are not checked by then are unknown."
+        ),
+    ] = 600.0,
+) -> None:
     """Check a saved history.
 
     Exit code 0: it is valid; 1: it is invalid; 2: the file is unreadable; 3: unknown, because some of it could not be checked.
@@ -109,10 +165,17 @@ def table(
         str, typer.Option("--nemesis", "-n", metavar="NAME,...", help="Groups to run; default: all.")
     ] = "",
     document: Annotated[
-        Path | None, typer.Option("--document", metavar="FILE", help="Write the table into this Markdown file, between <!-- chaos: begin --> and <!-- chaos: end -->.")
+        Path | None,
+        typer.Option(
+            "--document",
+            metavar="FILE",
+            help="Write the table into this Markdown file, between <!-- chaos: begin --> and <!-- chaos: end -->.",
+        ),
     ] = None,
-    runs: Annotated[Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")] = Path("runs"),
-) -> None:  # fmt: skip
+    runs: Annotated[
+        Path, typer.Option("--runs", metavar="DIR", help="Each run saves its results in a subdirectory of DIR.")
+    ] = Path("runs"),
+) -> None:
     """Run every workload under every kind of fault and print a table of downtimes. Exit codes are the same as for
     `run`.
     """
@@ -135,11 +198,13 @@ def table(
 
 @app.command("plants")
 def plants(
-    name: Annotated[str, typer.Option("--name", metavar="NAME", help="Run only this bug; an unknown name lists them all.")] = "",
+    name: Annotated[
+        str, typer.Option("--name", metavar="NAME", help="Run only this bug; an unknown name lists them all.")
+    ] = "",
     runs: Annotated[
         Path, typer.Option("--runs", metavar="DIR", help="Where the last run of each undetected bug is kept.")
     ] = Path("runs/plants"),
-) -> None:  # fmt: skip
+) -> None:
     """Test the checkers: run clusters with injected bugs until each bug is detected.
 
     Exit code 1 if a bug was not detected.

@@ -45,24 +45,30 @@ def checks_of(check_results: Iterable[CheckResult]) -> list[dict[str, Any]]:
     """Return the ``checks`` rows, one per model."""
     return [
         {
-            "name": result.model, "about": result.promise, "verdict": result.answer, "judged": result.judged, "seconds": round(result.seconds, 2),
+            "name": result.model,
+            "about": result.promise,
+            "verdict": result.answer,
+            "judged": result.judged,
+            "seconds": round(result.seconds, 2),
             "note": result.note,
         }
         for result in check_results
-    ]  # fmt: skip
+    ]
 
 
 def violations_of(check_results: Iterable[CheckResult], operations: Sequence[Operation]) -> list[dict[str, Any]]:
     """Return the first violations of each model, with their surrounding operations."""
     return [
         {
-            "check": result.model, "key": violation.key, "reason": violation.reason,
+            "check": result.model,
+            "key": violation.key,
+            "reason": violation.reason,
             "witnesses": [_to_json(other) for other in violation.operations],
             "context": [_to_json(other) for other in context_of(violation, operations)],
         }
         for result in check_results
         for violation in result.violations[:VIOLATIONS_MAX]
-    ]  # fmt: skip
+    ]
 
 
 def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
@@ -83,10 +89,16 @@ def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Op
 
 def _to_json(one: Operation) -> dict[str, Any]:
     return {
-        "process": one.process, "model": one.model, "action": one.action, "key": one.key, "argument": one.argument,
-        "outcome": one.outcome, "result": one.result, "invoked": one.invoked,
+        "process": one.process,
+        "model": one.model,
+        "action": one.action,
+        "key": one.key,
+        "argument": one.argument,
+        "outcome": one.outcome,
+        "result": one.result,
+        "invoked": one.invoked,
         "completed": None if one.completed == NEVER else one.completed,
-    }  # fmt: skip
+    }
 
 
 def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) -> list[dict[str, Any]]:
@@ -104,10 +116,15 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
         some = list(group)
         gaps = [longest_gap_between(acked, fault.begin, fault.end + (after(fault.end) or 0.0)) for fault in some]
         healed = [found for fault in some if (found := after(fault.undone or fault.end)) is not None]
-        rows.append({
-            "name": name, "times": len(some), "longest_s": round(max(gaps), 3), "median_s": round(statistics.median(gaps), 3),
-            "after_heal_s": round(max(healed), 3) if healed else None,
-        })  # fmt: skip
+        rows.append(
+            {
+                "name": name,
+                "times": len(some),
+                "longest_s": round(max(gaps), 3),
+                "median_s": round(statistics.median(gaps), 3),
+                "after_heal_s": round(max(healed), 3) if healed else None,
+            }
+        )
     return rows
 
 

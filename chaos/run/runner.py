@@ -84,10 +84,17 @@ class Run:
         plan = self.plan
         self._rng = Random(plan.seed)  # noqa: S311 -- reproducible, no secret
         self.load = Load(
-            self.target.addresses, plan.clients, plan.seed, plan.directory / "history.jsonl", plan.pause_s,
-            workloads=plan.workloads, user=self.target.user, password=self.target.password,
-            prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:", plain=plan.plain,
-        )  # fmt: skip
+            self.target.addresses,
+            plan.clients,
+            plan.seed,
+            plan.directory / "history.jsonl",
+            plan.pause_s,
+            workloads=plan.workloads,
+            user=self.target.user,
+            password=self.target.password,
+            prefix="" if self.target.kind == "dev" else f"chaos:{plan.directory.name}:",
+            plain=plan.plain,
+        )
 
     def execute(self) -> Validity:
         """Execute the run, write ``results.json`` and return the verdict."""
@@ -255,16 +262,28 @@ class Run:
             else overall_validity(check_results)
         )
         return {
-            "format": results.FORMAT, "id": plan.directory.name, "started": f"{started:%Y-%m-%dT%H:%M:%SZ}", "seed": plan.seed,
-            "command": plan.command, "versions": results.versions(),
-            "cluster": {"kind": target.kind, "nodes": list(target.names)}, "clients": plan.clients,
-            "workloads": [workload.name for workload in plan.workloads], "nemeses": [nemesis.name for nemesis in plan.nemeses],
-            "load": load, "healed": healed, "verdict": verdict, "counts": results.counts_of(operations), "checks": checks,
-            "violations": results.violations_of(check_results, operations), "faults": [fault._asdict() for fault in self.faults],
+            "format": results.FORMAT,
+            "id": plan.directory.name,
+            "started": f"{started:%Y-%m-%dT%H:%M:%SZ}",
+            "seed": plan.seed,
+            "command": plan.command,
+            "versions": results.versions(),
+            "cluster": {"kind": target.kind, "nodes": list(target.names)},
+            "clients": plan.clients,
+            "workloads": [workload.name for workload in plan.workloads],
+            "nemeses": [nemesis.name for nemesis in plan.nemeses],
+            "load": load,
+            "healed": healed,
+            "verdict": verdict,
+            "counts": results.counts_of(operations),
+            "checks": checks,
+            "violations": results.violations_of(check_results, operations),
+            "faults": [fault._asdict() for fault in self.faults],
             "availability": results.availability_of(self.faults, operations),
             "longest_gap_s": round(longest_gap_between(acked, *load), 3),
-            "logs": self._keep_logs(), "findings": [*self.failures, *self.load.unexpected_errors, *failover_errors],
-        }  # fmt: skip
+            "logs": self._keep_logs(),
+            "findings": [*self.failures, *self.load.unexpected_errors, *failover_errors],
+        }
 
     def _keep_logs(self) -> dict[str, str]:
         folder = self.plan.directory / "logs"
@@ -274,6 +293,10 @@ class Run:
 
 def _check(name: str, about: str, found: Sequence[str]) -> dict[str, Any]:
     return {
-        "name": name, "about": about, "verdict": "refuted" if found else "ok", "judged": None, "seconds": 0.0,
+        "name": name,
+        "about": about,
+        "verdict": "refuted" if found else "ok",
+        "judged": None,
+        "seconds": 0.0,
         "note": "; ".join(found[:3]),
-    }  # fmt: skip
+    }

@@ -73,9 +73,16 @@ def start(options: RunOptions) -> Validity:
         target = attached or _processes(options, nemeses, seed, directory / "nodes")
         try:
             plan = Plan(
-                workloads, nemeses, options.seconds, max(options.clients, len(workloads)), seed, directory, command,
-                on_fault=hook(options.on_fault) if options.on_fault else None, plain=options.plain,
-            )  # fmt: skip
+                workloads,
+                nemeses,
+                options.seconds,
+                max(options.clients, len(workloads)),
+                seed,
+                directory,
+                command,
+                on_fault=hook(options.on_fault) if options.on_fault else None,
+                plain=options.plain,
+            )
             validity = Run(plan, target, progress).execute()
         finally:
             target.close()

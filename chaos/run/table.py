@@ -14,9 +14,18 @@ from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.start import RunOptions, start
 
 GROUPS: Final = (
-    "partition", "clients-cut", "slow,throttled,lossy", "kill", "pause", "restart", "power", "clock", "disk,flip", "members",
+    "partition",
+    "clients-cut",
+    "slow,throttled,lossy",
+    "kill",
+    "pause",
+    "restart",
+    "power",
+    "clock",
+    "disk,flip",
+    "members",
     "transfer,snapshots",
-)  # fmt: skip
+)
 """The groups of faults that alternate within one run. Each fault occurs several times a minute."""
 CLIENTS: Final = 30
 HEAD: Final = (

@@ -120,9 +120,17 @@ class LocalCluster:
     kind: str = "dev"
 
     def __init__(
-        self, directory: Path, nodes: int, wanted: frozenset[Ability], rng: Random, toxiproxy: str = "",
-        patch: str = "", other: str = "", timeout_s: float = CONVERGED_WITHIN_S, **settings: object,
-    ) -> None:  # fmt: skip
+        self,
+        directory: Path,
+        nodes: int,
+        wanted: frozenset[Ability],
+        rng: Random,
+        toxiproxy: str = "",
+        patch: str = "",
+        other: str = "",
+        timeout_s: float = CONVERGED_WITHIN_S,
+        **settings: object,
+    ) -> None:
         """Start the cluster and wait until it is ready.
 
         - ``wanted``: the abilities that the nemeses need. No other fault injection layer is installed.

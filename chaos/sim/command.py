@@ -70,9 +70,15 @@ def sim(
 
     plan.check_range("--jobs", jobs, 1, plan.JOBS_MAX)
     chosen = plan.PlanSet(
-        plan.parse_seeds(seeds), tuple(plan.parse_profiles(profile)), nodes, tuple(off or ()), clients, storm,
-        None if faults is None else plan.parse_faults(faults), engine,
-    )  # fmt: skip
+        plan.parse_seeds(seeds),
+        tuple(plan.parse_profiles(profile)),
+        nodes,
+        tuple(off or ()),
+        clients,
+        storm,
+        None if faults is None else plan.parse_faults(faults),
+        engine,
+    )
     plan.check_range("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
     plan.check_range("--trace-lines", trace_lines, 1, plan.TRACE_LINES_MAX)
     show = search.OutputOptions(trace=trace_lines if trace else 0, hashes=hashes, guards=guards, coverage=coverage)

@@ -31,9 +31,13 @@ def start_server(directory: Path) -> tuple[subprocess.Popen[bytes], str]:
     path = directory / "toxiproxy.log"
     with path.open("wb") as log:
         process = subprocess.Popen(
-            [*args, "--host", LOOPBACK, "--port", str(port)], stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            process_group=0, env=os.environ | search_path(),
-        )  # fmt: skip
+            [*args, "--host", LOOPBACK, "--port", str(port)],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            process_group=0,
+            env=os.environ | search_path(),
+        )
     deadline = time.monotonic() + START_TIMEOUT_S
     while not _responds(port):
         if process.poll() is not None or time.monotonic() > deadline:

@@ -46,9 +46,12 @@ class Proxy:
     def to_json(self) -> dict[str, Any]:
         """Return the proxy's representation in the API."""
         return {
-            "name": self.name, "listen": self.listen, "upstream": self.upstream, "enabled": self.enabled,
+            "name": self.name,
+            "listen": self.listen,
+            "upstream": self.upstream,
+            "enabled": self.enabled,
             "toxics": list(self.toxics.values()),
-        }  # fmt: skip
+        }
 
     # ------------------------------------------------------------------ lifecycle
     async def start(self) -> None:

@@ -41,10 +41,27 @@ from chaos.workloads.linearizable import (
 WORKLOADS: Final[dict[str, type[Workload]]] = {
     item.name: item
     for item in (
-        Register, Append, Set, Counter, Queue, Bank, Lock, Ids, Expiry, Retries, Pipelines, Blocks, Mixed, Tally, Cart, Latest,
-        EventualTtl, EventualList, EventualHash,
+        Register,
+        Append,
+        Set,
+        Counter,
+        Queue,
+        Bank,
+        Lock,
+        Ids,
+        Expiry,
+        Retries,
+        Pipelines,
+        Blocks,
+        Mixed,
+        Tally,
+        Cart,
+        Latest,
+        EventualTtl,
+        EventualList,
+        EventualHash,
     )
-}  # fmt: skip
+}
 
 FINAL_READS: Final[dict[Model, FinalRead]] = {
     "register": FinalRead(lambda key: ("GET", key), text_of),
@@ -76,4 +93,4 @@ __all__ = [
     "Mixed",
     "Session",
     "Workload",
-]  # fmt: skip
+]

@@ -28,9 +28,12 @@ READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON
 _REDIS_NAMES: Final = {b"clear": b"flushdb", b"delete": b"del", b"mdel": b"del"}
 """Maps raftkv's command aliases to their Redis names, so that rules written for Redis cover the aliases too."""
 _CHANNELS: Final = {
-    "PUBLISH": slice(1, 2), "SPUBLISH": slice(1, 2),
-    "SUBSCRIBE": slice(1, None), "SSUBSCRIBE": slice(1, None), "PSUBSCRIBE": slice(1, None),
-}  # fmt: skip
+    "PUBLISH": slice(1, 2),
+    "SPUBLISH": slice(1, 2),
+    "SUBSCRIBE": slice(1, None),
+    "SSUBSCRIBE": slice(1, None),
+    "PSUBSCRIBE": slice(1, None),
+}
 _CHANGES: Final = frozenset({"insert", "update", "delete"})
 _CHECK_ORDER: Final = {"command": 0, "key": 1, "channel": 2}
 

@@ -66,11 +66,17 @@ class _Caller:
 
 
 @command(
-    "RAFT.AS", arity=-6, flags="logged admin noscript skip_monitor", group="raft", since="raftkv 0.1.0", version=3,
-    syntax="rules caller command arg [arg ...]", complexity="Depends on the script",
+    "RAFT.AS",
+    arity=-6,
+    flags="logged admin noscript skip_monitor",
+    group="raft",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="rules caller command arg [arg ...]",
+    complexity="Depends on the script",
     summary="Run EVAL, FCALL or a variant under the given ACL rules, one selector per line. Nodes use it to run the scripts "
     "of restricted users.",
-)  # fmt: skip
+)
 def run_as(ctx: Context, argv: Argv) -> Reply:
     """Run the wrapped script under the given rules and return its reply."""
     script = argv[3:]

@@ -38,9 +38,13 @@ def _parameter(name: str) -> inspect.Parameter:
     default, meaning = _OPTIONS[name]
     kind: Any = type(default)
     option = typer.Option(
-        f"--{name}", help=meaning, envvar=tls.PREFIX + name.upper(), rich_help_panel="TLS", show_default=False,
+        f"--{name}",
+        help=meaning,
+        envvar=tls.PREFIX + name.upper(),
+        rich_help_panel="TLS",
+        show_default=False,
         metavar="FILE" if kind is str else None,
-    )  # fmt: skip
+    )
     return inspect.Parameter(
         f"tls_{name}", inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, option]
     )

@@ -80,9 +80,11 @@ def fixed_layout(count: int, port: int, data: Path) -> list[Member]:
             f"--port is {port}; allowed: 1 to {PORT_MAX - PEER_OFFSET - count + 1}, because peers listen at port+{PEER_OFFSET}"
         )
     return [
-        Member(index + 1, port + index, port + PEER_OFFSET + index, port + HTTP_OFFSET + index, data / f"node{index + 1}")
+        Member(
+            index + 1, port + index, port + PEER_OFFSET + index, port + HTTP_OFFSET + index, data / f"node{index + 1}"
+        )
         for index in range(count)
-    ]  # fmt: skip
+    ]
 
 
 def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
@@ -141,11 +143,21 @@ def server_command(member: Member, members: Sequence[Member], extra: Sequence[st
     """Return the ``raftkv server`` command line for ``member``. ``members`` is the initial membership, if any."""
     peers = ",".join(f"{member.node_id}={LOOPBACK}:{member.peer_port}" for member in members)
     return [
-        *RAFTKV, "server", "--id", member.node_id,
-        "--listen", f"{LOOPBACK}:{member.client_port}", "--peer-listen", f"{LOOPBACK}:{member.peer_port}",
-        "--http-listen", f"{LOOPBACK}:{member.http_port}", *(["--peers", peers] if peers else []),
-        "--data", str(member.data), *extra,
-    ]  # fmt: skip
+        *RAFTKV,
+        "server",
+        "--id",
+        member.node_id,
+        "--listen",
+        f"{LOOPBACK}:{member.client_port}",
+        "--peer-listen",
+        f"{LOOPBACK}:{member.peer_port}",
+        "--http-listen",
+        f"{LOOPBACK}:{member.http_port}",
+        *(["--peers", peers] if peers else []),
+        "--data",
+        str(member.data),
+        *extra,
+    ]
 
 
 def spawn(
@@ -158,9 +170,13 @@ def spawn(
     member.directory.mkdir(parents=True, exist_ok=True)
     with member.log.open("ab") as log:
         process = subprocess.Popen(
-            server_command(member, members, extra), stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            process_group=0, env={**os.environ, **search_path(), **(env or {})},
-        )  # fmt: skip
+            server_command(member, members, extra),
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            process_group=0,
+            env={**os.environ, **search_path(), **(env or {})},
+        )
     member.pid_file.write_text(f"{process.pid}\n")
     return process
 

@@ -89,8 +89,12 @@ def _flag(setting: Setting) -> inspect.Parameter:
     switch = isinstance(setting.kind, YesNo)
     name = f"{setting.flag}/--no-{setting.flag[2:]}" if switch else setting.flag
     option = typer.Option(
-        name, help=setting.help_text, rich_help_panel=setting.group, show_default=False, metavar=None if switch else "VALUE"
-    )  # fmt: skip
+        name,
+        help=setting.help_text,
+        rich_help_panel=setting.group,
+        show_default=False,
+        metavar=None if switch else "VALUE",
+    )
     kind: Any = bool | None if switch else str | None
     return inspect.Parameter(
         setting.name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=Annotated[kind, option]
@@ -100,11 +104,13 @@ def _flag(setting: Setting) -> inspect.Parameter:
 def _declare_server() -> None:
     """Add one option per setting to the signature of ``_server``, then register the command."""
     config = inspect.Parameter(
-        "config", inspect.Parameter.KEYWORD_ONLY, default=None,
+        "config",
+        inspect.Parameter.KEYWORD_ONLY,
+        default=None,
         annotation=Annotated[
             Path | None, typer.Option(CONFIG, "-c", metavar="FILE", help="TOML file with settings; also RAFTKV_CONFIG.")
         ],
-    )  # fmt: skip
+    )
     others = [
         config.replace(name=name, annotation=Annotated[str | None, typer.Option(*flags, hidden=True)])
         for name, flags in OTHER_FLAGS.items()
@@ -236,9 +242,12 @@ def _cli(
     chosen = style or (OutputFormat.PRETTY if terminal else OutputFormat.RAW)
     use_resp3 = chosen in (OutputFormat.JSON, OutputFormat.TABLE) if resp3 is None else resp3
     options = Options(
-        endpoint, database=database, resp3=use_resp3, style=chosen.value,
+        endpoint,
+        database=database,
+        resp3=use_resp3,
+        style=chosen.value,
         color=terminal and not no_color and not os.environ.get("NO_COLOR"),
-    )  # fmt: skip
+    )
     shell = Shell(options, sys.stdout.buffer)
     try:
         if pipe:

@@ -363,9 +363,12 @@ def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
         if name not in WORKLOADS:
             raise ConfigError(f"no workload {name!r}; known: {', '.join(WORKLOADS)}")
     for option, number in (
-        ("--clients", plan.clients), ("--pipeline", plan.pipeline), ("--requests", plan.requests),
-        ("--keyspace", plan.keyspace), ("--processes", processes),
-    ):  # fmt: skip
+        ("--clients", plan.clients),
+        ("--pipeline", plan.pipeline),
+        ("--requests", plan.requests),
+        ("--keyspace", plan.keyspace),
+        ("--processes", processes),
+    ):
         if number < 1:
             raise ConfigError(f"{option} is {number}; allowed: 1 or more")
     if processes > plan.clients:

@@ -46,11 +46,19 @@ def render() -> str:
     queued = [
         f"    def {name}({arguments}) -> Self: ..." for is_overload, name, arguments, _ in methods if not is_overload
     ]
-    return "\n".join([
-        _HEAD,
-        "class AsyncCommands(HasJson, Generic[T]):", _CALL, *awaited, "",
-        "class PipelineCommands(HasJson, Generic[T]):", _CALL, *queued, "",
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            _HEAD,
+            "class AsyncCommands(HasJson, Generic[T]):",
+            _CALL,
+            *awaited,
+            "",
+            "class PipelineCommands(HasJson, Generic[T]):",
+            _CALL,
+            *queued,
+            "",
+        ]
+    )
 
 
 def _methods() -> Iterator[tuple[bool, str, str, str]]:

@@ -153,12 +153,18 @@ def _run(bits: _BitBuffer, step: _Operation) -> Reply:
 
 
 @command(
-    "BITFIELD", arity=-2, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="3.2.0", version=2,
+    "BITFIELD",
+    arity=-2,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="3.2.0",
+    version=2,
     syntax="key [GET encoding offset | [OVERFLOW (WRAP | SAT | FAIL)] "
     "(SET encoding offset value | INCRBY encoding offset increment) ...]",
     complexity="O(1) for each sub-command",
     summary="Get, set and increment integer fields of up to 64 bits at arbitrary offsets in a string.",
-)  # fmt: skip
+)
 def bitfield(ctx: Context, argv: Argv) -> Reply:
     key, steps = argv[1], _parse_operations(argv[2:])
     value: bytes = ctx.db.typed(key, bytes) or b""
@@ -173,10 +179,17 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BITFIELD_RO", arity=-2, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="6.0.0", version=2,
-    syntax="key [GET encoding offset [GET encoding offset ...]]", complexity="O(1) for each sub-command",
+    "BITFIELD_RO",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="6.0.0",
+    version=2,
+    syntax="key [GET encoding offset [GET encoding offset ...]]",
+    complexity="O(1) for each sub-command",
     summary="Read-only variant of BITFIELD that supports only GET.",
-)  # fmt: skip
+)
 def bitfield_ro(ctx: Context, argv: Argv) -> Reply:
     steps = _parse_operations(argv[2:])
     if any(step.name != b"GET" for step in steps):

@@ -36,9 +36,16 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
 
 # ------------------------------------------------------------------ single bits
 @command(
-    "SETBIT", arity=4, flags="write denyoom", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset value",
+    "SETBIT",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="2.2.0",
+    version=2,
+    syntax="key offset value",
     summary="Set or clear a bit, growing the string if needed. Returns the previous bit.",
-)  # fmt: skip
+)
 def setbit(ctx: Context, argv: Argv) -> Reply:
     key, offset = argv[1], parse_offset(argv[2])
     bit = parse_int(argv[3], _NOT_A_BIT, low=0, high=1)
@@ -52,9 +59,16 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GETBIT", arity=3, flags="readonly fast", keys=(1, 1, 1), group="bitmap", since="2.2.0", version=2, syntax="key offset",
+    "GETBIT",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="2.2.0",
+    version=2,
+    syntax="key offset",
     summary="Get a bit of a string. Returns 0 past the end of the string.",
-)  # fmt: skip
+)
 def getbit(ctx: Context, argv: Argv) -> Reply:
     offset = parse_offset(argv[2])
     at, value = offset >> 3, ctx.db.typed(argv[1], bytes) or b""
@@ -85,10 +99,17 @@ def _count_set_bits(value: bytes, first: int, last: int) -> int:
 
 
 @command(
-    "BITCOUNT", arity=-2, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.6.0", version=2,
-    syntax="key [start end [BYTE | BIT]]", complexity="O(N) for N bytes",
+    "BITCOUNT",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="2.6.0",
+    version=2,
+    syntax="key [start end [BYTE | BIT]]",
+    complexity="O(N) for N bytes",
     summary="Count the set bits of a string, optionally within a byte or bit range.",
-)  # fmt: skip
+)
 def bitcount(ctx: Context, argv: Argv) -> Reply:
     value: bytes | None = ctx.db.typed(argv[1], bytes)
     if value is None:
@@ -129,10 +150,17 @@ def _find_bit(value: bytes, bit: int, first: int, last: int) -> int:
 
 
 @command(
-    "BITPOS", arity=-3, flags="readonly", keys=(1, 1, 1), group="bitmap", since="2.8.7", version=2,
-    syntax="key bit [start [end [BYTE | BIT]]]", complexity="O(N) for N bytes",
+    "BITPOS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="bitmap",
+    since="2.8.7",
+    version=2,
+    syntax="key bit [start [end [BYTE | BIT]]]",
+    complexity="O(N) for N bytes",
     summary="Find the first set or clear bit, or return -1. Without an end, the string counts as padded with zeros.",
-)  # fmt: skip
+)
 def bitpos(ctx: Context, argv: Argv) -> Reply:
     bit = parse_int(argv[2])
     if bit not in (0, 1):
@@ -177,10 +205,17 @@ def _combine(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
 
 
 @command(
-    "BITOP", arity=-4, flags="write denyoom", keys=(2, -1, 1), group="bitmap", since="2.6.0", version=2,
-    syntax="(AND | OR | XOR | NOT) destkey key [key ...]", complexity="O(N) for N bytes in all strings together",
+    "BITOP",
+    arity=-4,
+    flags="write denyoom",
+    keys=(2, -1, 1),
+    group="bitmap",
+    since="2.6.0",
+    version=2,
+    syntax="(AND | OR | XOR | NOT) destkey key [key ...]",
+    complexity="O(N) for N bytes in all strings together",
     summary="Store the result of a bitwise operation on strings, overwriting the destination. Returns its length in bytes.",
-)  # fmt: skip
+)
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]
     if word != b"NOT" and word not in _OPERATORS:

@@ -70,20 +70,35 @@ def _undo_pop(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
 
 
 @command(
-    "BLPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
+    "BLPOP",
+    arity=-3,
+    flags="write noscript blocking",
+    keys=(1, -2, 1),
+    group="list",
+    since="2.0.0",
+    version=2,
     summary="Pop the head of the first non-empty list, blocking for up to timeout seconds if all are empty.",
-    syntax="key [key ...] timeout", complexity="O(N) for N keys",
+    syntax="key [key ...] timeout",
+    complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"LPUSH")),
-)  # fmt: skip
+)
 def blpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=True)
 
 
 @command(
-    "BRPOP", arity=-3, flags="write noscript blocking", keys=(1, -2, 1), group="list", since="2.0.0", version=2,
-    summary="Like BLPOP, but pop the tail.", syntax="key [key ...] timeout", complexity="O(N) for N keys",
+    "BRPOP",
+    arity=-3,
+    flags="write noscript blocking",
+    keys=(1, -2, 1),
+    group="list",
+    since="2.0.0",
+    version=2,
+    summary="Like BLPOP, but pop the tail.",
+    syntax="key [key ...] timeout",
+    complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"RPUSH")),
-)  # fmt: skip
+)
 def brpop(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, left=False)
 
@@ -94,13 +109,18 @@ def _undo_mpop(argv: Argv, reply: Any) -> list[Argv]:
 
 
 @command(
-    "BLMPOP", arity=-5, flags="write blocking movablekeys", group="list", since="7.0.0", version=2,
+    "BLMPOP",
+    arity=-5,
+    flags="write blocking movablekeys",
+    group="list",
+    since="7.0.0",
+    version=2,
     key_finder=counted_keys_after_timeout,
     summary="Like LMPOP, but block for up to timeout seconds if all lists are empty.",
     syntax="timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
     blocking=Blocking(_leading_timeout, "list", counted_keys_after_timeout, _one_counted_key, _undo_mpop),
-)  # fmt: skip
+)
 def blmpop(ctx: Context, argv: Argv) -> Reply:
     keys, left, count = parse_mpop(argv[1:])
     _leading_timeout(argv)
@@ -122,14 +142,23 @@ def _unchanged(argv: Argv, _key: bytes) -> Argv:
 
 
 @command(
-    "BLMOVE", arity=6, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="6.2.0", version=2,
+    "BLMOVE",
+    arity=6,
+    flags="write denyoom noscript blocking",
+    keys=(1, 2, 1),
+    group="list",
+    since="6.2.0",
+    version=2,
     summary="Like LMOVE, but block for up to timeout seconds if the source is empty.",
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
-        _trailing_timeout, "list", _source_key, _unchanged,
+        _trailing_timeout,
+        "list",
+        _source_key,
+        _unchanged,
         lambda argv, item: _undo_move(argv[1], argv[2], item, from_left=is_left(argv[3]), to_left=is_left(argv[4])),
     ),
-)  # fmt: skip
+)
 def blmove(ctx: Context, argv: Argv) -> Reply:
     from_left, to_left = is_left(argv[3]), is_left(argv[4])
     _trailing_timeout(argv)
@@ -137,13 +166,23 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "BRPOPLPUSH", arity=4, flags="write denyoom noscript blocking", keys=(1, 2, 1), group="list", since="2.2.0", version=2,
-    summary="Equivalent to BLMOVE with RIGHT LEFT.", syntax="source destination timeout",
+    "BRPOPLPUSH",
+    arity=4,
+    flags="write denyoom noscript blocking",
+    keys=(1, 2, 1),
+    group="list",
+    since="2.2.0",
+    version=2,
+    summary="Equivalent to BLMOVE with RIGHT LEFT.",
+    syntax="source destination timeout",
     blocking=Blocking(
-        _trailing_timeout, "list", _source_key, _unchanged,
+        _trailing_timeout,
+        "list",
+        _source_key,
+        _unchanged,
         lambda argv, item: _undo_move(argv[1], argv[2], item, from_left=False, to_left=True),
     ),
-)  # fmt: skip
+)
 def brpoplpush(ctx: Context, argv: Argv) -> Reply:
     _trailing_timeout(argv)
     return move(ctx, argv[1], argv[2], from_left=False, to_left=True)
@@ -170,31 +209,54 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 
 
 @command(
-    "BZPOPMIN", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
+    "BZPOPMIN",
+    arity=-3,
+    flags="write noscript blocking fast",
+    keys=(1, -2, 1),
+    group="sorted-set",
+    since="5.0.0",
+    version=2,
     summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty.",
-    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_ZPOP_BLOCKING,
-)  # fmt: skip
+    syntax="key [key ...] timeout",
+    complexity="O(K + log N) for K keys and N members",
+    blocking=_ZPOP_BLOCKING,
+)
 def bzpopmin(ctx: Context, argv: Argv) -> Reply:
     return _pop_scored(ctx, argv, lowest=True)
 
 
 @command(
-    "BZPOPMAX", arity=-3, flags="write noscript blocking fast", keys=(1, -2, 1), group="sorted-set", since="5.0.0", version=2,
+    "BZPOPMAX",
+    arity=-3,
+    flags="write noscript blocking fast",
+    keys=(1, -2, 1),
+    group="sorted-set",
+    since="5.0.0",
+    version=2,
     summary="Like BZPOPMIN, but pop the highest-scoring member.",
-    syntax="key [key ...] timeout", complexity="O(K + log N) for K keys and N members", blocking=_ZPOP_BLOCKING,
-)  # fmt: skip
+    syntax="key [key ...] timeout",
+    complexity="O(K + log N) for K keys and N members",
+    blocking=_ZPOP_BLOCKING,
+)
 def bzpopmax(ctx: Context, argv: Argv) -> Reply:
     return _pop_scored(ctx, argv, lowest=False)
 
 
 @command(
-    "BZMPOP", arity=-5, flags="write blocking movablekeys", group="sorted-set", since="7.0.0", version=2,
+    "BZMPOP",
+    arity=-5,
+    flags="write blocking movablekeys",
+    group="sorted-set",
+    since="7.0.0",
+    version=2,
     key_finder=counted_keys_after_timeout,
     summary="Like ZMPOP, but block for up to timeout seconds if all sorted sets are empty.",
     syntax="timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
-    blocking=Blocking(_leading_timeout, "zset", counted_keys_after_timeout, _one_counted_key, lambda _argv, reply: _undo_zpop(*reply)),
-)  # fmt: skip
+    blocking=Blocking(
+        _leading_timeout, "zset", counted_keys_after_timeout, _one_counted_key, lambda _argv, reply: _undo_zpop(*reply)
+    ),
+)
 def bzmpop(ctx: Context, argv: Argv) -> Reply:
     keys, lowest, count = parse_zmpop(argv[1:])
     _leading_timeout(argv)

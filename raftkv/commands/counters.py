@@ -25,35 +25,57 @@ def _add(ctx: Context, key: bytes, delta: int) -> int:
 
 
 @command(
-    "INCR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
+    "INCR",
+    arity=2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key",
     summary="Increment the integer at a key by 1. A missing key counts as 0.",
-)  # fmt: skip
+)
 def incr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], 1)
 
 
 @command(
-    "DECR", arity=2, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
+    "DECR",
+    arity=2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key",
     summary="Decrement the integer at a key by 1. A missing key counts as 0.",
-)  # fmt: skip
+)
 def decr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], -1)
 
 
 @command(
-    "INCRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0",
+    "INCRBY",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
     syntax="key increment",
     summary="Increment the integer at a key by an amount. A missing key counts as 0.",
-)  # fmt: skip
+)
 def incrby(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], parse_int(argv[2]))
 
 
 @command(
-    "DECRBY", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0",
+    "DECRBY",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
     syntax="key decrement",
     summary="Decrement the integer at a key by an amount. A missing key counts as 0.",
-)  # fmt: skip
+)
 def decrby(ctx: Context, argv: Argv) -> Reply:
     delta = parse_int(argv[2])
     if delta == INT64_MIN:
@@ -64,10 +86,15 @@ def decrby(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "INCRBYFLOAT", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="2.6.0",
+    "INCRBYFLOAT",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.6.0",
     syntax="key increment",
     summary="Increment the number at a key by a floating-point amount, with 80-bit precision.",
-)  # fmt: skip
+)
 def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
     old = ctx.db.typed(key, bytes)
@@ -89,10 +116,16 @@ def _register_crdt_alias(name: bytes) -> None:
     base = TABLE[name]
 
     @command(
-        f"C{base.name}", arity=base.arity, flags=" ".join(base.flags), keys=base.keys, group="eventual",
-        since="raftkv 0.1.0", version=2, syntax=base.syntax,
+        f"C{base.name}",
+        arity=base.arity,
+        flags=" ".join(base.flags),
+        keys=base.keys,
+        group="eventual",
+        since="raftkv 0.1.0",
+        version=2,
+        syntax=base.syntax,
         summary=f"{base.name} for eventual databases only. Increments from all nodes are summed.",
-    )  # fmt: skip
+    )
     def run(ctx: Context, argv: Argv) -> Reply:
         _require_eventual(ctx, f"C{base.name}", base.name)
         reply: Reply = base.function(ctx, argv)
@@ -104,9 +137,16 @@ for _name in (b"INCR", b"DECR", b"INCRBY"):
 
 
 @command(
-    "CGET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="eventual", since="raftkv 0.1.0", version=2, syntax="key",
+    "CGET",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="eventual",
+    since="raftkv 0.1.0",
+    version=2,
+    syntax="key",
     summary="Get the counter at a key of an eventual database. Returns 0 if the key is missing.",
-)  # fmt: skip
+)
 def cget(ctx: Context, argv: Argv) -> Reply:
     _require_eventual(ctx, "CGET", "GET")
     value = ctx.db.typed(argv[1], bytes)

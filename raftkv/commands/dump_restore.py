@@ -20,9 +20,17 @@ _FREQ_MAX: Final = 255
 
 
 @command(
-    "DUMP", arity=2, flags="readonly", keys=(1, 1, 1), group="generic", since="2.6.0", version=2, syntax="key",
-    complexity="O(N) for N elements", summary="Serialize a value for RESTORE, in raftkv or in Redis 5 and later.",
-)  # fmt: skip
+    "DUMP",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.6.0",
+    version=2,
+    syntax="key",
+    complexity="O(N) for N elements",
+    summary="Serialize a value for RESTORE, in raftkv or in Redis 5 and later.",
+)
 def dump(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])
     return None if value is None else writer.payload(value)
@@ -69,12 +77,18 @@ def _build_stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
 
 
 @command(
-    "RESTORE", arity=-4, flags="write denyoom dangerous", keys=(1, 1, 1), group="generic", since="2.6.0", version=2,
+    "RESTORE",
+    arity=-4,
+    flags="write denyoom dangerous",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.6.0",
+    version=2,
     syntax="key ttl serialized-value [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]",
     complexity="O(N) for N elements, O(N log N) for sorted sets",
     summary="Create a key from a DUMP payload of raftkv or Redis up to 7.2. ttl is in milliseconds (0 for no expiry), or a "
     "Unix time with ABSTTL. IDLETIME and FREQ have no effect.",
-)  # fmt: skip
+)
 def restore(ctx: Context, argv: Argv) -> Reply:
     key, payload = argv[1], argv[3]
     replace, absolute = _parse_options(argv[4:])

@@ -59,35 +59,57 @@ def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
 
 
 @command(
-    "EXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.0.0",
-    syntax="key seconds [NX | XX | GT | LT]", summary="Set a key's time to live in seconds.",
-)  # fmt: skip
+    "EXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key seconds [NX | XX | GT | LT]",
+    summary="Set a key's time to live in seconds.",
+)
 def expire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=ctx.now_ms)
 
 
 @command(
-    "PEXPIRE", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="2.6.0",
-    syntax="key milliseconds [NX | XX | GT | LT]", summary="Set a key's time to live in milliseconds.",
-)  # fmt: skip
+    "PEXPIRE",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.6.0",
+    syntax="key milliseconds [NX | XX | GT | LT]",
+    summary="Set a key's time to live in milliseconds.",
+)
 def pexpire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=ctx.now_ms)
 
 
 @command(
-    "EXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.2.0",
+    "EXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="1.2.0",
     syntax="key unix-time-seconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in seconds.",
-)  # fmt: skip
+)
 def expireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=0)
 
 
 @command(
-    "PEXPIREAT", arity=-3, flags="write fast", keys=(1, 1, 1), group="generic", since="2.6.0",
+    "PEXPIREAT",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.6.0",
     syntax="key unix-time-milliseconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in milliseconds.",
-)  # fmt: skip
+)
 def pexpireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=0)
 
@@ -101,40 +123,70 @@ def _deadline_reply(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> 
 
 
 @command(
-    "TTL", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key",
+    "TTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key",
     summary="Get a key's time to live in seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-)  # fmt: skip
+)
 def ttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
 
 
 @command(
-    "PTTL", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="2.6.0", syntax="key",
+    "PTTL",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.6.0",
+    syntax="key",
     summary="Get a key's time to live in milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-)  # fmt: skip
+)
 def pttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
 
 
 @command(
-    "EXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="7.0.0", syntax="key",
+    "EXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="7.0.0",
+    syntax="key",
     summary="Get a key's expiry time in Unix seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-)  # fmt: skip
+)
 def expiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=0)
 
 
 @command(
-    "PEXPIRETIME", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="7.0.0", syntax="key",
+    "PEXPIRETIME",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="7.0.0",
+    syntax="key",
     summary="Get a key's expiry time in Unix milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
-)  # fmt: skip
+)
 def pexpiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=0)
 
 
 @command(
-    "PERSIST", arity=2, flags="write fast", keys=(1, 1, 1), group="generic", since="2.2.0", syntax="key",
+    "PERSIST",
+    arity=2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="2.2.0",
+    syntax="key",
     summary="Remove a key's TTL. Returns 1 if it had one.",
-)  # fmt: skip
+)
 def persist(ctx: Context, argv: Argv) -> Reply:
     return int(ctx.db.persist(argv[1]))

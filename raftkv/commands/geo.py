@@ -69,10 +69,17 @@ def _member_location(zset: ZSet, member: bytes) -> Location:
 
 # ------------------------------------------------------------------ members and locations
 @command(
-    "GEOADD", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
-    syntax="key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]", complexity="O(log N) for each member",
+    "GEOADD",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="geo",
+    since="3.2.0",
+    version=2,
+    syntax="key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]",
+    complexity="O(log N) for each member",
     summary="Add members with coordinates to a geospatial index (a sorted set). Returns the number added, or with CH added or moved.",
-)  # fmt: skip
+)
 def geoadd(ctx: Context, argv: Argv) -> Reply:
     at = 2
     while at < len(argv) and argv[at].upper() in (b"NX", b"XX", b"CH"):
@@ -86,9 +93,17 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GEOPOS", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
-    complexity="O(N) for N members", summary="Get the longitude and latitude of members.",
-)  # fmt: skip
+    "GEOPOS",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="geo",
+    since="3.2.0",
+    version=2,
+    syntax="key [member [member ...]]",
+    complexity="O(N) for N members",
+    summary="Get the longitude and latitude of members.",
+)
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
     scores = map(zset.score, argv[2:])
@@ -96,9 +111,16 @@ def geopos(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GEODIST", arity=-4, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2,
-    syntax="key member1 member2 [M | KM | FT | MI]", summary="Get the great-circle distance between two members.",
-)  # fmt: skip
+    "GEODIST",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="geo",
+    since="3.2.0",
+    version=2,
+    syntax="key member1 member2 [M | KM | FT | MI]",
+    summary="Get the great-circle distance between two members.",
+)
 def geodist(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 5:
         raise syntax_error()
@@ -115,9 +137,17 @@ def _format_distance(distance: float) -> bytes:
 
 
 @command(
-    "GEOHASH", arity=-2, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.0", version=2, syntax="key [member [member ...]]",
-    complexity="O(N) for N members", summary="Get the standard 11-character geohash of members.",
-)  # fmt: skip
+    "GEOHASH",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="geo",
+    since="3.2.0",
+    version=2,
+    syntax="key [member [member ...]]",
+    complexity="O(N) for N members",
+    summary="Get the standard 11-character geohash of members.",
+)
 def geohash_(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
     return [None if score is None else _geohash_string(score) for score in map(zset.score, argv[2:])]
@@ -279,19 +309,33 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
 
 
 @command(
-    "GEOSEARCH", arity=-7, flags="readonly", keys=(1, 1, 1), group="geo", since="6.2.0", version=2,
-    syntax=f"key {_SEARCH_AREA} {_ORDER} {_WITH}", complexity=_COMPLEXITY,
+    "GEOSEARCH",
+    arity=-7,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="geo",
+    since="6.2.0",
+    version=2,
+    syntax=f"key {_SEARCH_AREA} {_ORDER} {_WITH}",
+    complexity=_COMPLEXITY,
     summary="Find the members within a circle or box centered on a member or on coordinates.",
-)  # fmt: skip
+)
 def geosearch(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 1)
 
 
 @command(
-    "GEOSEARCHSTORE", arity=-8, flags="write denyoom", keys=(1, 2, 1), group="geo", since="6.2.0", version=2,
-    syntax=f"destination source {_SEARCH_AREA} {_ORDER} [STOREDIST]", complexity=_COMPLEXITY,
+    "GEOSEARCHSTORE",
+    arity=-8,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="geo",
+    since="6.2.0",
+    version=2,
+    syntax=f"destination source {_SEARCH_AREA} {_ORDER} [STOREDIST]",
+    complexity=_COMPLEXITY,
     summary="Store the result of GEOSEARCH, scored by location or, with STOREDIST, by distance. Returns the number stored.",
-)  # fmt: skip
+)
 def geosearchstore(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 2)
 
@@ -335,17 +379,33 @@ def _register_georadius(name: str, center_syntax: str, arity: int, *, by_member:
     summary = f"Older form of {replacement}."
 
     @command(
-        name, arity=arity, flags="write denyoom", keys=(1, 1, 1), key_finder=georadius_keys, group="geo", since="3.2.0", version=2,
-        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}", complexity=_COMPLEXITY, summary=summary,
-    )  # fmt: skip
+        name,
+        arity=arity,
+        flags="write denyoom",
+        keys=(1, 1, 1),
+        key_finder=georadius_keys,
+        group="geo",
+        since="3.2.0",
+        version=2,
+        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}",
+        complexity=_COMPLEXITY,
+        summary=summary,
+    )
     def radius(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=True)
 
     @command(
-        f"{name}_RO", arity=arity, flags="readonly", keys=(1, 1, 1), group="geo", since="3.2.10", version=2,
-        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC]", complexity=_COMPLEXITY,
+        f"{name}_RO",
+        arity=arity,
+        flags="readonly",
+        keys=(1, 1, 1),
+        group="geo",
+        since="3.2.10",
+        version=2,
+        syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC]",
+        complexity=_COMPLEXITY,
         summary=f"Read-only variant of {name}, without STORE.",
-    )  # fmt: skip
+    )
     def radius_ro(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=False)
 

@@ -38,10 +38,16 @@ def _put(ctx: Context, key: bytes, fields: Hash | None, changes: Hash) -> int:
 
 # -------------------------------------------------------------------- write
 @command(
-    "HSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Set fields of a hash. Returns the number of fields added.",
-    syntax="key field value [field value ...]", complexity="O(N) for N fields named",
-)  # fmt: skip
+    syntax="key field value [field value ...]",
+    complexity="O(N) for N fields named",
+)
 def hset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 2:
         raise CommandError(f"wrong number of arguments for '{argv[0].decode().lower()}' command")
@@ -50,20 +56,31 @@ def hset(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "HMSET", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HMSET",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Like HSET, but return OK.",
-    syntax="key field value [field value ...]", complexity="O(N) for N fields named",
-)  # fmt: skip
+    syntax="key field value [field value ...]",
+    complexity="O(N) for N fields named",
+)
 def hmset(ctx: Context, argv: Argv) -> Reply:
     hset(ctx, argv)
     return OK
 
 
 @command(
-    "HSETNX", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HSETNX",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Set a hash field only if it does not exist. Returns 1 if it was set.",
     syntax="key field value",
-)  # fmt: skip
+)
 def hsetnx(ctx: Context, argv: Argv) -> Reply:
     key, field = argv[1], argv[2]
     fields = _hash(ctx, key)
@@ -73,10 +90,16 @@ def hsetnx(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "HDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Delete fields from a hash. Returns the number deleted.",
-    syntax="key field [field ...]", complexity="O(N) for N fields named",
-)  # fmt: skip
+    syntax="key field [field ...]",
+    complexity="O(N) for N fields named",
+)
 def hdel(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
     fields = _hash(ctx, key)
@@ -92,10 +115,15 @@ def hdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "HINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Increment the integer in a hash field. A missing field counts as 0.",
     syntax="key field increment",
-)  # fmt: skip
+)
 def hincrby(ctx: Context, argv: Argv) -> Reply:
     key, field = argv[1], argv[2]
     increment = parse_int(argv[3])
@@ -109,10 +137,15 @@ def hincrby(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "HINCRBYFLOAT", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="hash", since="2.6.0",
+    "HINCRBYFLOAT",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.6.0",
     summary="Increment the number in a hash field by a floating-point amount, with 80-bit precision.",
     syntax="key field increment",
-)  # fmt: skip
+)
 def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
     key, field = argv[1], argv[2]
     increment = longdouble.parse(argv[3])
@@ -127,86 +160,135 @@ def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- read
 @command(
-    "HGET", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HGET",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get the value of a hash field, or nil if it does not exist.",
     syntax="key field",
-)  # fmt: skip
+)
 def hget(ctx: Context, argv: Argv) -> Reply:
     fields = _hash(ctx, argv[1])
     return None if fields is None else fields.get(argv[2])
 
 
 @command(
-    "HMGET", arity=-3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HMGET",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get the values of several hash fields, with nil for each missing field.",
-    syntax="key field [field ...]", complexity="O(N) for N fields requested",
-)  # fmt: skip
+    syntax="key field [field ...]",
+    complexity="O(N) for N fields requested",
+)
 def hmget(ctx: Context, argv: Argv) -> Reply:
     fields = _hash(ctx, argv[1]) or {}
     return [fields.get(field) for field in argv[2:]]
 
 
 @command(
-    "HGETALL", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HGETALL",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get all fields and values of a hash.",
-    syntax="key", complexity="O(N) for N fields",
-)  # fmt: skip
+    syntax="key",
+    complexity="O(N) for N fields",
+)
 def hgetall(ctx: Context, argv: Argv) -> Reply:
     # Return a copy: inside a transaction, the reply is encoded only after later commands have run.
     return dict(_hash(ctx, argv[1]) or {})
 
 
 @command(
-    "HKEYS", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HKEYS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get the field names of a hash.",
-    syntax="key", complexity="O(N) for N fields",
-)  # fmt: skip
+    syntax="key",
+    complexity="O(N) for N fields",
+)
 def hkeys(ctx: Context, argv: Argv) -> Reply:
     return list(_hash(ctx, argv[1]) or ())
 
 
 @command(
-    "HVALS", arity=2, flags="readonly", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HVALS",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get the values of a hash.",
-    syntax="key", complexity="O(N) for N fields",
-)  # fmt: skip
+    syntax="key",
+    complexity="O(N) for N fields",
+)
 def hvals(ctx: Context, argv: Argv) -> Reply:
     return list((_hash(ctx, argv[1]) or {}).values())
 
 
 @command(
-    "HLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Get the number of fields in a hash.",
     syntax="key",
-)  # fmt: skip
+)
 def hlen(ctx: Context, argv: Argv) -> Reply:
     return len(_hash(ctx, argv[1]) or ())
 
 
 @command(
-    "HEXISTS", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="2.0.0",
+    "HEXISTS",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.0.0",
     summary="Check whether a hash field exists. Returns 1 or 0.",
     syntax="key field",
-)  # fmt: skip
+)
 def hexists(ctx: Context, argv: Argv) -> Reply:
     return int(argv[2] in (_hash(ctx, argv[1]) or ()))
 
 
 @command(
-    "HSTRLEN", arity=3, flags="readonly fast", keys=(1, 1, 1), group="hash", since="3.2.0",
+    "HSTRLEN",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="hash",
+    since="3.2.0",
     summary="Get the length of a hash field's value in bytes.",
     syntax="key field",
-)  # fmt: skip
+)
 def hstrlen(ctx: Context, argv: Argv) -> Reply:
     return len((_hash(ctx, argv[1]) or {}).get(argv[2], b""))
 
 
 @command(
-    "HRANDFIELD", arity=-2, flags="readonly", keys=(1, 1, 1), group="hash", since="6.2.0",
+    "HRANDFIELD",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="hash",
+    since="6.2.0",
     summary="Get random fields of a hash. A positive count returns distinct fields; a negative count allows repeats.",
     syntax="key [count [WITHVALUES]]",
     complexity="O(N + M) for M draws from N fields",
-)  # fmt: skip
+)
 def hrandfield(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 2:
         fields = _hash(ctx, argv[1])
@@ -225,11 +307,16 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "HSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), group="hash", since="2.8.0",
+    "HSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="hash",
+    since="2.8.0",
     summary="Iterate over the fields and values of a hash. Cursor 0 starts and ends the iteration.",
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(N) per call and O(N) for a full iteration, for N fields",
-)  # fmt: skip
+)
 def hscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
     fields = _hash(ctx, argv[1])

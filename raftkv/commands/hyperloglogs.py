@@ -39,10 +39,17 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
 
 
 @command(
-    "PFADD", arity=-2, flags="write denyoom fast", keys=(1, 1, 1), group="hyperloglog", since="2.8.9", version=2,
-    syntax="key [element [element ...]]", complexity="O(N) for N elements",
+    "PFADD",
+    arity=-2,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="hyperloglog",
+    since="2.8.9",
+    version=2,
+    syntax="key [element [element ...]]",
+    complexity="O(N) for N elements",
     summary="Add elements to a HyperLogLog. Returns 1 if it was created or its estimate may have changed.",
-)  # fmt: skip
+)
 def pfadd(ctx: Context, argv: Argv) -> Reply:
     value = _sketch(ctx, argv[1])
     sketch = Sketch(value)
@@ -53,9 +60,17 @@ def pfadd(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFCOUNT", arity=-2, flags="readonly", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2, syntax="key [key ...]",
-    complexity="O(N) for N keys", summary="Estimate the number of distinct elements in the union of HyperLogLogs.",
-)  # fmt: skip
+    "PFCOUNT",
+    arity=-2,
+    flags="readonly",
+    keys=(1, -1, 1),
+    group="hyperloglog",
+    since="2.8.9",
+    version=2,
+    syntax="key [key ...]",
+    complexity="O(N) for N keys",
+    summary="Estimate the number of distinct elements in the union of HyperLogLogs.",
+)
 def pfcount(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 2:
         return hyperloglog.estimate(_merged(ctx, argv[1:])[0])
@@ -64,10 +79,17 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFMERGE", arity=-2, flags="write denyoom", keys=(1, -1, 1), group="hyperloglog", since="2.8.9", version=2,
-    syntax="destkey [sourcekey [sourcekey ...]]", complexity="O(N) for N keys",
+    "PFMERGE",
+    arity=-2,
+    flags="write denyoom",
+    keys=(1, -1, 1),
+    group="hyperloglog",
+    since="2.8.9",
+    version=2,
+    syntax="destkey [sourcekey [sourcekey ...]]",
+    complexity="O(N) for N keys",
     summary="Merge HyperLogLogs into the destination, keeping the destination's own elements.",
-)  # fmt: skip
+)
 def pfmerge(ctx: Context, argv: Argv) -> Reply:
     registers, dense = _merged(ctx, argv[1:])
     sketch = Sketch(_sketch(ctx, argv[1]))
@@ -90,10 +112,17 @@ def _decode(value: bytes) -> bytes:
 
 
 @command(
-    "PFDEBUG", arity=3, flags="write denyoom admin", keys=(2, 2, 1), group="hyperloglog", since="2.8.9", version=2,
-    syntax="(DECODE | ENCODING | GETREG | TODENSE) key", complexity="O(1): there are 16384 registers",
+    "PFDEBUG",
+    arity=3,
+    flags="write denyoom admin",
+    keys=(2, 2, 1),
+    group="hyperloglog",
+    since="2.8.9",
+    version=2,
+    syntax="(DECODE | ENCODING | GETREG | TODENSE) key",
+    complexity="O(1): there are 16384 registers",
     summary="Inspect the encoding, runs or registers of a HyperLogLog. GETREG and TODENSE convert it to dense.",
-)  # fmt: skip
+)
 def pfdebug(ctx: Context, argv: Argv) -> Reply:
     word, key = argv[1].upper(), argv[2]
     value = _sketch(ctx, key)
@@ -114,9 +143,14 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PFSELFTEST", arity=1, flags="admin", group="hyperloglog", since="2.8.9", version=2,
+    "PFSELFTEST",
+    arity=1,
+    flags="admin",
+    group="hyperloglog",
+    since="2.8.9",
+    version=2,
     summary="Test the sparse and dense HyperLogLog encodings on a known set. Returns an error if the estimate is wrong.",
-)  # fmt: skip
+)
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
     sparse, dense = Sketch(None), Sketch(None)
     dense.convert_to_dense()

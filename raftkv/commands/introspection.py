@@ -58,26 +58,45 @@ def _encoding(value: Any) -> bytes:
 
 
 @command(
-    "OBJECT ENCODING", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
-    complexity="O(N) with N at most 512", summary="Get the encoding that Redis would use for a value.",
-)  # fmt: skip
+    "OBJECT ENCODING",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="generic",
+    since="2.2.3",
+    syntax="key",
+    complexity="O(N) with N at most 512",
+    summary="Get the encoding that Redis would use for a value.",
+)
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[2])
     return None if value is None else _encoding(value)
 
 
 @command(
-    "OBJECT REFCOUNT", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
+    "OBJECT REFCOUNT",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="generic",
+    since="2.2.3",
+    syntax="key",
     summary="Always 1 for a key that exists: values are not shared.",
-)  # fmt: skip
+)
 def object_refcount(ctx: Context, argv: Argv) -> Reply:
     return 1 if argv[2] in ctx.db else None
 
 
 @command(
-    "OBJECT IDLETIME", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="2.2.3", syntax="key",
+    "OBJECT IDLETIME",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="generic",
+    since="2.2.3",
+    syntax="key",
     summary="Get the seconds since a key was last accessed. Returns 0 inside a write, or if no memory limit or eviction policy is set.",
-)  # fmt: skip
+)
 def object_idletime(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
         return None
@@ -90,9 +109,15 @@ def object_idletime(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "OBJECT FREQ", arity=3, flags="readonly", keys=(2, 2, 1), group="generic", since="4.0.0", syntax="key",
+    "OBJECT FREQ",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="generic",
+    since="4.0.0",
+    syntax="key",
     summary="Get a key's logarithmic access counter. Requires an LFU policy, and fails inside a write.",
-)  # fmt: skip
+)
 def object_freq(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
         return None
@@ -105,9 +130,13 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "OBJECT HELP", arity=2, flags="", group="generic", since="6.2.0",
+    "OBJECT HELP",
+    arity=2,
+    flags="",
+    group="generic",
+    since="6.2.0",
     summary="List the OBJECT subcommands.",
-)  # fmt: skip
+)
 def object_help(ctx: Context, _argv: Argv) -> Reply:
     if ctx.keyspace.local:
         frequency = "The logarithmic counter of its uses, under an LFU policy."
@@ -168,10 +197,16 @@ def _estimate_memory(key: bytes, value: Any, samples: int) -> int:
 
 
 @command(
-    "MEMORY USAGE", arity=-3, flags="readonly", keys=(2, 2, 1), group="server", since="4.0.0",
-    syntax="key [SAMPLES count]", complexity="O(N) for N samples; 0 samples: all elements",
+    "MEMORY USAGE",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="server",
+    since="4.0.0",
+    syntax="key [SAMPLES count]",
+    complexity="O(N) for N samples; 0 samples: all elements",
     summary="Estimate the memory that a key and its value use on this node, in bytes.",
-)  # fmt: skip
+)
 def memory_usage(ctx: Context, argv: Argv) -> Reply:
     samples = _SAMPLES_DEFAULT if ctx.keyspace.local else _SAMPLES_IN_THE_LOG
     options = argv[3:]

@@ -36,58 +36,107 @@ def _delete(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "DEL", arity=-2, flags="write", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Delete keys of any type. Returns the number deleted.",
-)  # fmt: skip
+    "DEL",
+    arity=-2,
+    flags="write",
+    keys=(1, -1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Delete keys of any type. Returns the number deleted.",
+)
 def del_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
 
 
 @command(
-    "UNLINK", arity=-2, flags="write fast", keys=(1, -1, 1), group="generic", since="4.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Alias of DEL. Memory is freed immediately.",
-)  # fmt: skip
+    "UNLINK",
+    arity=-2,
+    flags="write fast",
+    keys=(1, -1, 1),
+    group="generic",
+    since="4.0.0",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Alias of DEL. Memory is freed immediately.",
+)
 def unlink(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
 
 
 @command(
-    "MDEL", arity=-2, flags="write", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Alias of DEL, for compatibility with kvlite and Bolt.",
-)  # fmt: skip
+    "MDEL",
+    arity=-2,
+    flags="write",
+    keys=(1, -1, 1),
+    group="generic",
+    since="raftkv 0.1.0",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Alias of DEL, for compatibility with kvlite and Bolt.",
+)
 def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
 
 
 @command(
-    "DELETE", arity=-2, flags="write noscript", keys=(1, -1, 1), group="generic", since="raftkv 0.1.0", version=3,
-    syntax="key [key ...]", complexity="O(N)", summary="Alias of DEL, for compatibility with kvlite.",
-)  # fmt: skip
+    "DELETE",
+    arity=-2,
+    flags="write noscript",
+    keys=(1, -1, 1),
+    group="generic",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Alias of DEL, for compatibility with kvlite.",
+)
 def delete_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
 
 
 @command(
-    "EXISTS", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Count how many of the given keys exist. A key given twice counts twice.",
-)  # fmt: skip
+    "EXISTS",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Count how many of the given keys exist. A key given twice counts twice.",
+)
 def exists(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
     return sum([key in db for key in argv[1:]])
 
 
 @command(
-    "TOUCH", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="generic", since="3.2.1", syntax="key [key ...]",
-    complexity="O(N)", summary="Like EXISTS, but also mark the keys as accessed.",
-)  # fmt: skip
+    "TOUCH",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    group="generic",
+    since="3.2.1",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Like EXISTS, but also mark the keys as accessed.",
+)
 def touch(ctx: Context, argv: Argv) -> Reply:
     return sum(ctx.db.get(key) is not None for key in argv[1:])
 
 
 @command(
-    "TYPE", arity=2, flags="readonly fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key",
+    "TYPE",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key",
     summary="Get the type of a key: string, list, set, zset, hash, stream or ReJSON-RL, or none if it does not exist.",
-)  # fmt: skip
+)
 def type_(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[1])
     return "none" if value is None else type_name(value)
@@ -110,9 +159,15 @@ def _require_source(ctx: Context, key: bytes) -> None:
 
 
 @command(
-    "RENAME", arity=3, flags="write", keys=(1, 2, 1), group="generic", since="1.0.0", syntax="key newkey",
+    "RENAME",
+    arity=3,
+    flags="write",
+    keys=(1, 2, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key newkey",
     summary="Rename a key, overwriting the destination.",
-)  # fmt: skip
+)
 def rename(ctx: Context, argv: Argv) -> Reply:
     _require_source(ctx, argv[1])
     if argv[1] != argv[2]:
@@ -121,9 +176,15 @@ def rename(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "RENAMENX", arity=3, flags="write fast", keys=(1, 2, 1), group="generic", since="1.0.0", syntax="key newkey",
+    "RENAMENX",
+    arity=3,
+    flags="write fast",
+    keys=(1, 2, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key newkey",
     summary="Rename a key only if the new name does not exist. Returns 1 if it was renamed.",
-)  # fmt: skip
+)
 def renamenx(ctx: Context, argv: Argv) -> Reply:
     _require_source(ctx, argv[1])
     if argv[2] in ctx.db:
@@ -133,11 +194,16 @@ def renamenx(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "COPY", arity=-3, flags="write denyoom", keys=(1, 2, 1), group="generic", since="6.2.0",
+    "COPY",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="generic",
+    since="6.2.0",
     syntax="source destination [DB destination-db] [REPLACE]",
     complexity="O(N) for N elements, O(1) for a string",
     summary="Copy a value to another key. Returns 1 if it was copied, 0 if the destination exists.",
-)  # fmt: skip
+)
 def copy(ctx: Context, argv: Argv) -> Reply:
     source, target, replace = ctx.db, ctx.db, False
     at = 3
@@ -166,9 +232,15 @@ def copy(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ databases
 @command(
-    "MOVE", arity=3, flags="write fast", keys=(1, 1, 1), group="generic", since="1.0.0", syntax="key db",
+    "MOVE",
+    arity=3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="generic",
+    since="1.0.0",
+    syntax="key db",
     summary="Move a key to another database. Returns 1 if it was moved, 0 if it already exists there.",
-)  # fmt: skip
+)
 def move(ctx: Context, argv: Argv) -> Reply:
     key, target = argv[1], ctx.keyspace[_database_index(argv[2])]
     if target is ctx.db:
@@ -180,10 +252,15 @@ def move(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SWAPDB", arity=3, flags="write fast", group="server", since="4.0.0", syntax="index1 index2",
+    "SWAPDB",
+    arity=3,
+    flags="write fast",
+    group="server",
+    since="4.0.0",
+    syntax="index1 index2",
     complexity="O(1), plus recomputing the digests of both databases",
     summary="Swap two databases atomically for all clients.",
-)  # fmt: skip
+)
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
     second = parse_int(argv[2], "invalid second DB index", low=_INT32_MIN, high=_INT32_MAX)
@@ -192,9 +269,13 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "DBSIZE", arity=1, flags="readonly fast", group="server", since="1.0.0",
+    "DBSIZE",
+    arity=1,
+    flags="readonly fast",
+    group="server",
+    since="1.0.0",
     summary="Count the keys in the selected database, including expired keys that have not been removed yet.",
-)  # fmt: skip
+)
 def dbsize(ctx: Context, _argv: Argv) -> Reply:
     return ctx.db.size
 
@@ -206,9 +287,15 @@ def _check_flush(argv: Argv) -> None:
 
 
 @command(
-    "FLUSHDB", arity=-1, flags="write dangerous", group="server", since="1.0.0", syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="Delete all keys of the selected database.",
-)  # fmt: skip
+    "FLUSHDB",
+    arity=-1,
+    flags="write dangerous",
+    group="server",
+    since="1.0.0",
+    syntax="[ASYNC | SYNC]",
+    complexity="O(N)",
+    summary="Delete all keys of the selected database.",
+)
 def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
     ctx.db.clear()
@@ -216,17 +303,30 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "CLEAR", arity=-1, flags="write dangerous noscript", group="server", since="raftkv 0.1.0", version=3, syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="Alias of FLUSHDB, for compatibility with kvlite.",
-)  # fmt: skip
+    "CLEAR",
+    arity=-1,
+    flags="write dangerous noscript",
+    group="server",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="[ASYNC | SYNC]",
+    complexity="O(N)",
+    summary="Alias of FLUSHDB, for compatibility with kvlite.",
+)
 def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
 
 
 @command(
-    "FLUSHALL", arity=-1, flags="write dangerous", group="server", since="1.0.0", syntax="[ASYNC | SYNC]",
-    complexity="O(N)", summary="Delete all keys of all databases.",
-)  # fmt: skip
+    "FLUSHALL",
+    arity=-1,
+    flags="write dangerous",
+    group="server",
+    since="1.0.0",
+    syntax="[ASYNC | SYNC]",
+    complexity="O(N)",
+    summary="Delete all keys of all databases.",
+)
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
     for database in ctx.keyspace.databases:

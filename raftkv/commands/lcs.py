@@ -169,11 +169,16 @@ def _operands(ctx: Context, argv: Argv) -> tuple[bytes, bytes]:
 
 
 @command(
-    "LCS", arity=-3, flags="readonly", keys=(1, 2, 1), group="string", since="7.0.0",
+    "LCS",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 2, 1),
+    group="string",
+    since="7.0.0",
     syntax="key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
     complexity="O(N M / 64 + N + M) for strings of N and M bytes",
     summary="Find the longest common subsequence of two strings. LEN returns its length, IDX the matching ranges.",
-)  # fmt: skip
+)
 def lcs(ctx: Context, argv: Argv) -> Reply:
     a, b = _operands(ctx, argv)
     options = _parse_options(argv[3:])

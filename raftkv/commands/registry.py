@@ -279,10 +279,23 @@ def command(
     def declare(function: Callable[..., Any]) -> Callable[..., Any]:
         flag_set = frozenset(flags.split())
         declared = Command(
-            name=last, function=function, arity=arity, flags=flag_set, keys=keys, group=group, since=since,
-            summary=summary, syntax=syntax, complexity=complexity, scope=scope, key_finder=key_finder,
-            blocking=blocking, parent=parent, write=bool(flag_set & {"write", "logged"}), version=version,
-        )  # fmt: skip
+            name=last,
+            function=function,
+            arity=arity,
+            flags=flag_set,
+            keys=keys,
+            group=group,
+            since=since,
+            summary=summary,
+            syntax=syntax,
+            complexity=complexity,
+            scope=scope,
+            key_finder=key_finder,
+            blocking=blocking,
+            parent=parent,
+            write=bool(flag_set & {"write", "logged"}),
+            version=version,
+        )
         table = _container(parent, group, since, scope, version, write=declared.write).subcommands if parent else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not declared:
@@ -300,10 +313,19 @@ def _container(parent: str, group: str, since: str, scope: Scope, version: int, 
         found = TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = replace(found, write=True)
     if found is None:
         found = Command(
-            name=parent, function=_no_subcommand, arity=-2, flags=frozenset(), keys=(0, 0, 0), group=group, since=since,
-            summary=f"Container for the {parent} subcommands.", syntax="subcommand [arg ...]", scope=scope, write=write,
+            name=parent,
+            function=_no_subcommand,
+            arity=-2,
+            flags=frozenset(),
+            keys=(0, 0, 0),
+            group=group,
+            since=since,
+            summary=f"Container for the {parent} subcommands.",
+            syntax="subcommand [arg ...]",
+            scope=scope,
+            write=write,
             version=version,
-        )  # fmt: skip
+        )
         TABLE[parent.upper().encode()] = TABLE[parent.lower().encode()] = found
     return found
 

@@ -28,10 +28,15 @@ _DRAWS: Final = 100
 
 
 @command(
-    "KEYS", arity=2, flags="readonly dangerous", group="generic", since="1.0.0", syntax="pattern",
+    "KEYS",
+    arity=2,
+    flags="readonly dangerous",
+    group="generic",
+    since="1.0.0",
+    syntax="pattern",
     complexity="O(N) with N the number of keys",
     summary="List all keys that match a pattern. SCAN does the same incrementally.",
-)  # fmt: skip
+)
 def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
     if pattern == b"*":
@@ -69,11 +74,15 @@ def _parse_options(args: list[bytes]) -> _Options:
 
 
 @command(
-    "SCAN", arity=-2, flags="readonly", group="generic", since="2.8.0",
+    "SCAN",
+    arity=-2,
+    flags="readonly",
+    group="generic",
+    since="2.8.0",
     syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]",
     complexity="O(COUNT) per call, O(N) for a full iteration",
     summary="Iterate over the keys of the database. Cursor 0 starts and ends the iteration.",
-)  # fmt: skip
+)
 def scan(ctx: Context, argv: Argv) -> Reply:
     slot = parse_cursor(argv[1])
     options = _parse_options(argv[2:])
@@ -101,9 +110,14 @@ def _filtered(db: Database, names: list[bytes], options: _Options) -> list[bytes
 
 
 @command(
-    "RANDOMKEY", arity=1, flags="readonly", group="generic", since="1.0.0", complexity="O(slots)",
+    "RANDOMKEY",
+    arity=1,
+    flags="readonly",
+    group="generic",
+    since="1.0.0",
+    complexity="O(slots)",
     summary="Get a random key, or nil if the database is empty.",
-)  # fmt: skip
+)
 def randomkey(ctx: Context, _argv: Argv) -> Reply:
     db = ctx.db
     if not db.size:

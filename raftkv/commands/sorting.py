@@ -192,20 +192,35 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
 
 
 @command(
-    "SORT", arity=-2, flags="write denyoom dangerous", keys=(1, 1, 1), key_finder=sort_keys, group="generic", since="1.0.0", version=2,
+    "SORT",
+    arity=-2,
+    flags="write denyoom dangerous",
+    keys=(1, 1, 1),
+    key_finder=sort_keys,
+    group="generic",
+    since="1.0.0",
+    version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA] [STORE destination]",
     complexity="O(N log N) for N elements",
     summary="Sort a list, set or sorted set, optionally by the values of other keys. ALPHA compares bytewise. Without "
     "STORE, prefer SORT_RO, which needs no log entry.",
-)  # fmt: skip
+)
 def sort(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=True)
 
 
 @command(
-    "SORT_RO", arity=-2, flags="readonly dangerous", keys=(1, 1, 1), key_finder=sort_keys, group="generic", since="7.0.0", version=2,
+    "SORT_RO",
+    arity=-2,
+    flags="readonly dangerous",
+    keys=(1, 1, 1),
+    key_finder=sort_keys,
+    group="generic",
+    since="7.0.0",
+    version=2,
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
-    complexity="O(N log N) for N elements", summary="Read-only variant of SORT, without STORE.",
-)  # fmt: skip
+    complexity="O(N log N) for N elements",
+    summary="Read-only variant of SORT, without STORE.",
+)
 def sort_ro(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=False)

@@ -25,9 +25,15 @@ _TIME_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
 
 
 @command(
-    "GET", arity=2, flags="readonly fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key",
+    "GET",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key",
     summary="Get the string at a key, or nil if the key does not exist.",
-)  # fmt: skip
+)
 def get(ctx: Context, argv: Argv) -> Reply:
     # Hot path: one lookup and one type check, without helper calls.
     value = ctx.keyspace.databases[ctx.db_index].get(argv[1])
@@ -79,9 +85,15 @@ _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 
 
 @command(
-    "SET", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="string", since="1.0.0", syntax=_SET_SYNTAX,
+    "SET",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax=_SET_SYNTAX,
     summary="Set a key to a string, overwriting any type, with an optional TTL and condition.",
-)  # fmt: skip
+)
 def set_(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
         ctx.keyspace.databases[ctx.db_index].set(argv[1], argv[2])
@@ -108,9 +120,15 @@ def _set_with_options(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SETNX", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key value",
+    "SETNX",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key value",
     summary="Set a key only if it does not exist. Returns 1 if it was set.",
-)  # fmt: skip
+)
 def setnx(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in ctx.db:
         return 0
@@ -119,9 +137,15 @@ def setnx(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.0.0", syntax="key seconds value",
+    "SETEX",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.0.0",
+    syntax="key seconds value",
     summary="Set a key to a string with a TTL in seconds.",
-)  # fmt: skip
+)
 def setex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"EX", ctx.now_ms, "setex")
     ctx.db.set(argv[1], argv[3])
@@ -130,10 +154,15 @@ def setex(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "PSETEX", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.6.0",
+    "PSETEX",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.6.0",
     syntax="key milliseconds value",
     summary="Set a key to a string with a TTL in milliseconds.",
-)  # fmt: skip
+)
 def psetex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"PX", ctx.now_ms, "psetex")
     ctx.db.set(argv[1], argv[3])
@@ -142,9 +171,15 @@ def psetex(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GETSET", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key value",
+    "GETSET",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key value",
     summary="Set a key to a string and return its previous value.",
-)  # fmt: skip
+)
 def getset(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
     ctx.db.set(argv[1], argv[2])
@@ -152,9 +187,15 @@ def getset(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GETDEL", arity=2, flags="write fast", keys=(1, 1, 1), group="string", since="6.2.0", syntax="key",
+    "GETDEL",
+    arity=2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="6.2.0",
+    syntax="key",
     summary="Get the string at a key and delete the key.",
-)  # fmt: skip
+)
 def getdel(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
     if old is not None:
@@ -163,9 +204,15 @@ def getdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "GETEX", arity=-2, flags="write fast", keys=(1, 1, 1), group="string", since="6.2.0", syntax=_GETEX_SYNTAX,
+    "GETEX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="6.2.0",
+    syntax=_GETEX_SYNTAX,
     summary="Get the string at a key and optionally set or remove its TTL.",
-)  # fmt: skip
+)
 def getex(ctx: Context, argv: Argv) -> Reply:
     options = _parse_options(argv[2:], allowed_flags=frozenset((b"PERSIST",)))
     db, key = ctx.db, argv[1]
@@ -181,9 +228,16 @@ def getex(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ many keys
 @command(
-    "MGET", arity=-2, flags="readonly fast", keys=(1, -1, 1), group="string", since="1.0.0", syntax="key [key ...]",
-    complexity="O(N)", summary="Get the strings at several keys, with nil for each key that is missing or holds another type.",
-)  # fmt: skip
+    "MGET",
+    arity=-2,
+    flags="readonly fast",
+    keys=(1, -1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key [key ...]",
+    complexity="O(N)",
+    summary="Get the strings at several keys, with nil for each key that is missing or holds another type.",
+)
 def mget(ctx: Context, argv: Argv) -> Reply:
     find = ctx.db.get
     values = [find(key) for key in argv[1:]]
@@ -191,10 +245,16 @@ def mget(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "MSET", arity=-3, flags="write denyoom", keys=(1, -1, 2), group="string", since="1.0.1",
-    syntax="key value [key value ...]", complexity="O(N)",
+    "MSET",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 2),
+    group="string",
+    since="1.0.1",
+    syntax="key value [key value ...]",
+    complexity="O(N)",
     summary="Set several keys atomically.",
-)  # fmt: skip
+)
 def mset(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "mset")
     store = ctx.db.set
@@ -204,10 +264,16 @@ def mset(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "MSETNX", arity=-3, flags="write denyoom", keys=(1, -1, 2), group="string", since="1.0.1",
-    syntax="key value [key value ...]", complexity="O(N)",
+    "MSETNX",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, -1, 2),
+    group="string",
+    since="1.0.1",
+    syntax="key value [key value ...]",
+    complexity="O(N)",
     summary="Set several keys atomically, only if none of them exists. Returns 1 if they were set.",
-)  # fmt: skip
+)
 def msetnx(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "msetnx")
     db = ctx.db
@@ -232,10 +298,16 @@ def _check_length(length: int) -> None:
 
 
 @command(
-    "APPEND", arity=3, flags="write denyoom fast", keys=(1, 1, 1), group="string", since="2.0.0", syntax="key value",
+    "APPEND",
+    arity=3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.0.0",
+    syntax="key value",
     complexity="O(N) in the length of the whole string, which is copied",
     summary="Append bytes to a string. Returns the new length.",
-)  # fmt: skip
+)
 def append(ctx: Context, argv: Argv) -> Reply:
     key, tail = argv[1], argv[2]
     old = ctx.db.typed(key, bytes)
@@ -248,23 +320,41 @@ def append(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "STRLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="string", since="2.2.0", syntax="key",
+    "STRLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.2.0",
+    syntax="key",
     summary="Get the length of a string in bytes.",
-)  # fmt: skip
+)
 def strlen(ctx: Context, argv: Argv) -> Reply:
     return len(ctx.db.typed(argv[1], bytes) or b"")
 
 
 @command(
-    "GETRANGE", arity=4, flags="readonly", keys=(1, 1, 1), group="string", since="2.4.0", syntax="key start end",
+    "GETRANGE",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.4.0",
+    syntax="key start end",
     complexity="O(N) in the length of the reply",
     summary="Get an inclusive byte range of a string. Negative offsets count from the end.",
-)  # fmt: skip
+)
 @command(
-    "SUBSTR", arity=4, flags="readonly", keys=(1, 1, 1), group="string", since="1.0.0", syntax="key start end",
+    "SUBSTR",
+    arity=4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="string",
+    since="1.0.0",
+    syntax="key start end",
     complexity="O(N) in the length of the reply",
     summary="Former name of GETRANGE.",
-)  # fmt: skip
+)
 def getrange(ctx: Context, argv: Argv) -> Reply:
     start, end = parse_int(argv[2]), parse_int(argv[3])
     value = ctx.db.typed(argv[1], bytes)
@@ -277,10 +367,16 @@ def getrange(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SETRANGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="string", since="2.2.0",
-    syntax="key offset value", complexity="O(N) in the length of the whole string, which is copied",
+    "SETRANGE",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="string",
+    since="2.2.0",
+    syntax="key offset value",
+    complexity="O(N) in the length of the whole string, which is copied",
     summary="Overwrite part of a string at an offset, padding with zero bytes if needed. Returns the new length.",
-)  # fmt: skip
+)
 def setrange(ctx: Context, argv: Argv) -> Reply:
     key, patch = argv[1], argv[3]
     offset = parse_int(argv[2])

@@ -94,9 +94,17 @@ _UNSUPPORTED: Final = {
     "cluster_peers": "write peers = id=host:port,id=host:port,... with this node among them",
 }
 TUNING: Final = (
-    "aof_compression", "compression", "optimized", "high_perf", "shard_count", "buffer_pool_enabled",
-    "pipeline_max_batch", "recv_buffer_size", "send_buffer_size", "connection_pool_size",
-)  # fmt: skip
+    "aof_compression",
+    "compression",
+    "optimized",
+    "high_perf",
+    "shard_count",
+    "buffer_pool_enabled",
+    "pipeline_max_batch",
+    "recv_buffer_size",
+    "send_buffer_size",
+    "connection_pool_size",
+)
 """Tuning options that are accepted and ignored."""
 
 NAMES: Final = frozenset({*FLAGS, *RENAMED, *_SWITCHES, *_ALWAYS_ON, *_UNSUPPORTED, *TUNING, "metrics_path"})

@@ -40,9 +40,15 @@ T = TypeVar("T")
 ENVIRONMENT_PREFIX: Final = "RAFTKV_"
 INT31_MAX: Final = 2**31 - 1
 POLICIES: Final = (
-    "volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random",
+    "volatile-lru",
+    "volatile-lfu",
+    "volatile-random",
+    "volatile-ttl",
+    "allkeys-lru",
+    "allkeys-lfu",
+    "allkeys-random",
     "noeviction",
-)  # fmt: skip
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +100,15 @@ class Setting:
 
 
 def _setting(
-    default: T, kind: SettingType, meaning: str, *, unit: str = "", runtime: bool = False, flag: str = "", derived: str = ""
-) -> T:  # fmt: skip
+    default: T,
+    kind: SettingType,
+    meaning: str,
+    *,
+    unit: str = "",
+    runtime: bool = False,
+    flag: str = "",
+    derived: str = "",
+) -> T:
     extra = {"kind": kind, "meaning": meaning, "unit": unit, "runtime": runtime, "flag": flag, "derived": derived}
     if isinstance(default, dict):
         return cast("T", field(default_factory=lambda: dict(default), metadata=extra))
@@ -116,51 +129,63 @@ class SettingsSchema:
     )
     listen: str = _setting("127.0.0.1:7379", Address(), "Address for clients (Redis protocol).")
     peer_listen: str = _setting(
-        "", Address(optional=True), "Address for the other nodes (Raft).",
+        "",
+        Address(optional=True),
+        "Address for the other nodes (Raft).",
         derived="this node's entry in peers, else the loopback address with listen's port + 10000",
-    )  # fmt: skip
+    )
     http_listen: str = _setting(
-        "", Address(optional=True), "Address for /health, /ready and /metrics.",
+        "",
+        Address(optional=True),
+        "Address for /health, /ready and /metrics.",
         derived="the loopback address with listen's port + 1000",
-    )  # fmt: skip
+    )
     advertise: str = _setting(
-        "", Address(optional=True), "Address advertised to clients (MOVED, CLUSTER SLOTS).",
+        "",
+        Address(optional=True),
+        "Address advertised to clients (MOVED, CLUSTER SLOTS).",
         derived="listen; when that is a wildcard, the host of this node's entry in peers with listen's port",
-    )  # fmt: skip
+    )
     peer_advertise: str = _setting(
-        "", Address(optional=True),
+        "",
+        Address(optional=True),
         "Address advertised to peers, such as a DNS name or a NAT address. May differ from peer_listen.",
         derived="this node's entry in peers, else peer_listen",
-    )  # fmt: skip
+    )
     peers: dict[str, str] = _setting(
-        {}, Members(),
+        {},
+        Members(),
         "Initial cluster members and their peer addresses, including this node. After bootstrap the log defines "
         "the membership, and these are only extra addresses to try.",
         derived="this node alone",
-    )  # fmt: skip
+    )
     peer_routes: dict[str, str] = _setting(
-        {}, Members(),
+        {},
+        Members(),
         "Addresses that this node dials instead of a member's advertised address, such as a proxy, tunnel or NAT.",
-    )  # fmt: skip
+    )
     join: bool = _setting(
-        False, YesNo(),
+        False,
+        YesNo(),
         "Start as a new node and wait to be added to a running cluster (raftkv cluster add). Requires that cluster's "
         "cluster_id. Ignored once the node has been added.",
-    )  # fmt: skip
+    )
     cluster_id: str = _setting(
-        "", Name(r"[A-Za-z0-9_.-]{1,64}", "1 to 64 characters of A-Z a-z 0-9 _ . -", optional=True),
+        "",
+        Name(r"[A-Za-z0-9_.-]{1,64}", "1 to 64 characters of A-Z a-z 0-9 _ . -", optional=True),
         "Nodes with another cluster id are refused. Set it where two clusters use the same node ids.",
         derived="c- and a hash of the sorted ids in peers",
-    )  # fmt: skip
+    )
     data_dir: Path = _setting(Path("data"), FilePath(), "Directory of the log and the snapshots.", flag="--data")
 
     # -- Security
     requirepass: Secret = _setting(Secret(""), Password(), "Password that clients must send with AUTH.", runtime=True)
     requirepass_file: Path | None = _setting(None, FilePath(optional=True), "File that holds requirepass.")
     admin_password: Secret = _setting(
-        Secret(""), Password(),
+        Secret(""),
+        Password(),
         "Password of the admin user, created if the cluster has never had users. Disables access without a password.",
-    )  # fmt: skip
+    )
     admin_password_file: Path | None = _setting(None, FilePath(optional=True), "File that holds admin_password.")
     reset_admin: bool = _setting(
         False, YesNo(), "Recreate the admin user with admin_password at startup, to recover from a lockout."
@@ -181,8 +206,10 @@ class SettingsSchema:
 
     # -- TLS
     tls_cert_file: Path | None = _setting(
-        None, FilePath(optional=True), "This node's certificate, followed by its chain. All TLS files are reloaded when they change."
-    )  # fmt: skip
+        None,
+        FilePath(optional=True),
+        "This node's certificate, followed by its chain. All TLS files are reloaded when they change.",
+    )
     tls_key_file: Path | None = _setting(None, FilePath(optional=True), "Unencrypted private key for tls_cert_file.")
     tls_ca_cert_file: Path | None = _setting(
         None, FilePath(optional=True), "CA certificates used to verify clients and members."
@@ -194,9 +221,11 @@ class SettingsSchema:
         derived="yes with tls_cert_file",
     )
     tls_peers: str = _setting(
-        "", TriState(), "Mutual TLS between members; optional uses it with members that support it, for a rolling switch.",
+        "",
+        TriState(),
+        "Mutual TLS between members; optional uses it with members that support it, for a rolling switch.",
         derived="yes with tls_cert_file or tls_peer_cert_file; no for a single node without a CA file",
-    )  # fmt: skip
+    )
     tls_http: str = _setting("", TriState(), "TLS at http_listen.", derived="yes with tls_cert_file")
     tls_migrate: str = _setting(
         "", TriState(Choice(("no", "yes"))), "Use TLS for MIGRATE connections.", derived="yes if tls_clients is"
@@ -206,9 +235,10 @@ class SettingsSchema:
         "off", Choice(("off", "cn")), "cn authenticates a client as the user named by its certificate's common name."
     )
     tls_peer_domain: str = _setting(
-        "nodes.raftkv.internal", Name(r"[a-z0-9-]+(\.[a-z0-9-]+)*", "a DNS name in lower case"),
+        "nodes.raftkv.internal",
+        Name(r"[a-z0-9-]+(\.[a-z0-9-]+)*", "a DNS name in lower case"),
         "A member's certificate must have the DNS name NODE_ID.DOMAIN or *.DOMAIN. Never issue such a name to a client.",
-    )  # fmt: skip
+    )
     tls_peer_cert_file: Path | None = _setting(None, FilePath(optional=True), "Replaces tls_cert_file between members.")
     tls_peer_key_file: Path | None = _setting(None, FilePath(optional=True), "Private key for tls_peer_cert_file.")
     tls_peer_ca_cert_file: Path | None = _setting(
@@ -217,19 +247,23 @@ class SettingsSchema:
 
     # -- Clients
     redirect: Literal["forward", "moved"] = _setting(
-        "forward", Choice(("forward", "moved")),
-        "How a follower handles a standard Redis client's command: forward it to the leader, or reply MOVED.", runtime=True,
-    )  # fmt: skip
+        "forward",
+        Choice(("forward", "moved")),
+        "How a follower handles a standard Redis client's command: forward it to the leader, or reply MOVED.",
+        runtime=True,
+    )
     cluster_enabled: bool = _setting(
-        True, YesNo(),
+        True,
+        YesNo(),
         "Present the node as part of a Redis Cluster. If off, it appears as a standalone Redis: see Clients that look for a cluster.",
-    )  # fmt: skip
+    )
     cluster_masters: Literal["leader", "all"] = _setting(
-        "leader", Choice(("leader", "all")),
+        "leader",
+        Choice(("leader", "all")),
         "Which members the slot map shows as masters: the leader, with its peers as replicas; or every voter, each "
         "with a share of the slots.",
         runtime=True,
-    )  # fmt: skip
+    )
     maxclients: int = _setting(10_000, Integer(1, 1_000_000), "Maximum number of client connections.", runtime=True)
     timeout: int = _setting(
         0,
@@ -249,66 +283,87 @@ class SettingsSchema:
         runtime=True,
     )
     redis_replica_json: str = _setting(
-        "string", Choice(("string", "module")),
+        "string",
+        Choice(("string", "module")),
         "How JSON documents are sent to a Redis replica: as strings, or as the RedisJSON module type. "
         "With module, a replica that lacks RedisJSON cannot load any data.",
-    )  # fmt: skip
+    )
     notify_keyspace_events: str = _setting(
-        "", Name("[KEg$lshzxetdnmA]*", "some of the letters KEg$lshzxetdnmA", optional=True),
-        "Publish keyspace notifications to this node's subscribers, as in Redis. Adds overhead to every write.", runtime=True,
-    )  # fmt: skip
-    pubsub_output_buffer_limit: int = _setting(
-        32 * MIB, Size(MIB, 64 * GIB), "Disconnect a client whose unread pub/sub messages exceed this size.",
+        "",
+        Name("[KEg$lshzxetdnmA]*", "some of the letters KEg$lshzxetdnmA", optional=True),
+        "Publish keyspace notifications to this node's subscribers, as in Redis. Adds overhead to every write.",
         runtime=True,
-    )  # fmt: skip
+    )
+    pubsub_output_buffer_limit: int = _setting(
+        32 * MIB,
+        Size(MIB, 64 * GIB),
+        "Disconnect a client whose unread pub/sub messages exceed this size.",
+        runtime=True,
+    )
     proto_max_bulk_len: int = _setting(
         512 * MIB, Size(MIB, 4 * GIB), "Maximum size of a single command argument.", runtime=True
     )
     slowlog_log_slower_than: int = _setting(
-        10_000, Integer(-1, 2**63 - 1), "Record commands slower than this in SLOWLOG; 0: all, -1: none.",
-        unit="microseconds", runtime=True,
-    )  # fmt: skip
+        10_000,
+        Integer(-1, 2**63 - 1),
+        "Record commands slower than this in SLOWLOG; 0: all, -1: none.",
+        unit="microseconds",
+        runtime=True,
+    )
     slowlog_max_len: int = _setting(128, Integer(0, 1_000_000), "Entries that SLOWLOG keeps.", runtime=True)
     analytics: bool = _setting(
         True, YesNo(), "Sample key accesses for ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES.", runtime=True
     )
     request_timeout_ms: int = _setting(
-        5_000, Integer(10, 3_600_000),
+        5_000,
+        Integer(10, 3_600_000),
         "Reply UNKNOWN to a write whose outcome is not known within this time. The write may still take effect.",
-        unit="milliseconds", runtime=True,
-    )  # fmt: skip
+        unit="milliseconds",
+        runtime=True,
+    )
     session_ttl_s: int = _setting(
-        3_600, Integer(1, 31_536_000),
-        "Expire an idle client session (exactly-once retries) after this time; same on every node.", unit="seconds",
-    )  # fmt: skip
+        3_600,
+        Integer(1, 31_536_000),
+        "Expire an idle client session (exactly-once retries) after this time; same on every node.",
+        unit="seconds",
+    )
 
     # -- HTTP API
     api_listen: str = _setting("", Address(optional=True), "Address of the HTTP data API. The API is off if unset.")
     api_hosts: tuple[str, ...] = _setting(
-        (), Names(r"\*|[a-z0-9_.-]+", "host names without a port, with commas between them, or * for any"),
+        (),
+        Names(r"\*|[a-z0-9_.-]+", "host names without a port, with commas between them, or * for any"),
         "Host names that the API accepts, in addition to IP addresses, localhost and the hosts of api_listen and advertise.",
         runtime=True,
-    )  # fmt: skip
+    )
     api_origins: tuple[str, ...] = _setting(
-        (), Names(r"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+", "scheme://host or scheme://host:port, with commas between them"),
-        "Origins of the web pages that may use the API (CORS).", runtime=True,
-    )  # fmt: skip
+        (),
+        Names(
+            r"[a-z][a-z0-9+.-]*://[a-z0-9_.:\[\]-]+", "scheme://host or scheme://host:port, with commas between them"
+        ),
+        "Origins of the web pages that may use the API (CORS).",
+        runtime=True,
+    )
     api_max_body_bytes: int = _setting(8 * MIB, Size(KIB, 512 * MIB), "Maximum size of a request body.", runtime=True)
     api_max_connections: int = _setting(512, Integer(1, 1_000_000), "Maximum number of API connections.")
     idempotency_window_s: int = _setting(
-        600, Integer(1, 86_400), "Keep an idempotency key at least this long, and up to a day if space allows.",
-        unit="seconds", runtime=True,
-    )  # fmt: skip
+        600,
+        Integer(1, 86_400),
+        "Keep an idempotency key at least this long, and up to a day if space allows.",
+        unit="seconds",
+        runtime=True,
+    )
     idempotency_max_bytes: int = _setting(
         64 * MIB, Size(KIB, GIB), "Memory for idempotency keys and their replies; same on every node.", runtime=True
     )
 
     # -- Replication
     election_timeout_ms: int = _setting(
-        400, Integer(50, 600_000),
+        400,
+        Integer(50, 600_000),
         "A follower starts an election after receiving nothing from its leader for one to two times this long.",
         unit="milliseconds",
-    )  # fmt: skip
+    )
     heartbeat_ms: int = _setting(
         50,
         Integer(5, 60_000),
@@ -316,10 +371,11 @@ class SettingsSchema:
         unit="milliseconds",
     )
     read_lease: bool = _setting(
-        False, YesNo(),
+        False,
+        YesNo(),
         "Let the leader serve reads without a quorum round trip, for 90% of election_timeout_ms after a quorum last "
         "responded. Safe only if clocks can be trusted: see Read lease.",
-    )  # fmt: skip
+    )
     max_batch_bytes: int = _setting(
         8 * MIB,
         Size(64 * KIB, 512 * MIB),
@@ -353,9 +409,11 @@ class SettingsSchema:
         runtime=True,
     )
     maxmemory_policy: str = _setting(
-        "noeviction", Choice(POLICIES), "Eviction policy at the memory limit. If no key can be evicted, writes are rejected (OOM).",
+        "noeviction",
+        Choice(POLICIES),
+        "Eviction policy at the memory limit. If no key can be evicted, writes are rejected (OOM).",
         runtime=True,
-    )  # fmt: skip
+    )
     maxmemory_samples: int = _setting(
         5,
         Integer(1, INT31_MAX),
@@ -382,19 +440,21 @@ class SettingsSchema:
 
     # -- Eventual databases
     eventual: tuple[int, ...] = _setting(
-        (), Databases(16),
+        (),
+        Databases(16),
         "Eventually consistent databases: every node accepts writes, even when partitioned, and replicas converge. Only an empty "
         "database can be converted, and the conversion is permanent.",
-    )  # fmt: skip
+    )
     eventual_strict: bool = _setting(
         True,
         YesNo(),
         "Reject conditional writes (SETNX, SET with NX, ...) in eventual databases, where one node cannot check the condition.",
     )
     eventual_fsync: Literal["always", "everysec", "no"] = _setting(
-        "everysec", Choice(("always", "everysec", "no")),
+        "everysec",
+        Choice(("always", "everysec", "no")),
         "The fsync policy for eventual databases. A node recovers writes lost in a power failure from its peers.",
-    )  # fmt: skip
+    )
     pending_drain_threshold: int = _setting(
         10_000,
         Integer(1, 10_000_000),
@@ -410,29 +470,34 @@ class SettingsSchema:
         3, Integer(1, 1_000), "Back off from a member after this many consecutive catch-up batches fail to send."
     )
     clock_skew_max_ms: int = _setting(
-        60_000, Integer(1, INT31_MAX),
+        60_000,
+        Integer(1, INT31_MAX),
         "Defer a peer's writes whose timestamps are further in the future than this, until the local clock catches up.",
         unit="milliseconds",
-    )  # fmt: skip
+    )
     faults: bool = _setting(
         False, YesNo(), "Allow FAULT CUT and FAULT HEAL, which partition this node from its peers. For testing."
     )
 
     # -- Durability
     fsync: Literal["always", "everysec", "no"] = _setting(
-        "always", Choice(("always", "everysec", "no")),
+        "always",
+        Choice(("always", "everysec", "no")),
         "When writes are synced. always: before they are acknowledged. everysec: a power failure of a majority at once loses up "
         "to one second of acknowledged writes. no: it loses what the operating system had not written yet.",
-    )  # fmt: skip
+    )
     repair: Literal["auto", "manual"] = _setting(
-        "auto", Choice(("auto", "manual")), "When the log is damaged: auto moves it aside and the node recovers from its peers; "
+        "auto",
+        Choice(("auto", "manual")),
+        "When the log is damaged: auto moves it aside and the node recovers from its peers; "
         "manual refuses to start until `raftkv repair` has been run.",
-    )  # fmt: skip
+    )
     segment_bytes: int = _setting(64 * MIB, Size(MIB, GIB), "Size of one log segment file.")
     snapshot_log_bytes: int = _setting(
-        256 * MIB, Size(MIB, 1024 * GIB),
+        256 * MIB,
+        Size(MIB, 1024 * GIB),
         "Take a snapshot after this much log. Up to the same amount is retained for live followers that lag.",
-    )  # fmt: skip
+    )
     snapshot_entries: int = _setting(1_000_000, Integer(1, INT31_MAX), "Take a snapshot after this many log entries.")
     log_retain_bytes: int = _setting(
         64 * MIB,
@@ -440,44 +505,56 @@ class SettingsSchema:
         "Log retained behind the latest snapshot, so that a returning node can catch up without a snapshot.",
     )
     disk_reserve_bytes: int = _setting(
-        64 * MIB, Size(0, 1024 * GIB),
+        64 * MIB,
+        Size(0, 1024 * GIB),
         "Space reserved in the data directory and released when the disk is full, so that deletions and a snapshot still "
         "succeed; 0: none.",
-    )  # fmt: skip
+    )
     disk_low_bytes: int = _setting(
-        256 * MIB, Size(0, 1024 * GIB),
+        256 * MIB,
+        Size(0, 1024 * GIB),
         "Raise a disk alarm when free space falls below this. The whole cluster then rejects commands that may use space.",
         runtime=True,
-    )  # fmt: skip
+    )
     disk_high_bytes: int = _setting(
         384 * MIB, Size(0, 1024 * GIB), "Clear the disk alarm when free space rises above this.", runtime=True
     )
     disk_slow_ms: int = _setting(
-        100, Integer(0, INT31_MAX), "Warn when a log fsync takes longer than this; 0: never.", unit="milliseconds",
-        runtime=True,
-    )  # fmt: skip
-    disk_stall_ms: int = _setting(
-        2_000, Integer(0, INT31_MAX), "Transfer leadership when the leader's disk stalls for longer than this; 0: never.",
+        100,
+        Integer(0, INT31_MAX),
+        "Warn when a log fsync takes longer than this; 0: never.",
         unit="milliseconds",
-    )  # fmt: skip
+        runtime=True,
+    )
+    disk_stall_ms: int = _setting(
+        2_000,
+        Integer(0, INT31_MAX),
+        "Transfer leadership when the leader's disk stalls for longer than this; 0: never.",
+        unit="milliseconds",
+    )
     snapshot_level: int = _setting(3, Integer(1, 19), "zstd level of snapshots: higher is smaller and slower.")
 
     # -- Archive
     archive_dir: Path | None = _setting(
-        None, FilePath(optional=True),
+        None,
+        FilePath(optional=True),
         "Archive of committed entries for point-in-time recovery. Each node needs its own directory, ideally on another disk.",
-    )  # fmt: skip
+    )
     archive_file_bytes: int = _setting(
         16 * MIB, Size(4 * KIB, GIB), "Close an archive file at this size, before compression."
     )
     archive_file_s: int = _setting(
-        10, Integer(1, 86_400), "Close an archive file after this time. Until then its entries exist only in the log.",
+        10,
+        Integer(1, 86_400),
+        "Close an archive file after this time. Until then its entries exist only in the log.",
         unit="seconds",
-    )  # fmt: skip
+    )
     archive_base_s: int = _setting(
-        86_400, Integer(60, INT31_MAX), "Interval between base snapshots in the archive. A restore replays the entries after a base.",
+        86_400,
+        Integer(60, INT31_MAX),
+        "Interval between base snapshots in the archive. A restore replays the entries after a base.",
         unit="seconds",
-    )  # fmt: skip
+    )
     archive_retain_bytes: int = _setting(
         GIB,
         Size(0, 1024 * GIB),
@@ -493,9 +570,10 @@ class SettingsSchema:
         None, FilePath(optional=True), "Log to this file instead of standard error. Each node needs its own file."
     )
     logfile_rotation: Literal["daily", "hourly", "size", "none"] = _setting(
-        "daily", Choice(("daily", "hourly", "size", "none")),
+        "daily",
+        Choice(("daily", "hourly", "size", "none")),
         "When to rotate the logfile: at logfile_bytes and every day or hour (UTC), at logfile_bytes only, or never.",
-    )  # fmt: skip
+    )
     logfile_bytes: int = _setting(100 * MIB, Size(MIB, 1024 * GIB), "Size at which the logfile is rotated.")
     logfile_keep: int = _setting(14, Integer(1, 100_000), "Number of rotated logfiles to keep; older ones are deleted.")
 

@@ -359,8 +359,12 @@ class RaftNode:
             for listener in self.on_received:
                 listener()
         else:
-            self._report.warning("the leader's snapshot cannot be taken, and will be tried again", snapshot=name, bytes=size,
-                         reason=error.strerror or str(error))  # fmt: skip
+            self._report.warning(
+                "the leader's snapshot cannot be taken, and will be tried again",
+                snapshot=name,
+                bytes=size,
+                reason=error.strerror or str(error),
+            )
 
     def _on_repaired(self, source: str, index: int) -> None:
         self._report.warning("state repaired; the old snapshots are in snapshots/replaced", source=source, index=index)

@@ -40,49 +40,71 @@ class Cause(Enum):
     LOG_FAILED = CauseInfo("write", "the disk fails", NodeStoppedError, "the log cannot be written: {}")
     HANDING_OVER = CauseInfo(
         "write", "leadership is being handed over", NoLeaderError, "leadership is being handed to {}"
-    )  # fmt: skip
+    )
     QUEUE_FULL = CauseInfo(
-        "write", "too many entries are waiting for the quorum", BusyError,
+        "write",
+        "too many entries are waiting for the quorum",
+        BusyError,
         "{} batches are waiting for the quorum; nothing was done, try again",
-    )  # fmt: skip
+    )
     # -- a proposal that became an entry
     OVERWRITTEN = CauseInfo(
-        "write", "another leader's entry was committed in its place", NoLeaderError,
+        "write",
+        "another leader's entry was committed in its place",
+        NoLeaderError,
         "another leader's entry took the place of this one; it was not applied",
-    )  # fmt: skip
+    )
     DISPLACED = CauseInfo(
-        "write", "this node lost leadership and its entry was truncated; peers may still hold it", UnknownOutcomeError,
+        "write",
+        "this node lost leadership and its entry was truncated; peers may still hold it",
+        UnknownOutcomeError,
         "this node lost its leadership before the entry was committed",
-    )  # fmt: skip
+    )
     COVERED = CauseInfo(
-        "write", "another leader's snapshot covers its index", UnknownOutcomeError, "a snapshot took the place of the log"
-    )  # fmt: skip
+        "write",
+        "another leader's snapshot covers its index",
+        UnknownOutcomeError,
+        "a snapshot took the place of the log",
+    )
     LATE = CauseInfo(
-        "write", "not committed within `request_timeout_ms`", UnknownOutcomeError,
+        "write",
+        "not committed within `request_timeout_ms`",
+        UnknownOutcomeError,
         "the entry was not committed within request_timeout_ms; it may still be applied",
-    )  # fmt: skip
+    )
     CUT_OFF = CauseInfo(
-        "write", "this node lost leadership and cannot reach a majority", UnknownOutcomeError,
+        "write",
+        "this node lost leadership and cannot reach a majority",
+        UnknownOutcomeError,
         "this node hears too few members to have a leader; the entry may be committed elsewhere",
-    )  # fmt: skip
+    )
     STOPPED_MEANWHILE = CauseInfo(
-        "write", "this node stopped meanwhile", UnknownOutcomeError, "this node stopped before the outcome was known: {}"
-    )  # fmt: skip
+        "write",
+        "this node stopped meanwhile",
+        UnknownOutcomeError,
+        "this node stopped before the outcome was known: {}",
+    )
     # -- a read
     READ_STOPPED = CauseInfo("read", "this node has stopped", NodeStoppedError, "{}")
     READS_FULL = CauseInfo("read", "too many reads are waiting", BusyError, "{} reads are waiting; try again")
     READ_LATE = CauseInfo(
-        "read", "no leader confirmed it, or its entries did not come, within `request_timeout_ms`", NoLeaderError,
+        "read",
+        "no leader confirmed it, or its entries did not come, within `request_timeout_ms`",
+        NoLeaderError,
         "no leader confirmed the read, or its entries did not come, within request_timeout_ms; nothing was read, try again",
-    )  # fmt: skip
+    )
     WAIT_HOPELESS = CauseInfo(
-        "read", "this node has no leader and cannot reach a majority", NoLeaderError,
+        "read",
+        "this node has no leader and cannot reach a majority",
+        NoLeaderError,
         "this node hears too few members to have a leader; nothing was done, ask another node",
-    )  # fmt: skip
+    )
     TOKEN_LATE = CauseInfo(
-        "read", "this node has not applied its token's entry within `request_timeout_ms`", BusyError,
+        "read",
+        "this node has not applied its token's entry within `request_timeout_ms`",
+        BusyError,
         "entry {} was not applied at this node within request_timeout_ms; nothing was read, try again, or ask another node",
-    )  # fmt: skip
+    )
     READ_PAUSED = CauseInfo(
         "read",
         "apply was paused at this node for longer than `request_timeout_ms`",

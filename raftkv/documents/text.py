@@ -21,8 +21,14 @@ DEPTH_MAX: Final = 128
 INTEGERS: Final = range(-(2**63), 2**64)
 """The range of numbers kept as integers. Integers outside it become doubles."""
 TYPE_NAMES: Final[dict[type, str]] = {
-    dict: "object", list: "array", str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null",
-}  # fmt: skip
+    dict: "object",
+    list: "array",
+    str: "string",
+    int: "integer",
+    float: "number",
+    bool: "boolean",
+    type(None): "null",
+}
 
 _DEPTH_DELTAS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 _NO_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[{]}"')

@@ -12,9 +12,21 @@ from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 
-INCREMENTS: Final = frozenset({
-    "INCR", "DECR", "INCRBY", "DECRBY", "INCRBYFLOAT", "HINCRBY", "HINCRBYFLOAT", "ZINCRBY", "CINCR", "CDECR", "CINCRBY",
-})  # fmt: skip
+INCREMENTS: Final = frozenset(
+    {
+        "INCR",
+        "DECR",
+        "INCRBY",
+        "DECRBY",
+        "INCRBYFLOAT",
+        "HINCRBY",
+        "HINCRBYFLOAT",
+        "ZINCRBY",
+        "CINCR",
+        "CDECR",
+        "CINCRBY",
+    }
+)
 """Increment commands, whose concurrent effects are added up. ZADD with INCR is treated the same way."""
 SET_IF_ABSENT: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
 """Set-if-absent commands, whose guarantee one node cannot give alone. SET with NX is treated the same way."""

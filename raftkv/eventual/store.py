@@ -166,9 +166,15 @@ class Store:
         return shard, operation.stamp, record
 
     def _capture_general(
-        self, number: int, view: EventualDatabase, key: bytes, mark: KeyMetadata | None, *, written: bool,
+        self,
+        number: int,
+        view: EventualDatabase,
+        key: bytes,
+        mark: KeyMetadata | None,
+        *,
+        written: bool,
         before: dict[bytes, bytes | None] | None,
-    ) -> Operation | None:  # fmt: skip
+    ) -> Operation | None:
         known = None if before is None else before.get(key)
         if not isinstance(mark, Entry):
             # The previous deadline is known only if the command has not changed it.
@@ -283,9 +289,18 @@ class Store:
         if view is None or view.quarantined:
             return at, []
         at, found, grown, self.clock.time = apply_strings(
-            records, at, known, (latest_ms + 1 << COUNT_BITS) - 1, database_of(records[at]), self.clock.time,
-            *view.strings, view.entries, self.seen, view.digests, view.ledger,
-        )  # fmt: skip
+            records,
+            at,
+            known,
+            (latest_ms + 1 << COUNT_BITS) - 1,
+            database_of(records[at]),
+            self.clock.time,
+            *view.strings,
+            view.entries,
+            self.seen,
+            view.digests,
+            view.ledger,
+        )
         view.size += grown
         return at, found
 

@@ -155,9 +155,14 @@ def capture_strings(
 
 
 def apply_strings(
-    _records: list[bytes], at: int, _known: list[dict[bytes, bytes]] | None, _latest: int, _number: int, time: int,
+    _records: list[bytes],
+    at: int,
+    _known: list[dict[bytes, bytes]] | None,
+    _latest: int,
+    _number: int,
+    time: int,
     *_store: Any,
-) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:  # fmt: skip
+) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:
     """Apply records of :func:`capture_strings` from index ``at`` until one needs the general path. Skip duplicates.
 
     ``_known`` has the sender's version vectors, which are updated. A timestamp later than ``_latest`` needs the general
@@ -198,7 +203,7 @@ class ClientSocket:
         "permit",
         "socket",
         "tls",
-    )  # fmt: skip
+    )
 
     owner: Any
     """The connection that this state belongs to."""

@@ -63,9 +63,19 @@ class UnblockedError(CommandError):
 
 
 PackedCommand: TypeAlias = tuple[
-    bytes, int, int, tuple[int, int], int, list[bytes], int, tuple[bytes, int, int] | None,
-    tuple[bytes, bytes] | None, int, list[list[bytes]], bool,
-]  # fmt: skip
+    bytes,
+    int,
+    int,
+    tuple[int, int],
+    int,
+    list[bytes],
+    int,
+    tuple[bytes, int, int] | None,
+    tuple[bytes, bytes] | None,
+    int,
+    list[list[bytes]],
+    bool,
+]
 
 
 @dataclass(slots=True, eq=False)
@@ -97,18 +107,38 @@ class BlockedCommand:
         """Serialize the command for a snapshot."""
         run = None if self.run is None else (self.run.session, self.run.sequence, self.run.acknowledged)
         return (
-            self.origin, self.client, self.sequence, self.since, self.database, self.argv, self.deadline_ms, run,
-            self.reply, self.reply_index, self.undo, self.retried,
-        )  # fmt: skip
+            self.origin,
+            self.client,
+            self.sequence,
+            self.since,
+            self.database,
+            self.argv,
+            self.deadline_ms,
+            run,
+            self.reply,
+            self.reply_index,
+            self.undo,
+            self.retried,
+        )
 
 
 def unpacked(row: PackedCommand) -> BlockedCommand:
     """Decode the output of :meth:`BlockedCommand.packed`."""
     origin, client, sequence, since, database, argv, deadline_ms, run, answer, reply_index, undo, retried = row
     return BlockedCommand(
-        origin, client, sequence, since, database, argv, deadline_ms, None if run is None else SessionRequest(*run),
-        answer, reply_index, undo, retried,
-    )  # fmt: skip
+        origin,
+        client,
+        sequence,
+        since,
+        database,
+        argv,
+        deadline_ms,
+        None if run is None else SessionRequest(*run),
+        answer,
+        reply_index,
+        undo,
+        retried,
+    )
 
 
 class BlockedClientListener(Protocol):

@@ -94,9 +94,12 @@ class ChangeCollector(Generic[T]):
     """An :class:`~raftkv.machine.runner.Observer` that buffers the changes to subscribed keys until they are taken."""
 
     def __init__(
-        self, machine: StateMachine, interests: InterestIndex[T],
-        on_first: Callable[[], object] = lambda: None, on_gap: Callable[[], None] = lambda: None,
-    ) -> None:  # fmt: skip
+        self,
+        machine: StateMachine,
+        interests: InterestIndex[T],
+        on_first: Callable[[], object] = lambda: None,
+        on_gap: Callable[[], None] = lambda: None,
+    ) -> None:
         """``on_first`` is called when the buffer becomes non-empty, and ``on_gap`` when a snapshot skips entries."""
         self._machine = machine
         self._interests = interests

@@ -42,7 +42,7 @@ _CLASSES: Final = {
     "JSON.CLEAR:json.clear JSON.NUMINCRBY:json.numincrby JSON.NUMMULTBY:json.nummultby JSON.STRAPPEND:json.strappend "
     "JSON.TOGGLE:json.toggle JSON.ARRAPPEND:json.arrappend JSON.ARRINSERT:json.arrinsert JSON.ARRPOP:json.arrpop "
     "JSON.ARRTRIM:json.arrtrim",
-}  # fmt: skip
+}
 _DEFAULT_EVENTS: Final = {
     name.encode(): (kind, event.encode())
     for kind, text in _CLASSES.items()
@@ -187,18 +187,35 @@ def _pop_of_several(events: KeyspaceNotifier, argv: Argv, changed: list[Change],
     kind, event = next(
         (kind, event)
         for word, kind, event in (
-            (b"LEFT", LIST, b"lpop"), (b"RIGHT", LIST, b"rpop"), (b"MIN", ZSET, b"zpopmin"), (b"MAX", ZSET, b"zpopmax"),
+            (b"LEFT", LIST, b"lpop"),
+            (b"RIGHT", LIST, b"rpop"),
+            (b"MIN", ZSET, b"zpopmin"),
+            (b"MAX", ZSET, b"zpopmax"),
         )
         if word in options
-    )  # fmt: skip
+    )
     for db_key in changed:
         yield kind, event, db_key
         yield from events._del_if_missing(db_key)
 
 
 _SPECIAL: Final[dict[bytes, Callable[[KeyspaceNotifier, Argv, list[Change], int], EventStream]]] = {
-    b"XGROUP": _xgroup, b"SET": _set, b"MSET": _mset, b"MSETNX": _mset, b"GETEX": _getex, b"ZADD": _zadd,
-    b"RENAME": _rename, b"RENAMENX": _rename, b"MOVE": _move, b"LMOVE": _lmove,
-    b"RPOPLPUSH": _lmove, b"BLMOVE": _lmove, b"BRPOPLPUSH": _lmove, b"SMOVE": _smove, b"LMPOP": _pop_of_several,
-    b"ZMPOP": _pop_of_several, b"BLMPOP": _pop_of_several, b"BZMPOP": _pop_of_several,
-}  # fmt: skip
+    b"XGROUP": _xgroup,
+    b"SET": _set,
+    b"MSET": _mset,
+    b"MSETNX": _mset,
+    b"GETEX": _getex,
+    b"ZADD": _zadd,
+    b"RENAME": _rename,
+    b"RENAMENX": _rename,
+    b"MOVE": _move,
+    b"LMOVE": _lmove,
+    b"RPOPLPUSH": _lmove,
+    b"BLMOVE": _lmove,
+    b"BRPOPLPUSH": _lmove,
+    b"SMOVE": _smove,
+    b"LMPOP": _pop_of_several,
+    b"ZMPOP": _pop_of_several,
+    b"BLMPOP": _pop_of_several,
+    b"BZMPOP": _pop_of_several,
+}

@@ -59,17 +59,30 @@ class _Head(NamedTuple):
 
 
 def idempotent_group(
-    user: bytes, name: bytes, fingerprint: bytes, commands: Sequence[Argv], *, database: int, proto: int, window_ms: int,
+    user: bytes,
+    name: bytes,
+    fingerprint: bytes,
+    commands: Sequence[Argv],
+    *,
+    database: int,
+    proto: int,
+    window_ms: int,
     capacity: int,
-) -> Group:  # fmt: skip
+) -> Group:
     """Build the group that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
 
     Without commands, the group only looks up the earlier result.
     """
     return control_group(
-        RECEIPTS, _digest(user, name), _digest(fingerprint, b"%d" % database, b"%d" % proto), b"%d" % proto,
-        b"%d" % window_ms, b"%d" % capacity, encode_commands(commands), database=database,
-    )  # fmt: skip
+        RECEIPTS,
+        _digest(user, name),
+        _digest(fingerprint, b"%d" % database, b"%d" % proto),
+        b"%d" % proto,
+        b"%d" % window_ms,
+        b"%d" % capacity,
+        encode_commands(commands),
+        database=database,
+    )
 
 
 class IdempotencyCache:

@@ -474,9 +474,14 @@ class StateMachine:
 
     # ------------------------------------------------------------ RDB export
     def rdb(
-        self, facts: dict[str, str], *, empty: bool = False, functions: bool = False,
-        others: Mapping[int, Database] | None = None, modules: bool = True,
-    ) -> Iterator[bytes]:  # fmt: skip
+        self,
+        facts: dict[str, str],
+        *,
+        empty: bool = False,
+        functions: bool = False,
+        others: Mapping[int, Database] | None = None,
+        modules: bool = True,
+    ) -> Iterator[bytes]:
         """Yield all databases as an RDB file, in chunks. With ``empty``, the file has no keys.
 
         ``others`` replaces databases by number. With ``functions``, the file includes function libraries and needs
@@ -512,10 +517,19 @@ class StateMachine:
         ]
         alarms = [(alarm.node, alarm.kind, alarm.reason, alarm.since_ms) for alarm in self.alarms.active]
         return SnapshotHeader(
-            VERSION, self.index, self.stamp_ms, sessions, watches, self.verifier.round_of(self.index), alarms, list(self.eventual),
-            *self.keyspace.library.state(), self.blocked.packed(),
-            {name: packed for name, component in self.components.items() if (packed := component.packed())}, self.cluster_version,
-        )  # fmt: skip
+            VERSION,
+            self.index,
+            self.stamp_ms,
+            sessions,
+            watches,
+            self.verifier.round_of(self.index),
+            alarms,
+            list(self.eventual),
+            *self.keyspace.library.state(),
+            self.blocked.packed(),
+            {name: packed for name, component in self.components.items() if (packed := component.packed())},
+            self.cluster_version,
+        )
 
     def load(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot from :meth:`dump`. Raise InvariantError if it is damaged or unsupported."""

@@ -19,9 +19,16 @@ from raftkv.store.rdb.stream_commands import NO_CONSUMER, PRODUCERS, claim, with
 from raftkv.store.stream import ID_MAX, Id, Stream, id_text
 
 _OPTION_LENGTHS: Final = {
-    b"NOMKSTREAM": 1, b"KEEPREF": 1, b"DELREF": 1, b"ACKED": 1, b"MAXLEN": 2, b"MINID": 2, b"LIMIT": 2, b"IDMPAUTO": 2,
+    b"NOMKSTREAM": 1,
+    b"KEEPREF": 1,
+    b"DELREF": 1,
+    b"ACKED": 1,
+    b"MAXLEN": 2,
+    b"MINID": 2,
+    b"LIMIT": 2,
+    b"IDMPAUTO": 2,
     b"IDMP": 3,
-}  # fmt: skip
+}
 
 
 def xadd_or_xtrim(argv: Argv, database: Database) -> Iterator[Argv | Skipped]:

@@ -22,12 +22,19 @@ def list_runs(path: str, files: Files | None = None) -> list[dict[str, Any]]:
                 *(base.path for base in restore_range.run.bases),
                 *(file.path for file in restore_range.run.entries),
             ]
-            rows.append({
-                "run": restore_range.run.number, "cluster_id": restore_range.cluster_id, "first": restore_range.first, "last": restore_range.last,
-                "first_stamp_ms": restore_range.first_stamp_ms, "last_stamp_ms": restore_range.last_stamp_ms,
-                "bases": [base.index for base in restore_range.run.bases], "files": len(names),
-                "bytes": sum(_size(files, name) for name in names),
-            })  # fmt: skip
+            rows.append(
+                {
+                    "run": restore_range.run.number,
+                    "cluster_id": restore_range.cluster_id,
+                    "first": restore_range.first,
+                    "last": restore_range.last,
+                    "first_stamp_ms": restore_range.first_stamp_ms,
+                    "last_stamp_ms": restore_range.last_stamp_ms,
+                    "bases": [base.index for base in restore_range.run.bases],
+                    "files": len(names),
+                    "bytes": sum(_size(files, name) for name in names),
+                }
+            )
     return rows
 
 

@@ -129,9 +129,16 @@ class ServerNode:
         self.raft = raft = make_replica(settings, directory, self._time, disk, self.run_id)
         request_s = settings.request_timeout_ms / 1000
         self._proposer = Proposer(
-            raft, machine, self._time, metrics, loop.call_soon, entry_bytes_max=settings.max_batch_bytes,
-            pending_bytes_max=settings.max_pending_bytes, refused=self._refused, account=self.account,
-        )  # fmt: skip
+            raft,
+            machine,
+            self._time,
+            metrics,
+            loop.call_soon,
+            entry_bytes_max=settings.max_batch_bytes,
+            pending_bytes_max=settings.max_pending_bytes,
+            refused=self._refused,
+            account=self.account,
+        )
         self.forwarder = Forwarder(
             raft, machine, self._proposer, clock, metrics, loop.call_soon, request_s=request_s, account=self.account
         )
@@ -155,9 +162,17 @@ class ServerNode:
         )
         raft.replica.membership.may_remove = self.member_drain.is_drained
         self._disk_monitor = DiskMonitor(
-            settings, directory.path, disk.reserve, clock, raft, machine, metrics, self.log, self.forwarder.submit,
+            settings,
+            directory.path,
+            disk.reserve,
+            clock,
+            raft,
+            machine,
+            metrics,
+            self.log,
+            self.forwarder.submit,
             self.routing.refresh,
-        )  # fmt: skip
+        )
         self._replay = ReplayTracker(recovery, raft, machine, self.log)
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), self.log)
         self._make_budget(rng)
@@ -216,8 +231,11 @@ class ServerNode:
         raft.links.routes = self.settings.peer_routes
         raft.links.connector = self.tls.wires()
         raft.on_link += [
-            self.forwarder.on_link, self.calls.on_link, self.pubsub.peers.on_link, self._blocking.on_link,
-        ]  # fmt: skip
+            self.forwarder.on_link,
+            self.calls.on_link,
+            self.pubsub.peers.on_link,
+            self._blocking.on_link,
+        ]
         raft.on_leader_change += [self.acl_replicator.on_leader_change, self._on_leader_change]
         raft.on_snapshot += [self._on_snapshot, self.integrity.on_snapshot]
         raft.on_received.append(self.saves.on_received)
@@ -240,9 +258,15 @@ class ServerNode:
         self._housekeep()
         self._disk_monitor.poller.start()
         self.log.info(
-            "node started", id=settings.node_id, cluster=settings.cluster_id, clients=settings.listen,
-            peers=settings.peer_listen, http=settings.http_listen, version=__version__, fast_path=fast.FORM,
-        )  # fmt: skip
+            "node started",
+            id=settings.node_id,
+            cluster=settings.cluster_id,
+            clients=settings.listen,
+            peers=settings.peer_listen,
+            http=settings.http_listen,
+            version=__version__,
+            fast_path=fast.FORM,
+        )
         if settings.insecure:
             self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
         self._warn_of_unreadable()
@@ -512,8 +536,9 @@ class ServerNode:
         if sizes[0] > sizes[1] and sizes != DEFAULT_SIZES:
             self.log.warning(
                 "a value above client_output_buffer_limit can be written, and GET of it closes the client (GETRANGE reads parts)",
-                proto_max_bulk_len=sizes[0], client_output_buffer_limit=sizes[1],
-            )  # fmt: skip
+                proto_max_bulk_len=sizes[0],
+                client_output_buffer_limit=sizes[1],
+            )
 
     def statistics(self) -> Statistics:
         return self.metrics.statistics(

@@ -38,10 +38,16 @@ def make_replica(
     if directory.repairs:
         known |= known_members(directory)
     me = NodeIdentity(
-        settings.cluster_id, settings.node_id, boot_id, settings.advertise, settings.http_listen,
-        settings.peer_advertise, directory.disk_id, directory.repairs,
+        settings.cluster_id,
+        settings.node_id,
+        boot_id,
+        settings.advertise,
+        settings.http_listen,
+        settings.peer_advertise,
+        directory.disk_id,
+        directory.repairs,
         version_limit=settings.max_cluster_version,
-    )  # fmt: skip
+    )
     minimum_s = settings.election_timeout_ms / 1000
     return RaftNode(
         me,

@@ -57,9 +57,11 @@ def run(settings: Settings) -> int:
     sys.setswitchinterval(0.0001)  # the log thread must not wait 5 ms for the GIL after its fsync
     try:
         directory = DataDirectory.open(
-            str(settings.data_dir), node_id=settings.node_id, cluster_id=settings.cluster_id,
+            str(settings.data_dir),
+            node_id=settings.node_id,
+            cluster_id=settings.cluster_id,
             new_disk_id=secrets.token_hex(8),
-        )  # fmt: skip
+        )
     except PersistenceError as error:
         return _refuse(str(error), error)
     try:
@@ -212,10 +214,12 @@ def _explain(settings: Settings, error: OSError) -> str:
     taken = [
         f"{name} {address}"
         for name, address in (
-            ("listen", settings.listen), ("peer_listen", settings.peer_listen), ("http_listen", settings.http_listen),
+            ("listen", settings.listen),
+            ("peer_listen", settings.peer_listen),
+            ("http_listen", settings.http_listen),
         )
         if not _can_bind(address)
-    ]  # fmt: skip
+    ]
     if taken:
         return f"cannot listen on {', '.join(taken)}: in use by another process or not an address of this machine"
     if is_disk_error(error):

@@ -178,16 +178,18 @@ class _KeysFrame:
 
     def body(self) -> bytes:
         """Serialize the body of the frame."""
-        return b"".join((
-            _KEYS.pack(b"K", self._index, len(self._slots), len(self._keys), not self._all_strings),
-            _little_endian(self._slots),
-            _little_endian(self._counts),
-            b"" if self._all_strings else self._kinds,
-            _little_endian(self._key_lengths),
-            _little_endian(self._value_lengths),
-            *self._keys,
-            *self._values,
-        ))  # fmt: skip
+        return b"".join(
+            (
+                _KEYS.pack(b"K", self._index, len(self._slots), len(self._keys), not self._all_strings),
+                _little_endian(self._slots),
+                _little_endian(self._counts),
+                b"" if self._all_strings else self._kinds,
+                _little_endian(self._key_lengths),
+                _little_endian(self._value_lengths),
+                *self._keys,
+                *self._values,
+            )
+        )
 
 
 def _little_endian(column: array[int]) -> bytes:
@@ -250,12 +252,14 @@ def _expiry_bodies(index: int, database: Database) -> Iterator[bytes]:
         part = items[start : start + _BLOCK_KEYS_MAX]
         keys = [key for key, _ in part]
         count = len(part)
-        yield b"".join((
-            _EXPIRY.pack(b"X", index, count),
-            struct.pack(f"<{count}I", *map(len, keys)),
-            struct.pack(f"<{count}q", *[at_ms for _, at_ms in part]),
-            *keys,
-        ))  # fmt: skip
+        yield b"".join(
+            (
+                _EXPIRY.pack(b"X", index, count),
+                struct.pack(f"<{count}I", *map(len, keys)),
+                struct.pack(f"<{count}q", *[at_ms for _, at_ms in part]),
+                *keys,
+            )
+        )
 
 
 END_BYTES: Final = _END.size

@@ -197,8 +197,11 @@ class Shape(NamedTuple):
         center_borders, before = middle.borders, None
         for up, right in _NEIGHBOURS:
             useless = (
-                (up < 0 and center_borders[1] < south) or (up > 0 and center_borders[3] > north) or (right < 0 and center_borders[0] < west) or (right > 0 and center_borders[2] > east)
-            )  # fmt: skip
+                (up < 0 and center_borders[1] < south)
+                or (up > 0 and center_borders[3] > north)
+                or (right < 0 and center_borders[0] < west)
+                or (right > 0 and center_borders[2] > east)
+            )
             cell = middle.neighbour(up, right)
             if (useless and middle.steps >= 2) or cell == before:
                 continue

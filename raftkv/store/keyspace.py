@@ -189,11 +189,19 @@ class Database:
         if writes and not self._buckets:
             self._allocate()
         return (
-            self._buckets or _NO_KEYS, self._expires, self._by_deadline, self._dirty if writes else None,
+            self._buckets or _NO_KEYS,
+            self._expires,
+            self._by_deadline,
+            self._dirty if writes else None,
             None if self.watched is None and self.collections is None else changed_keys,
-            self._keyspace.now_ms, IndexedSet, ZSet, FAST_REPLY_BYTES_MAX, self.eventual,
-            self.awaited, self.ledger,
-        )  # fmt: skip
+            self._keyspace.now_ms,
+            IndexedSet,
+            ZSet,
+            FAST_REPLY_BYTES_MAX,
+            self.eventual,
+            self.awaited,
+            self.ledger,
+        )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
         self.size += size_delta

@@ -69,22 +69,36 @@ def _zset_digest_parts(value: ZSet) -> list[bytes]:
 VALUE_TYPES: Final = (
     ValueType("string", 0, bytes, pack=bytes, unpack=bytes, digest_parts=lambda value: [value]),
     ValueType(
-        "list", 1, deque, digest_parts=list,
-        pack=lambda value: pack_parts(list(value)), unpack=lambda raw: deque(unpack_parts(raw)[0]),
+        "list",
+        1,
+        deque,
+        digest_parts=list,
+        pack=lambda value: pack_parts(list(value)),
+        unpack=lambda raw: deque(unpack_parts(raw)[0]),
     ),
     ValueType(
-        "hash", 2, dict, digest_parts=_hash_digest_parts,
-        pack=lambda value: pack_parts(list(chain.from_iterable(value.items()))), unpack=_unpack_hash,
+        "hash",
+        2,
+        dict,
+        digest_parts=_hash_digest_parts,
+        pack=lambda value: pack_parts(list(chain.from_iterable(value.items()))),
+        unpack=_unpack_hash,
     ),
     ValueType(
-        "set", 3, IndexedSet, digest_parts=sorted,
-        pack=lambda value: pack_parts(list(value)), unpack=lambda raw: IndexedSet.from_members(unpack_parts(raw)[0]),
+        "set",
+        3,
+        IndexedSet,
+        digest_parts=sorted,
+        pack=lambda value: pack_parts(list(value)),
+        unpack=lambda raw: IndexedSet.from_members(unpack_parts(raw)[0]),
     ),
     ValueType("zset", 4, ZSet, digest_parts=_zset_digest_parts, pack=_pack_zset, unpack=_unpack_zset),
     # 5 is reserved for long strings in digests.
     ValueType("stream", 6, Stream, digest_parts=Stream.digest_parts, pack=Stream.pack, unpack=Stream.unpack),
-    ValueType(TYPE_NAME, 7, Document, digest_parts=lambda value: [value.pack()], pack=Document.pack, unpack=Document.unpack),
-)  # fmt: skip
+    ValueType(
+        TYPE_NAME, 7, Document, digest_parts=lambda value: [value.pack()], pack=Document.pack, unpack=Document.unpack
+    ),
+)
 
 _BY_TYPE: Final = {kind.type: kind for kind in VALUE_TYPES}
 BY_NUMBER: Final = {kind.number: kind for kind in VALUE_TYPES}

@@ -42,9 +42,16 @@ class Authority:
     def _create(self) -> None:
         self._key, self._name = ec.generate_private_key(ec.SECP256R1()), _name(f"raftkv dev {os.urandom(4).hex()}")
         signs = x509.KeyUsage(
-            key_cert_sign=True, crl_sign=True, digital_signature=False, content_commitment=False,
-            key_encipherment=False, data_encipherment=False, key_agreement=False, encipher_only=False, decipher_only=False,
-        )  # fmt: skip
+            key_cert_sign=True,
+            crl_sign=True,
+            digital_signature=False,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
         draft = x509.CertificateBuilder().subject_name(self._name).add_extension(signs, critical=True)
         draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         self._sign("ca", draft, self._key, VALID_DAYS)

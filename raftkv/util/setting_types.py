@@ -24,9 +24,18 @@ SECRET_LENGTH_MAX: Final = 4096
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}\Z", re.ASCII)
 _SIZE: Final = re.compile(r"([0-9]{1,19})([a-z]{0,3})\Z", re.ASCII)
 _SIZE_UNITS: Final = {
-    "": 1, "b": 1, "k": 1000, "kb": KIB, "kib": KIB, "m": 1000**2, "mb": MIB, "mib": MIB, "g": 1000**3, "gb": GIB,
+    "": 1,
+    "b": 1,
+    "k": 1000,
+    "kb": KIB,
+    "kib": KIB,
+    "m": 1000**2,
+    "mb": MIB,
+    "mib": MIB,
+    "g": 1000**3,
+    "gb": GIB,
     "gib": GIB,
-}  # fmt: skip
+}
 """The units of redis.conf (k = 1000, kb = 1024), plus the unambiguous kib, mib and gib."""
 _HOST_NAME: Final = re.compile(
     r"(?=.{1,253}\Z)[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?(\.[a-z0-9_]([a-z0-9_-]*[a-z0-9_])?)*\Z", re.IGNORECASE

@@ -66,10 +66,19 @@ class Redis:
 
 LISTS, ZSETS, ANY = (b"a", b"b", b"c"), (b"x", b"y"), (b"a", b"b", b"x", b"y")
 BLOCKING = (
-    "BLPOP {list} 0", "BLPOP {list} {list} 0", "BRPOP {list} {list} 0", "BLMOVE {list} {list} LEFT RIGHT 0", "BLMOVE {list} {list} RIGHT RIGHT 0",
-    "BRPOPLPUSH {list} {list} 0", "BLMPOP 0 2 {list} {list} LEFT", "BLMPOP 0 1 {list} RIGHT COUNT 2", "BZPOPMIN {zset} 0", "BZPOPMAX {zset} {zset} 0",
-    "BZMPOP 0 2 {zset} {zset} MIN COUNT 2", "BZMPOP 0 1 {zset} MAX",
-)  # fmt: skip
+    "BLPOP {list} 0",
+    "BLPOP {list} {list} 0",
+    "BRPOP {list} {list} 0",
+    "BLMOVE {list} {list} LEFT RIGHT 0",
+    "BLMOVE {list} {list} RIGHT RIGHT 0",
+    "BRPOPLPUSH {list} {list} 0",
+    "BLMPOP 0 2 {list} {list} LEFT",
+    "BLMPOP 0 1 {list} RIGHT COUNT 2",
+    "BZPOPMIN {zset} 0",
+    "BZPOPMAX {zset} {zset} 0",
+    "BZMPOP 0 2 {zset} {zset} MIN COUNT 2",
+    "BZMPOP 0 1 {zset} MAX",
+)
 WRITES = (
     "RPUSH {list} {n}", "LPUSH {list} {n}", "RPUSH {list} {n} {n} {n}", "LPUSH {list} {n} {n}", "ZADD {zset} {n} {n}", "ZADD {zset} {n} {n} {n} {n}",
     "ZINCRBY {zset} 2 {n}", "RPUSHX {list} {n}", "LPOP {list}", "DEL {list} {list}", "DEL {any}", "SET {any} text", "RENAME {list} {list}",
@@ -79,14 +88,22 @@ WRITES = (
 READS = ("LRANGE a 0 -1", "LRANGE b 0 -1", "ZRANGE x 0 -1 WITHSCORES", "LLEN c", "TYPE {any}")
 
 STREAM_BLOCKING = (
-    "XREAD BLOCK 0 STREAMS {stream} $", "XREAD COUNT 1 BLOCK 0 STREAMS s t $ $", "XREAD BLOCK 0 STREAMS t s 1-2 1-3",
-    "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} >", "XREADGROUP GROUP {group} {n} COUNT 1 BLOCK 0 STREAMS s t > >",
-    "XREADGROUP GROUP {group} {n} BLOCK 0 NOACK STREAMS {stream} >", "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} 0",
-)  # fmt: skip
+    "XREAD BLOCK 0 STREAMS {stream} $",
+    "XREAD COUNT 1 BLOCK 0 STREAMS s t $ $",
+    "XREAD BLOCK 0 STREAMS t s 1-2 1-3",
+    "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} >",
+    "XREADGROUP GROUP {group} {n} COUNT 1 BLOCK 0 STREAMS s t > >",
+    "XREADGROUP GROUP {group} {n} BLOCK 0 NOACK STREAMS {stream} >",
+    "XREADGROUP GROUP {group} {n} BLOCK 0 STREAMS {stream} 0",
+)
 STREAM_WRITES = (
-    *4 * ("XADD {stream} 1-* f {n}", "XGROUP CREATE {stream} {group} $ MKSTREAM"), "XGROUP DESTROY {stream} {group}",
-    "DEL {stream}", "DEL {stream}", "SET t text", "XACK {stream} {group} 1-0 1-1",
-)  # fmt: skip
+    *4 * ("XADD {stream} 1-* f {n}", "XGROUP CREATE {stream} {group} $ MKSTREAM"),
+    "XGROUP DESTROY {stream} {group}",
+    "DEL {stream}",
+    "DEL {stream}",
+    "SET t text",
+    "XACK {stream} {group} 1-0 1-1",
+)
 STREAM_READS = ("XPENDING {stream} {group}", "XRANGE {stream} - +")
 SCENARIOS = ((BLOCKING, WRITES, READS), (STREAM_BLOCKING, STREAM_WRITES, STREAM_READS))
 

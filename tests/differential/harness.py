@@ -183,11 +183,23 @@ def scanned_pairs(seen: WireReply) -> Any:
 
 
 NORMALIZERS: dict[bytes, Normalizer] = {
-    b"KEYS": unordered, b"SMEMBERS": unordered, b"SINTER": unordered, b"SUNION": unordered, b"SDIFF": unordered,
-    b"HKEYS": unordered, b"HVALS": unordered, b"HGETALL": unordered_pairs,
-    b"SCAN": scanned, b"SSCAN": scanned, b"HSCAN": scanned_pairs, b"ZSCAN": scanned_pairs,
-    b"SPOP": unordered, b"SRANDMEMBER": unordered, b"HRANDFIELD": unordered_pairs, b"ZRANDMEMBER": unordered_pairs,
-}  # fmt: skip
+    b"KEYS": unordered,
+    b"SMEMBERS": unordered,
+    b"SINTER": unordered,
+    b"SUNION": unordered,
+    b"SDIFF": unordered,
+    b"HKEYS": unordered,
+    b"HVALS": unordered,
+    b"HGETALL": unordered_pairs,
+    b"SCAN": scanned,
+    b"SSCAN": scanned,
+    b"HSCAN": scanned_pairs,
+    b"ZSCAN": scanned_pairs,
+    b"SPOP": unordered,
+    b"SRANDMEMBER": unordered,
+    b"HRANDFIELD": unordered_pairs,
+    b"ZRANDMEMBER": unordered_pairs,
+}
 CURSOR_AT = {b"SCAN": 1, b"SSCAN": 2, b"HSCAN": 2, b"ZSCAN": 2}
 DRAWS = frozenset((b"SRANDMEMBER", b"HRANDFIELD", b"ZRANDMEMBER"))
 """The random-sampling commands. Their results are comparable only if all members are drawn (count 1000 here)."""

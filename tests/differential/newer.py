@@ -28,37 +28,56 @@ _TTL_OPTIONS = "[KEEPTTL | EXAT 4102444800]"
 NEWER_VALUES = Group(
     "newer values",
     (
-        f"SET <key> <value> [(IFEQ | IFNE) <value> | IFDNE 0123456789abcdef] [GET] {_TTL_OPTIONS}", "DELEX <key> [IFNE <value>]",
-        "DELIFEQ <key> <value>", f"MSETEX 2 <key> <value> <key> <value> [NX | XX] {_TTL_OPTIONS}", "INCREX <key> [BYFLOAT 0.5]",
-        "BITOP (DIFF | DIFF1 | ANDOR | ONE) <key> <key>+", "HINCRBYFLOAT <hash> <value> 0.5", "HGETDEL <hash> FIELDS 1 <value>",
+        f"SET <key> <value> [(IFEQ | IFNE) <value> | IFDNE 0123456789abcdef] [GET] {_TTL_OPTIONS}",
+        "DELEX <key> [IFNE <value>]",
+        "DELIFEQ <key> <value>",
+        f"MSETEX 2 <key> <value> <key> <value> [NX | XX] {_TTL_OPTIONS}",
+        "INCREX <key> [BYFLOAT 0.5]",
+        "BITOP (DIFF | DIFF1 | ANDOR | ONE) <key> <key>+",
+        "HINCRBYFLOAT <hash> <value> 0.5",
+        "HGETDEL <hash> FIELDS 1 <value>",
         "HSETEX <hash> [FNX | FXX] [KEEPTTL] FIELDS 2 <value> <value> <value> <value> [KEEPTTL]",
-        "HEXPIRE <hash> 0 FIELDS 1 <value>", "HGETEX <hash> (PERSIST | PXAT 1) FIELDS 1 <value>",
-        "ZADD <set> (7 <value>)+", "SADD <set> <value>+",
+        "HEXPIRE <hash> 0 FIELDS 1 <value>",
+        "HGETEX <hash> (PERSIST | PXAT 1) FIELDS 1 <value>",
+        "ZADD <set> (7 <value>)+",
+        "SADD <set> <value>+",
         "(ZUNIONSTORE | ZINTERSTORE) <set> 2 <set> <set> [WEIGHTS 0.1 -3] AGGREGATE (COUNT | MAX)",
     ),
     {
-        "key": (b"a", b"b", b"c", b"IFEQ", b"NX"), "hash": (b"h", b"FIELDS"), "set": (b"y", b"z", b"COUNT"),
+        "key": (b"a", b"b", b"c", b"IFEQ", b"NX"),
+        "hash": (b"h", b"FIELDS"),
+        "set": (b"y", b"z", b"COUNT"),
         "value": (b"1", b"25", b"EX", b"IFEQ", b"FIELDS"),
     },
-)  # fmt: skip
+)
 
 NEWER_STREAMS = Group(
     "newer streams",
     (
-        *("XADD s 1-* f v",) * 6, f"XADD s {_POLICY} MAXLEN (9 | ~ 9 [LIMIT 5]) 1-* ACKED v",
-        f"XTRIM s (MAXLEN [~] 6 | MINID <id>) {_POLICY}", "XGROUP CREATE s <group> 0 MKSTREAM",
-        *("XREADGROUP GROUP <group> (c | d) COUNT 4 [CLAIM 0 | NOACK] STREAMS s >",) * 3, "XACK s <group> <id>+",
-        f"XDELEX s {_POLICY} {_IDS}", f"XACKDEL s <group> {_POLICY} {_IDS}",
+        *("XADD s 1-* f v",) * 6,
+        f"XADD s {_POLICY} MAXLEN (9 | ~ 9 [LIMIT 5]) 1-* ACKED v",
+        f"XTRIM s (MAXLEN [~] 6 | MINID <id>) {_POLICY}",
+        "XGROUP CREATE s <group> 0 MKSTREAM",
+        *("XREADGROUP GROUP <group> (c | d) COUNT 4 [CLAIM 0 | NOACK] STREAMS s >",) * 3,
+        "XACK s <group> <id>+",
+        f"XDELEX s {_POLICY} {_IDS}",
+        f"XACKDEL s <group> {_POLICY} {_IDS}",
         f"XNACK s <group> (SILENT | FAIL | FATAL) {_IDS} [RETRYCOUNT 5] [FORCE]",
     ),
     {"group": (b"g", b"IDS"), "id": tuple(b"1-%d" % number for number in range(14))},
-)  # fmt: skip
+)
 
 UNSUPPORTED_WRITES = (
-    "HSET small a 1 b 2", "HEXPIREAT small 4102444800 FIELDS 1 a", f"HSET large a 1 b {'x' * 70}",
-    "HEXPIREAT large 4102444800 FIELDS 1 a", "HSETEX both EXAT 4102444800 FIELDS 1 a 1", "XADD once IDMP p i * f v",
-    "VADD vectors VALUES 2 1 2 e", "ARINSERT array short 1 2.5 a-longer-string", "SET last 1",
-)  # fmt: skip
+    "HSET small a 1 b 2",
+    "HEXPIREAT small 4102444800 FIELDS 1 a",
+    f"HSET large a 1 b {'x' * 70}",
+    "HEXPIREAT large 4102444800 FIELDS 1 a",
+    "HSETEX both EXAT 4102444800 FIELDS 1 a 1",
+    "XADD once IDMP p i * f v",
+    "VADD vectors VALUES 2 1 2 e",
+    "ARINSERT array short 1 2.5 a-longer-string",
+    "SET last 1",
+)
 
 
 def send(client: redis.Redis, commands: Iterable[list[bytes]]) -> None:

@@ -159,10 +159,16 @@ class RecordingDatabase(Database):
 
 
 MISLEADING = [
-    "RPUSH mine 1 2", "SORT mine STORE limit STORE secret", "SORT mine STORE get STORE secret", "SORT mine STORE store ALPHA",
-    "GEOADD place 1 1 a", "GEORADIUS place 1 1 1 km STORE store ASC", "GEORADIUSBYMEMBER place a 1 km STOREDIST storedist DESC",
-    "XGROUP CREATE stream streams 0 MKSTREAM", "XREADGROUP GROUP streams streams STREAMS stream >",
-]  # fmt: skip
+    "RPUSH mine 1 2",
+    "SORT mine STORE limit STORE secret",
+    "SORT mine STORE get STORE secret",
+    "SORT mine STORE store ALPHA",
+    "GEOADD place 1 1 a",
+    "GEORADIUS place 1 1 1 km STORE store ASC",
+    "GEORADIUSBYMEMBER place a 1 km STOREDIST storedist DESC",
+    "XGROUP CREATE stream streams 0 MKSTREAM",
+    "XREADGROUP GROUP streams streams STREAMS stream >",
+]
 
 
 def test_commands_touch_only_the_keys_that_acl_checks_cover():

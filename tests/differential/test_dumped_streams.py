@@ -14,9 +14,13 @@ from tests.integration.wire import Wire
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 SETUP = (
-    "XADD s 5-1 f v g 7", "XADD s 5-2 f w g 8", "XADD s 6-0 other field", "XDEL s 5-2", "XGROUP CREATE s group 0",
+    "XADD s 5-1 f v g 7",
+    "XADD s 5-2 f w g 8",
+    "XADD s 6-0 other field",
+    "XDEL s 5-2",
+    "XGROUP CREATE s group 0",
     "XREADGROUP GROUP group reader COUNT 1 STREAMS s >",
-)  # fmt: skip
+)
 QUERIES = (b"XRANGE", b"s", b"-", b"+"), (b"XINFO", b"GROUPS", b"s"), (b"XPENDING", b"s", b"group")
 
 

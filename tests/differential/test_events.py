@@ -28,11 +28,19 @@ SEEDS = range(6)
 PLAIN_STREAMS = replace(
     STREAMS,
     templates=(
-        *("XADD <key> <new> <field> <value>",) * 4, "XDEL <key> <id>+", "XTRIM <key> MAXLEN <count>", "XSETID <key> <id>", "XACK <key> <group> <id>",
-        "XGROUP CREATE <key> <group> 0 MKSTREAM", "XGROUP SETID <key> <group> 0", "XGROUP DESTROY <key> <group>", "DEL <key>",
-        "XGROUP CREATECONSUMER <key> <group> <consumer>", "XGROUP DELCONSUMER <key> <group> <consumer>",
+        *("XADD <key> <new> <field> <value>",) * 4,
+        "XDEL <key> <id>+",
+        "XTRIM <key> MAXLEN <count>",
+        "XSETID <key> <id>",
+        "XACK <key> <group> <id>",
+        "XGROUP CREATE <key> <group> 0 MKSTREAM",
+        "XGROUP SETID <key> <group> 0",
+        "XGROUP DESTROY <key> <group>",
+        "DEL <key>",
+        "XGROUP CREATECONSUMER <key> <group> <consumer>",
+        "XGROUP DELCONSUMER <key> <group> <consumer>",
     ),
-)  # fmt: skip
+)
 """Stream commands without implicit trimming or consumer creation, for which raftkv emits no events."""
 
 

@@ -87,10 +87,18 @@ def random_commands(rng: Random, now_ms: int) -> Iterator[tuple[int, list[bytes]
     """Yield commands that create keys of all types and sizes, covering both compact and regular Redis encodings."""
 
     def word() -> bytes:
-        return rng.choice([
-            b"%d" % rng.choice(INTEGERS), b"", b"\x00\xff\r\n", b"w%d" % rng.randrange(1000), b"ab" * rng.randrange(400),
-            rng.randbytes(rng.randrange(90)), b"0%d" % rng.randrange(9), b"x" * 5000,
-        ])  # fmt: skip
+        return rng.choice(
+            [
+                b"%d" % rng.choice(INTEGERS),
+                b"",
+                b"\x00\xff\r\n",
+                b"w%d" % rng.randrange(1000),
+                b"ab" * rng.randrange(400),
+                rng.randbytes(rng.randrange(90)),
+                b"0%d" % rng.randrange(9),
+                b"x" * 5000,
+            ]
+        )
 
     for number in range(120):
         key = b"k%d:" % number + rng.randbytes(3)
@@ -510,14 +518,20 @@ def old_file(version: int) -> bytes:
         o.key(b"list", 1, o.many(*map(o.string, words)), expire_s=2_000_000_000),
         o.key(b"set", 2, o.many(*map(o.string, words)), expire_ms=2_000_000_000_123),
         o.key(b"zset", 3, o.many(*(o.string(member) + o.old_double(score) for member, score in scored))),
-        o.key(b"hash", 4, o.many(*(o.string(one) + o.string(two) for one, two in pairs))[0:0] + o.length(len(pairs)) + b"".join(map(o.string, flat))),
+        o.key(
+            b"hash",
+            4,
+            o.many(*(o.string(one) + o.string(two) for one, two in pairs))[0:0]
+            + o.length(len(pairs))
+            + b"".join(map(o.string, flat)),
+        ),
         o.key(b"zipmap", 9, o.string(o.zipmap(pairs[:-1]))),
         o.key(b"listzip", 10, o.string(o.ziplist(words))),
         o.key(b"intset2", 11, o.string(o.intset([1, -5, 300]))),
         o.key(b"intset8", 11, o.string(o.intset(INTEGERS))),
         o.key(b"zsetzip", 12, o.string(o.ziplist(texts))),
         o.key(b"hashzip", 13, o.string(o.ziplist(flat))),
-    ]  # fmt: skip
+    ]
     if version >= 7:
         binary = o.many(*(o.string(member) + struct.pack("<d", score) for member, score in scored))
         parts += [

@@ -46,19 +46,41 @@ CONVERSATION = [
     ["FUNCTION", "STATS"], ["FUNCTION", "KILL"], ["FUNCTION", "FLUSH", "NOW"], ["FUNCTION", "RESTORE", "x"],
     ["FUNCTION", "DELETE", "shop"], ["FCALL", "add", "1", "cart", "apples", "3"], ["FUNCTION", "FLUSH"], ["FUNCTION", "LIST"],
 ]  # fmt: skip
-SHEBANGS = ["#!lua flags=no-writes\nreturn redis.call('SET', 'a', 1)", "#!lua flags=no-writes\nreturn redis.call('GET', 'missing')",
-            "#!lua flags=nonsense\nreturn 1", "#!lua name=x\nreturn 1", "#!js\nreturn 1", "#!lua\nreturn redis.call('INCR', 'n')",
-            "#!lua flags=allow-oom,no-cluster\nreturn 1", "#!lua flags=\nreturn 1", "#!lua"]  # fmt: skip
+SHEBANGS = [
+    "#!lua flags=no-writes\nreturn redis.call('SET', 'a', 1)",
+    "#!lua flags=no-writes\nreturn redis.call('GET', 'missing')",
+    "#!lua flags=nonsense\nreturn 1",
+    "#!lua name=x\nreturn 1",
+    "#!js\nreturn 1",
+    "#!lua\nreturn redis.call('INCR', 'n')",
+    "#!lua flags=allow-oom,no-cluster\nreturn 1",
+    "#!lua flags=\nreturn 1",
+    "#!lua",
+]
 CALLS = [
-    ["SCRIPT", "LOAD", "return KEYS[1]"], ["EVALSHA", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "1", "k"],
-    ["EVALSHA", "4CA238F611C9D0AE4E9A75A5DBAC22AEDC1E44F2", "1", "k"], ["EVALSHA_RO", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "1", "k"],
-    ["SCRIPT", "EXISTS", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "x"], ["SCRIPT", "LOAD", "x x"], ["EVALSHA", "x", "y"],
-    ["EVALSHA", "0" * 40, "y"], ["EVALSHA", "0" * 40, "0"], ["EVAL", "return 1", "y"], ["EVAL", "return 1", "2", "a"], ["EVAL", "return 1", "-1"],
-    ["EVAL_RO", "return redis.call('SET', 'a', 1)", "0"], ["EVAL_RO", "return redis.call('GET', 'missing')", "0"],
-    ["EVAL_RO", "return redis.pcall('DEL', 'a')", "0"], ["SCRIPT", "FLUSH", "NOW"], ["SCRIPT", "FLUSH", "ASYNC"], ["SCRIPT", "KILL"],
-    ["SCRIPT", "EXISTS", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2"], ["SCRIPT", "NONSENSE"],
-    *(["EVAL", shebang, "0"] for shebang in SHEBANGS), *(["EVAL_RO", shebang, "0"] for shebang in SHEBANGS),
-]  # fmt: skip
+    ["SCRIPT", "LOAD", "return KEYS[1]"],
+    ["EVALSHA", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "1", "k"],
+    ["EVALSHA", "4CA238F611C9D0AE4E9A75A5DBAC22AEDC1E44F2", "1", "k"],
+    ["EVALSHA_RO", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "1", "k"],
+    ["SCRIPT", "EXISTS", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2", "x"],
+    ["SCRIPT", "LOAD", "x x"],
+    ["EVALSHA", "x", "y"],
+    ["EVALSHA", "0" * 40, "y"],
+    ["EVALSHA", "0" * 40, "0"],
+    ["EVAL", "return 1", "y"],
+    ["EVAL", "return 1", "2", "a"],
+    ["EVAL", "return 1", "-1"],
+    ["EVAL_RO", "return redis.call('SET', 'a', 1)", "0"],
+    ["EVAL_RO", "return redis.call('GET', 'missing')", "0"],
+    ["EVAL_RO", "return redis.pcall('DEL', 'a')", "0"],
+    ["SCRIPT", "FLUSH", "NOW"],
+    ["SCRIPT", "FLUSH", "ASYNC"],
+    ["SCRIPT", "KILL"],
+    ["SCRIPT", "EXISTS", "4ca238f611c9d0ae4e9a75a5dbac22aedc1e44f2"],
+    ["SCRIPT", "NONSENSE"],
+    *(["EVAL", shebang, "0"] for shebang in SHEBANGS),
+    *(["EVAL_RO", shebang, "0"] for shebang in SHEBANGS),
+]
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 

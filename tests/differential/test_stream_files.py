@@ -49,11 +49,16 @@ def contents(described: Any, *, deleted: bool) -> Any:
     info = {name: value for name, value in described.items() if not name.startswith("radix")}
     info["groups"] = [
         [
-            group["name"], group["last-delivered-id"], group["entries-read"],
-            *([item["name"], [row for row in item["pending"] if deleted or row[0] in live_ids]] for item in group["consumers"]),
+            group["name"],
+            group["last-delivered-id"],
+            group["entries-read"],
+            *(
+                [item["name"], [row for row in item["pending"] if deleted or row[0] in live_ids]]
+                for item in group["consumers"]
+            ),
         ]
         for group in described["groups"]
-    ]  # fmt: skip
+    ]
     return info
 
 
@@ -129,13 +134,30 @@ def encoded_stream(code: int) -> bytes:
         b"6",
     ]
     parts = [
-        o.length(1), o.string((5).to_bytes(8, "big") + (3).to_bytes(8, "big")), o.string(o.listpack(node)), o.length(2), o.length(9), o.length(0),
+        o.length(1),
+        o.string((5).to_bytes(8, "big") + (3).to_bytes(8, "big")),
+        o.string(o.listpack(node)),
+        o.length(2),
+        o.length(9),
+        o.length(0),
         *map(o.length, (5, 3, 6, 3, 7) if new else ()),
-        o.length(1), o.string(b"group"), o.length(7), o.length(2), o.length(2) if new else b"",
-        o.length(1), (5).to_bytes(8, "big"), (3).to_bytes(8, "big"), (1_700_000_000_000).to_bytes(8, "little"), o.length(4),
-        o.length(1), o.string(b"consumer"), (1_700_000_000_001).to_bytes(8, "little") * (1 + active),
-        o.length(1), (5).to_bytes(8, "big"), (3).to_bytes(8, "big"),
-    ]  # fmt: skip
+        o.length(1),
+        o.string(b"group"),
+        o.length(7),
+        o.length(2),
+        o.length(2) if new else b"",
+        o.length(1),
+        (5).to_bytes(8, "big"),
+        (3).to_bytes(8, "big"),
+        (1_700_000_000_000).to_bytes(8, "little"),
+        o.length(4),
+        o.length(1),
+        o.string(b"consumer"),
+        (1_700_000_000_001).to_bytes(8, "little") * (1 + active),
+        o.length(1),
+        (5).to_bytes(8, "big"),
+        (3).to_bytes(8, "big"),
+    ]
     return b"".join(parts)
 
 

@@ -28,9 +28,14 @@ def connection(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Connection]
 def test_ids_keep_increasing_when_the_clock_is_behind(connection: Connection) -> None:
     rows = [b"XADD s " + LATER + b"-5 f v", b"XADD s * f v", b"XADD s " + LATER + b"-* f v", b"XADD s * f v"]
     rows += [
-        b"XSETID s " + LATER + b"-18446744073709551615", b"XADD s * f v", b"XADD s " + LATER + b"-* f v",
-        b"XSETID s 18446744073709551615-18446744073709551615", b"XADD s * f v", b"XRANGE s - +", b"XREAD STREAMS s $",
-    ]  # fmt: skip
+        b"XSETID s " + LATER + b"-18446744073709551615",
+        b"XADD s * f v",
+        b"XADD s " + LATER + b"-* f v",
+        b"XSETID s 18446744073709551615-18446744073709551615",
+        b"XADD s * f v",
+        b"XRANGE s - +",
+        b"XREAD STREAMS s $",
+    ]
     compare(connection, [row.split() for row in rows], proto=3, label="ids")
 
 
@@ -43,7 +48,12 @@ def test_approximate_trimming_matches_redis(connection: Connection, seed: int) -
     for number in range(1, 1500):
         if rng.random() < 0.02:
             rng.shuffle(names)
-        word = rng.choice((b"%d" % rng.choice((0, 127, 128, -4096, 4096, 32767, -32769, 1 << 23, 1 << 31, -(1 << 63))), b"x" * rng.choice((0, 63, 64, 127, 128, 700))))  # fmt: skip
+        word = rng.choice(
+            (
+                b"%d" % rng.choice((0, 127, 128, -4096, 4096, 32767, -32769, 1 << 23, 1 << 31, -(1 << 63))),
+                b"x" * rng.choice((0, 63, 64, 127, 128, 700)),
+            )
+        )
         ms = number * 7 if seed % 2 else number << rng.choice((0, 20))
         trim = rng.choice(([], [], [], [b"MAXLEN", b"~", b"300"], [b"MINID", b"~", b"%d" % (number * 6)]))
         pairs = [part for name in names[: rng.choice((1, 1, 1, 2, 3))] for part in (name, word)]

@@ -92,9 +92,13 @@ def entries() -> list[bytes]:
     """Return log entries 1 and up, one of every kind."""
     stamp = header(STAMP_MS)
     argv = [
-        (b"SET", b"text", b"value"), (b"SET", b"binary", bytes(range(256)), b"PXAT", b"1800000000123"), (b"RPUSH", b"list", b"a", b"", b"3"),
-        (b"SADD", b"set", b"1", b"x"), (b"HSET", b"hash", b"f", b"v", b"g", b"-1"), (b"ZADD", b"zset", b"-inf", b"m", b"0.1", b"n", b"3", b"o"),
-    ]  # fmt: skip
+        (b"SET", b"text", b"value"),
+        (b"SET", b"binary", bytes(range(256)), b"PXAT", b"1800000000123"),
+        (b"RPUSH", b"list", b"a", b"", b"3"),
+        (b"SADD", b"set", b"1", b"x"),
+        (b"HSET", b"hash", b"f", b"v", b"g", b"-1"),
+        (b"ZADD", b"zset", b"-inf", b"m", b"0.1", b"n", b"3", b"o"),
+    ]
     run = SessionRequest(bytes(range(16)), 1, 0)
     return [
         b"\x01",
@@ -104,26 +108,38 @@ def entries() -> list[bytes]:
         stamp + encode_group(Group(WATCH, 0, 1, encode_command([b"text", b"missing"]))),
         stamp + encode_group(Group(TXN, 15, 1, encode_command([b"SET", b"k", b"1"]), (WatchedKey(0, b"text", 5),))),
         stamp + encode_group(Group(0, 3, 1, encode_command([b"INCR", b"n"]), run=run)),
-        stamp + encode_group(Group(TICK, 0, 0, b"")) + b"".join(plain(2, 1, [encode_command([b"SET", b"a", b"b" * 300])])),
+        stamp
+        + encode_group(Group(TICK, 0, 0, b""))
+        + b"".join(plain(2, 1, [encode_command([b"SET", b"a", b"b" * 300])])),
         stamp + encode_group(Group(DIGEST, 0, 0, b"", numbers=(0, 0))),
         stamp + encode_group(Group(ALARM, 0, 1, encode_command([b"RAISE", b"n2", b"NOSPACE", b"the disk is full"]))),
-    ]  # fmt: skip
+    ]
 
 
 STREAM = (
-    "XADD stream 5-1 f v g 7", "XADD stream 5-2 f w g 8", "XADD stream 6-0 other field", "XDEL stream 5-2", "XGROUP CREATE stream group 0",
-    "XREADGROUP GROUP group reader COUNT 1 STREAMS stream >", "XGROUP CREATE empty group $ MKSTREAM",
-)  # fmt: skip
+    "XADD stream 5-1 f v g 7",
+    "XADD stream 5-2 f w g 8",
+    "XADD stream 6-0 other field",
+    "XDEL stream 5-2",
+    "XGROUP CREATE stream group 0",
+    "XREADGROUP GROUP group reader COUNT 1 STREAMS stream >",
+    "XGROUP CREATE empty group $ MKSTREAM",
+)
 DOCUMENTS = (
-    'JSON.SET users:1 $ {"name":"Zoë","age":36,"tags":["a",1.5e300,null,true]}', "JSON.INDEX ADD users $.age",
-    f'JSON.SET users:2 $ {{"age":7,"long":"{"x" * 1024}"}}', "JSON.DEL users:2 $.long", "JSON.INDEX ADD all tags[*] PREFIX u",
-)  # fmt: skip
+    'JSON.SET users:1 $ {"name":"Zoë","age":36,"tags":["a",1.5e300,null,true]}',
+    "JSON.INDEX ADD users $.age",
+    f'JSON.SET users:2 $ {{"age":7,"long":"{"x" * 1024}"}}',
+    "JSON.DEL users:2 $.long",
+    "JSON.INDEX ADD all tags[*] PREFIX u",
+)
 LIBRARY = b"#!lua name=lib\nredis.register_function('answer', function() return 42 end)"
 SCRIPTS = ([b"SCRIPT", b"LOAD", b"return 1"], [b"EVAL", b"return 2", b"0"], [b"FUNCTION", b"LOAD", LIBRARY])
 ADA = User(
-    enabled=True, passwords=(b"0" * 64, b"scrypt:15:%b:%b" % (b"1" * 32, b"2" * 64)), secret=b"secret",
+    enabled=True,
+    passwords=(b"0" * 64, b"scrypt:15:%b:%b" % (b"1" * 32, b"2" * 64)),
+    secret=b"secret",
     selectors=(Selector((b"+@all", b"-del"), ((b"a*", 3), (b"b?", 1)), (b"news",)), Selector()),
-)  # fmt: skip
+)
 NEW_USERS = change_group(UserTable(), "admin@h:1", {"ada": ADA, "zoë": User(nopass=True)})
 
 
@@ -252,11 +268,29 @@ def write_eventual(path: Path) -> None:
     runner = EventualRunner(store, lambda found: records.extend(raw for _, _, raw in found), strict=False)
     store.keyspace.now_ms = store.clock.now_ms
     rows = (
-        "SET text value PX 1000", "SET n 5", "INCRBY n 3", "SET n 1", "INCRBYFLOAT n 0.5", "RPUSH list a b c", "LPUSH list z",
-        "LREM list 1 a", "SADD set x y", "SREM set x", "HSET hash f 1 g 2", "HINCRBY hash f 4", "ZADD zset 1.5 m inf n",
-        "ZINCRBY zset 0.1 m", "EXPIRE hash 100", "PERSIST text", "RENAME set renamed", "SET gone 1", "INCR gone", "DEL gone",
-        "SADD many " + " ".join(map(str, range(20))), "DEL many",
-    )  # fmt: skip
+        "SET text value PX 1000",
+        "SET n 5",
+        "INCRBY n 3",
+        "SET n 1",
+        "INCRBYFLOAT n 0.5",
+        "RPUSH list a b c",
+        "LPUSH list z",
+        "LREM list 1 a",
+        "SADD set x y",
+        "SREM set x",
+        "HSET hash f 1 g 2",
+        "HINCRBY hash f 4",
+        "ZADD zset 1.5 m inf n",
+        "ZINCRBY zset 0.1 m",
+        "EXPIRE hash 100",
+        "PERSIST text",
+        "RENAME set renamed",
+        "SET gone 1",
+        "INCR gone",
+        "DEL gone",
+        "SADD many " + " ".join(map(str, range(20))),
+        "DEL many",
+    )
     for number, row in enumerate(rows):
         runner.run(Context(store.keyspace, 1, number), [row.encode().split()])
         runner.finish(1)
@@ -305,16 +339,22 @@ def read_snapshot(path: Path) -> Any:
     ]
     scripts, functions = machine.keyspace.library.state()
     found = {
-        "eventual": list(machine.eventual), "waiting": waiting, "users": _users(machine.users.table),
-        "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()}, "full": machine.memory.full,
+        "eventual": list(machine.eventual),
+        "waiting": waiting,
+        "users": _users(machine.users.table),
+        "memory": {name.decode(): value.decode() for name, value in machine.memory.settings.items()},
+        "full": machine.memory.full,
         "indexes": [b" ".join(argv).decode() for argv in index_commands(machine.keyspace[0])],
         "scripts": [[name.decode(), text.decode(), passes] for name, text, passes in scripts],
         "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
         "cluster_version": machine.cluster_version if machine.cluster_version >= V4 else None,
-        "quarantine": [[strikes.name.decode(), strikes.width, strikes.count, strikes.until_ms] for strikes in machine.quarantine.strikes.values()],
+        "quarantine": [
+            [strikes.name.decode(), strikes.width, strikes.count, strikes.until_ms]
+            for strikes in machine.quarantine.strikes.values()
+        ],
         "origins": machine.origins.last,
         "functions": [[name.decode(), text.decode()] for name, text in functions],
-    }  # fmt: skip
+    }
     return {
         "index": loaded.meta.index,
         "term": loaded.meta.term,
@@ -377,10 +417,12 @@ def read_eventual(path: Path) -> Any:
         view = store.open(1)
         store.keyspace.now_ms = STAMP_MS
         keys = sorted(view.keys())
-        found.append({
-            "seen": sorted({stamp.hex() for vector in store.seen for stamp in vector.values()}),
-            "keys": [[key.decode(), view.expire_at(key), repr(_plain(view.get(key)))] for key in keys],
-        })  # fmt: skip
+        found.append(
+            {
+                "seen": sorted({stamp.hex() for vector in store.seen for stamp in vector.values()}),
+                "keys": [[key.decode(), view.expire_at(key), repr(_plain(view.get(key)))] for key in keys],
+            }
+        )
     return found
 
 

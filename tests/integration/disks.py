@@ -18,8 +18,11 @@ def log_of(cluster: Any, node: int) -> str:
 
 def wait_for_exit(cluster: Any, node: int) -> int:
     """Wait for the node's process to exit by itself, and return its exit code."""
-    return wait_until(lambda: (cluster.processes[node].poll(),) if cluster.processes[node].poll() is not None else None,
-                      "the process ends", 30.0)[0]  # fmt: skip
+    return wait_until(
+        lambda: (cluster.processes[node].poll(),) if cluster.processes[node].poll() is not None else None,
+        "the process ends",
+        30.0,
+    )[0]
 
 
 def move_to(cluster: Any, node: int, disk: Path) -> None:

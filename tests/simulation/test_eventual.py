@@ -124,7 +124,16 @@ def test_expired_key_is_kept_until_all_members_could_have_extended_it():
     assert world.members["n1"].store.views[DATABASE].size == 1
 
 
-@pytest.mark.parametrize("bad", [Message(1, 0, {256: []}), Message(1, 0, {-1: []}), Message(2, 0, shards={999: []}), Message(2, 0, wanted_vectors=[256]), Message(2, 0, wanted_shards=[-1])])  # fmt: skip
+@pytest.mark.parametrize(
+    "bad",
+    [
+        Message(1, 0, {256: []}),
+        Message(1, 0, {-1: []}),
+        Message(2, 0, shards={999: []}),
+        Message(2, 0, wanted_vectors=[256]),
+        Message(2, 0, wanted_shards=[-1]),
+    ],
+)
 def test_invalid_shard_number_is_refused(bad):
     world = EventualSimulation(6)
     with pytest.raises(ProtocolError, match="cannot be read"):

@@ -20,10 +20,12 @@ from raftkv.store.stream import id_of
 CLIENTS = 6
 SHORT = {"storm_s": 1.5, "calm_s": 0.5, "clients": 1, "expiring": 0}
 COMMANDS = (
-    ["XADD", "s", "*", "f", "v"], ["XADD", "s", "MAXLEN", "~", "200", "*", "f", "v"],
-    ["XREADGROUP", "GROUP", "g", "{name}", "COUNT", "3", "STREAMS", "s", ">"], ["XAUTOCLAIM", "s", "g", "{name}", "50", "0"],
+    ["XADD", "s", "*", "f", "v"],
+    ["XADD", "s", "MAXLEN", "~", "200", "*", "f", "v"],
+    ["XREADGROUP", "GROUP", "g", "{name}", "COUNT", "3", "STREAMS", "s", ">"],
+    ["XAUTOCLAIM", "s", "g", "{name}", "50", "0"],
     ["XGROUP", "CREATE", "s", "g", "0", "MKSTREAM"],
-)  # fmt: skip
+)
 
 
 class Seen:

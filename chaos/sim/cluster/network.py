@@ -84,9 +84,14 @@ class Network:
     """All links between the simulated nodes."""
 
     def __init__(
-        self, scheduler: Scheduler, profile: Profile, members: Mapping[str, Endpoint], ids: list[str], in_use: list[str],
+        self,
+        scheduler: Scheduler,
+        profile: Profile,
+        members: Mapping[str, Endpoint],
+        ids: list[str],
+        in_use: list[str],
         rng: Random,
-    ) -> None:  # fmt: skip
+    ) -> None:
         """``members`` may be filled in later. ``in_use`` is the live list of the ``ids`` that are currently in use."""
         self._scheduler = scheduler
         self._profile = profile

@@ -56,9 +56,13 @@ class ReadPath:
         self.time = LeaderTime(member, lambda: member.machine.stamp_ms)
         self._deferred: list[Callable[[], None]] = []
         self.readers = Readers(
-            cast("Replicator", member), member.machine, member.rng, self._deferred.append,
-            cast("Accounting", _NullAccounting(member.monotonic)), self._propose_tick,
-        )  # fmt: skip
+            cast("Replicator", member),
+            member.machine,
+            member.rng,
+            self._deferred.append,
+            cast("Accounting", _NullAccounting(member.monotonic)),
+            self._propose_tick,
+        )
         self._ticking = False
 
     def read(self, command: list[bytes], done: Done, consistency: Consistency) -> None:

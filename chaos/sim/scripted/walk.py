@@ -44,10 +44,21 @@ class Walker:
         self.rng = rng
         self.written = 0
         self.moves: dict[Callable[[], str], int] = {
-            self.deliver: 1600, self.lose: 20, self.repeat: 20, self.advance: 90, self.write: 80, self.read: 30,
-            self.crash: 10, self.restart: 30, self.stall: 20, self.sync: 40, self.snapshot: 10, self.transfer: 8,
-            self.partition: 5, self.change: 12,
-        }  # fmt: skip
+            self.deliver: 1600,
+            self.lose: 20,
+            self.repeat: 20,
+            self.advance: 90,
+            self.write: 80,
+            self.read: 30,
+            self.crash: 10,
+            self.restart: 30,
+            self.stall: 20,
+            self.sync: 40,
+            self.snapshot: 10,
+            self.transfer: 8,
+            self.partition: 5,
+            self.change: 12,
+        }
         if script.stage.disks:
             self.moves |= {self.rot: 30, self.bridge: 6}
 

@@ -234,13 +234,31 @@ class EventualSimulation:
 def command(random: Random) -> tuple[Any, ...]:
     """Return a random write command."""
     key, member, number = random.choice(KEYS), random.choice(MEMBERS), random.randint(-3, 9)
-    return random.choice((
-        ("SET", key, number), ("SET", key, member, "PX", random.choice((50, 2000))), ("INCRBY", key, number), ("DEL", key),
-        ("RPUSH", key, member), ("LPUSH", key, member), ("LPOP", key), ("LSET", key, 0, member), ("LREM", key, 0, member),
-        ("SADD", key, member), ("SREM", key, member), ("HSET", key, member, number), ("HINCRBY", key, member, number),
-        ("HDEL", key, member), ("ZADD", key, number, member), ("ZINCRBY", key, number, member), ("ZREM", key, member),
-        ("PEXPIRE", key, 1000), ("PERSIST", key), ("RENAME", key, random.choice(KEYS)), ("FLUSHDB",),
-    ))  # fmt: skip
+    return random.choice(
+        (
+            ("SET", key, number),
+            ("SET", key, member, "PX", random.choice((50, 2000))),
+            ("INCRBY", key, number),
+            ("DEL", key),
+            ("RPUSH", key, member),
+            ("LPUSH", key, member),
+            ("LPOP", key),
+            ("LSET", key, 0, member),
+            ("LREM", key, 0, member),
+            ("SADD", key, member),
+            ("SREM", key, member),
+            ("HSET", key, member, number),
+            ("HINCRBY", key, member, number),
+            ("HDEL", key, member),
+            ("ZADD", key, number, member),
+            ("ZINCRBY", key, number, member),
+            ("ZREM", key, member),
+            ("PEXPIRE", key, 1000),
+            ("PERSIST", key),
+            ("RENAME", key, random.choice(KEYS)),
+            ("FLUSHDB",),
+        )
+    )
 
 
 # ------------------------------------------------------------------ raftkv sim --engine eventual
@@ -253,10 +271,15 @@ class _Run:
         self.profile = profile
         self.only = only
         self.world = EventualSimulation(
-            f"{profile.name}/{seed}", nodes, max(profile.latency_s, 0.001),
-            drain_threshold=(3, 50, 10_000)[seed % 3], drain_delay_s=0.01,
-            chunk_cells=(8, 32)[seed // 2 % 2], grace_s=0.3, retained_bytes=(64 << 20, 2000)[seed % 2],
-        )  # fmt: skip
+            f"{profile.name}/{seed}",
+            nodes,
+            max(profile.latency_s, 0.001),
+            drain_threshold=(3, 50, 10_000)[seed % 3],
+            drain_delay_s=0.01,
+            chunk_cells=(8, 32)[seed // 2 % 2],
+            grace_s=0.3,
+            retained_bytes=(64 << 20, 2000)[seed % 2],
+        )
         self.fault_rng = Random(f"{profile.name}/{seed}/faults")  # noqa: S311 -- seeded on purpose
         for member in self.world.members.values():
             member.skew_ms = self.fault_rng.randint(-profile.skew_ms, profile.skew_ms)

@@ -162,9 +162,15 @@ class Listener(SequentialClient):
         channels.subscriptions.append(subscription)
         channels.connections += 1
         client = Client(
-            id=channels.connections, address="", local_address="", created=0, close=lambda: None, write=subscription.receive,
-            push=subscription.receive, proto=3,
-        )  # fmt: skip
+            id=channels.connections,
+            address="",
+            local_address="",
+            created=0,
+            close=lambda: None,
+            write=subscription.receive,
+            push=subscription.receive,
+            proto=3,
+        )
         reply = subscription.server.pubsub.subscribe(client, subscription.kind, [NAMES[subscription.kind]], wait=True)
         task = _Task(member, reply, partial(self._confirmed, subscription))
         stay_s = self.rng.choice(LIFETIMES_S) * self.rng.expovariate(1.0)

@@ -110,10 +110,16 @@ app.command("status")(connects(_status, retries=True))
 
 @_command("add")
 def _add(
-    admin: Admin, link: Output, node: NodeId, address: Address,
-    learner: Annotated[bool, typer.Option("--learner", help="Do not let it vote until `raftkv cluster promote`.")] = False,
-    wait: Wait = False, wait_timeout: WaitFor = WAIT_S,
-) -> None:  # fmt: skip
+    admin: Admin,
+    link: Output,
+    node: NodeId,
+    address: Address,
+    learner: Annotated[
+        bool, typer.Option("--learner", help="Do not let it vote until `raftkv cluster promote`.")
+    ] = False,
+    wait: Wait = False,
+    wait_timeout: WaitFor = WAIT_S,
+) -> None:
     """Add a new node and print how to start it. It joins as a learner and becomes a voter once it has caught up."""
     if learner and wait:
         raise typer.BadParameter("a node with --learner does not become a voter by itself", param_hint="--wait")
@@ -124,9 +130,14 @@ def _add(
 
 @_command("replace")
 def _replace(
-    admin: Admin, link: Output, old: Annotated[str, typer.Argument(metavar="OLD", help="Id of the member that leaves.")],
-    node: NodeId, address: Address, wait: Wait = False, wait_timeout: WaitFor = WAIT_S,
-) -> None:  # fmt: skip
+    admin: Admin,
+    link: Output,
+    old: Annotated[str, typer.Argument(metavar="OLD", help="Id of the member that leaves.")],
+    node: NodeId,
+    address: Address,
+    wait: Wait = False,
+    wait_timeout: WaitFor = WAIT_S,
+) -> None:
     """Add a new node that replaces OLD once it has caught up; OLD may be dead."""
     args = ["RAFT.ADD", node, address, "REPLACES", old]
     text = f"{node} is a member; {old} is removed and {node} votes as soon as it has caught up"
@@ -179,11 +190,14 @@ def _remove(admin: Admin, output: Output, node: NodeId) -> None:
 
 @_command("alarms")
 def _alarms(
-    admin: Admin, link: Output,
-    action: Annotated[str | None, typer.Argument(metavar="clear", help="Clear the alarm of NODE. Without it: list the alarms.")] = None,
+    admin: Admin,
+    link: Output,
+    action: Annotated[
+        str | None, typer.Argument(metavar="clear", help="Clear the alarm of NODE. Without it: list the alarms.")
+    ] = None,
     node: Annotated[str | None, typer.Argument(metavar="NODE", help="The member whose alarm to clear.")] = None,
     kind: Annotated[str, typer.Argument(metavar="KIND", help="Kind of alarm to clear.")] = "NOSPACE",
-) -> None:  # fmt: skip
+) -> None:
     """List the alarms, or clear one. An alarm names a member whose disk is full.
 
     While an alarm is active, the cluster rejects writes that need space. A member clears its own alarm once it has free
@@ -203,8 +217,10 @@ def _alarms(
 
 @_command("transfer")
 def _transfer(
-    admin: Admin, link: Output, node: Annotated[str | None, typer.Argument(metavar="NODE", help="The new leader.", show_default=False)] = None
-) -> None:  # fmt: skip
+    admin: Admin,
+    link: Output,
+    node: Annotated[str | None, typer.Argument(metavar="NODE", help="The new leader.", show_default=False)] = None,
+) -> None:
     """Transfer leadership to NODE or, by default, to the voter with the most up-to-date log."""
     args = ["RAFT.TRANSFER", *([node] if node else [])]
     group = admin.change(args, lambda now: not node or now.fields["leader_id"] == node)

@@ -75,9 +75,14 @@ class Admin:
     def __init__(self, address: str, *, timeout_s: float, user: str, password: str) -> None:
         """Connect through ``address``, which may be any node. ``timeout_s`` bounds each request, including retries."""
         self._client = RaftKV(
-            [address], deadline_s=timeout_s, attempt_timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s), username=user or None,
-            password=password or None, max_connections=2, **tls.arguments(),
-        )  # fmt: skip
+            [address],
+            deadline_s=timeout_s,
+            attempt_timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s),
+            username=user or None,
+            password=password or None,
+            max_connections=2,
+            **tls.arguments(),
+        )
 
     def close(self) -> None:
         self._client.close()
@@ -242,9 +247,16 @@ def _row(member: Fields, membership: Membership) -> list[str]:
         notes.append("will be promoted")
     behind = "" if leads or member["lag"] < 0 else str(member["lag"])
     return [
-        member["node"], member["role"], str(supported or "?"), behind, last_contact, member["client_address"] or "?",
-        member["peer_address"] or "?", member["disk"] or "?", ", ".join(notes),
-    ]  # fmt: skip
+        member["node"],
+        member["role"],
+        str(supported or "?"),
+        behind,
+        last_contact,
+        member["client_address"] or "?",
+        member["peer_address"] or "?",
+        member["disk"] or "?",
+        ", ".join(notes),
+    ]
 
 
 def alarms_text(alarms: list[Fields]) -> str:

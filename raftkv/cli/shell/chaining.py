@@ -10,8 +10,17 @@ from collections.abc import Sequence
 from typing import Final
 
 ARGUMENTS: Final = {
-    "set": 2, "get": 1, "del": 1, "exists": 1, "expire": 2, "ttl": 1, "incr": 1, "decr": 1, "info": 0, "ping": 0,
-}  # fmt: skip
+    "set": 2,
+    "get": 1,
+    "del": 1,
+    "exists": 1,
+    "expire": 2,
+    "ttl": 1,
+    "incr": 1,
+    "decr": 1,
+    "info": 0,
+    "ping": 0,
+}
 """Number of required arguments of each chainable command. These are never read as command names."""
 _OPTIONAL_ARGS: Final = {
     "set": r"( (nx|xx|get|keepttl|(ex|px|exat|pxat) \S+))*",

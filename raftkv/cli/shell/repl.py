@@ -184,9 +184,12 @@ def run_prompt(shell: Shell) -> int:
     except OSError as error:
         print(f"raftkv cli: no history file: {error}", file=sys.stderr)
     session: PromptSession[str] = PromptSession(
-        history=history, completer=CommandCompleter(), complete_while_typing=False,
-        input_processors=[HintProcessor()], style=Style.from_dict({"hint": "#808080"} if shell.options.color else {}),
-    )  # fmt: skip
+        history=history,
+        completer=CommandCompleter(),
+        complete_while_typing=False,
+        input_processors=[HintProcessor()],
+        style=Style.from_dict({"hint": "#808080"} if shell.options.color else {}),
+    )
     while True:
         try:
             line = session.prompt(_prompt_text(shell))

@@ -43,11 +43,16 @@ def _ls(directory: Directory, as_json: AsJson = False) -> None:
         return
     rows = [
         [
-            str(item["run"]), f"{item['first']} to {item['last']}", format_timestamp(item["first_stamp_ms"]), format_timestamp(item["last_stamp_ms"]),
-            ", ".join(map(str, item["bases"])) or "none: from entry 1", str(item["files"]), f"{item['bytes']:,}",
+            str(item["run"]),
+            f"{item['first']} to {item['last']}",
+            format_timestamp(item["first_stamp_ms"]),
+            format_timestamp(item["last_stamp_ms"]),
+            ", ".join(map(str, item["bases"])) or "none: from entry 1",
+            str(item["files"]),
+            f"{item['bytes']:,}",
         ]
         for item in found
-    ]  # fmt: skip
+    ]
     if found:
         print(f"cluster {found[-1]['cluster_id']}")
     print(table(("run", "entries", "from", "to", "bases", "files", "bytes"), rows, {"run", "files", "bytes"}))

@@ -221,9 +221,15 @@ class RemoteSnapshot:
         self.left_out = begun.get("left_out", "")  # older nodes have no eventual databases
         """Eventual databases that the backup does not hold."""
         self.origin: BackupHeader = BackupHeader(
-            begun["cluster"], begun["node"], int(begun["index"]), int(begun["term"]), int(begun["size"]), taken_ms,
-            begun["program"], part,
-        )  # fmt: skip
+            begun["cluster"],
+            begun["node"],
+            int(begun["index"]),
+            int(begun["term"]),
+            int(begun["size"]),
+            taken_ms,
+            begun["program"],
+            part,
+        )
         self._connection: Connection | None = None
 
     def read(self, offset: int, length: int) -> bytes:

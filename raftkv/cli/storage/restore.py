@@ -28,31 +28,47 @@ def restore(
         Path, typer.Argument(metavar="SOURCE", help="A backup, or an archive's directory.", show_default=False)
     ],
     data: Annotated[
-        Path, typer.Option("--data", help="Data directory to create. It must be empty, or not exist.", show_default=False)
+        Path,
+        typer.Option("--data", help="Data directory to create. It must be empty, or not exist.", show_default=False),
     ],
     node_id: Annotated[str, typer.Option("--id", help="Name of the node.")] = "n1",
     peers: Annotated[
         str,
-        typer.Option("--peers", metavar="ID=HOST:PORT,...", help="All members of the new cluster. Default: this node alone.",
-                     show_default=False),
+        typer.Option(
+            "--peers",
+            metavar="ID=HOST:PORT,...",
+            help="All members of the new cluster. Default: this node alone.",
+            show_default=False,
+        ),
     ] = "",
     archive: Annotated[
-        Path | None, typer.Option("--archive", help="After the backup, apply the entries of this archive.", show_default=False)
+        Path | None,
+        typer.Option("--archive", help="After the backup, apply the entries of this archive.", show_default=False),
     ] = None,
-    to_index: Annotated[int | None, typer.Option("--to-index", help="Stop after this log entry.", show_default=False)] = None,
+    to_index: Annotated[
+        int | None, typer.Option("--to-index", help="Stop after this log entry.", show_default=False)
+    ] = None,
     to_time: Annotated[
         str,
-        typer.Option("--to-time", metavar="TIME", help="Stop after the last entry stamped at or before this time, such as 2026-11-21T14:03:07Z.",
-                     show_default=False),
+        typer.Option(
+            "--to-time",
+            metavar="TIME",
+            help="Stop after the last entry stamped at or before this time, such as 2026-11-21T14:03:07Z.",
+            show_default=False,
+        ),
     ] = "",
     cluster_id: Annotated[
         str,
-        typer.Option("--cluster-id", metavar="ID", help="Id of the new cluster. Default: random; needed with several members.",
-                     show_default=False),
+        typer.Option(
+            "--cluster-id",
+            metavar="ID",
+            help="Id of the new cluster. Default: random; needed with several members.",
+            show_default=False,
+        ),
     ] = "",
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases empty.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="One JSON object on standard output.")] = False,
-) -> None:  # fmt: skip
+) -> None:
     """Create the data directory for a node of a NEW cluster from a backup or from a point in an archive.
 
     The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/backup.md.

@@ -73,8 +73,14 @@ def _row(one: dict[str, Any]) -> list[str]:
     if one["gaps"]:
         note = "DAMAGED at " + ", ".join(str(gap["start"]) for gap in one["gaps"])
     return [
-        one["name"], f"{one['records']:,}", f"{one['entries']:,}", indices, f"{one['used']:,}", f"{one['bytes']:,}", note,
-    ]  # fmt: skip
+        one["name"],
+        f"{one['records']:,}",
+        f"{one['entries']:,}",
+        indices,
+        f"{one['used']:,}",
+        f"{one['bytes']:,}",
+        note,
+    ]
 
 
 def _notes(found: dict[str, Any]) -> list[str]:

@@ -31,32 +31,66 @@ class GeoCommands(Caller[T]):
         return self._call("GEOHASH", key, *members)
 
     def geosearch(
-        self, key: Word, member: Word | None = None, longitude: float | None = None, latitude: float | None = None,
-        unit: str = "m", radius: float | None = None, width: float | None = None, height: float | None = None,
-        sort: str | None = None, count: int | None = None, any: bool = False,  # noqa: A002 -- redis-py's name
-        withcoord: bool = False, withdist: bool = False, withhash: bool = False,
-    ) -> list[Any]:  # fmt: skip
+        self,
+        key: Word,
+        member: Word | None = None,
+        longitude: float | None = None,
+        latitude: float | None = None,
+        unit: str = "m",
+        radius: float | None = None,
+        width: float | None = None,
+        height: float | None = None,
+        sort: str | None = None,
+        count: int | None = None,
+        any: bool = False,  # noqa: A002 -- redis-py's name
+        withcoord: bool = False,
+        withdist: bool = False,
+        withhash: bool = False,
+    ) -> list[Any]:
         """Return the members within a radius or a box around a member or location; as lists with a ``with...`` flag."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCH", key, *area, *flags(withdist=withdist, withcoord=withcoord, withhash=withhash))
 
     def geosearchstore(
-        self, destination: Word, key: Word, member: Word | None = None, longitude: float | None = None,
-        latitude: float | None = None, unit: str = "m", radius: float | None = None, width: float | None = None,
-        height: float | None = None, sort: str | None = None, count: int | None = None,
-        any: bool = False, storedist: bool = False,  # noqa: A002 -- redis-py's name
-    ) -> int:  # fmt: skip
+        self,
+        destination: Word,
+        key: Word,
+        member: Word | None = None,
+        longitude: float | None = None,
+        latitude: float | None = None,
+        unit: str = "m",
+        radius: float | None = None,
+        width: float | None = None,
+        height: float | None = None,
+        sort: str | None = None,
+        count: int | None = None,
+        any: bool = False,
+        storedist: bool = False,  # noqa: A002 -- redis-py's name
+    ) -> int:
         """Store the result of :meth:`geosearch`, scored by distance with ``storedist``, and return its size."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCHSTORE", destination, key, *area, *flags(storedist=storedist))
 
 
 def _area(
-    member: Word | None, longitude: float | None, latitude: float | None, unit: str, radius: float | None,
-    width: float | None, height: float | None, sort: str | None, count: int | None, *, any: bool,  # noqa: A002 -- redis-py's name
-) -> list[Word]:  # fmt: skip
+    member: Word | None,
+    longitude: float | None,
+    latitude: float | None,
+    unit: str,
+    radius: float | None,
+    width: float | None,
+    height: float | None,
+    sort: str | None,
+    count: int | None,
+    *,
+    any: bool,  # noqa: A002 -- redis-py's name
+) -> list[Word]:
     return [
-        *option("FROMMEMBER", member), *option("FROMLONLAT", longitude, latitude), *option("BYRADIUS", radius, unit),
-        *(option("BYBOX", width, height, unit)), *([] if sort is None else [sort.upper()]), *option("COUNT", count),
+        *option("FROMMEMBER", member),
+        *option("FROMLONLAT", longitude, latitude),
+        *option("BYRADIUS", radius, unit),
+        *(option("BYBOX", width, height, unit)),
+        *([] if sort is None else [sort.upper()]),
+        *option("COUNT", count),
         *flags(any=any),
-    ]  # fmt: skip
+    ]

@@ -16,9 +16,13 @@ class HashCommands(Caller[T]):
     """Commands on hashes, which map fields to values."""
 
     def hset(
-        self, key: Word, items: Mapping[Any, Word] | Words | None = None, value: Word | None = None, *,
+        self,
+        key: Word,
+        items: Mapping[Any, Word] | Words | None = None,
+        value: Word | None = None,
+        *,
         mapping: Mapping[Any, Word] | None = None,
-    ) -> int:  # fmt: skip
+    ) -> int:
         """Set fields and return how many are new: ``hset(key, {field: value})`` or ``hset(key, field, value)``."""
         return self._call("HSET", key, *_fields(items, value), *flatten_items(mapping or {}))
 

@@ -125,14 +125,23 @@ class KeyCommands(Caller[T]):
         return self._call("PERSIST", key, shape=bool)
 
     def sort(
-        self, key: Word, start: int | None = None, num: int | None = None, by: Word | None = None,
-        get: Words | None = None, desc: bool = False, alpha: bool = False, store: Word | None = None,
-    ) -> Any:  # fmt: skip
+        self,
+        key: Word,
+        start: int | None = None,
+        num: int | None = None,
+        by: Word | None = None,
+        get: Words | None = None,
+        desc: bool = False,
+        alpha: bool = False,
+        store: Word | None = None,
+    ) -> Any:
         """Return the sorted elements, or their ``get`` lookups. With ``store``, store them and return their number."""
         words = [
-            *option("BY", by), *option("LIMIT", start, num), *(word for item in flatten((get or (),)) for word in ("GET", item)),
+            *option("BY", by),
+            *option("LIMIT", start, num),
+            *(word for item in flatten((get or (),)) for word in ("GET", item)),
             *flags(desc=desc, alpha=alpha),
-        ]  # fmt: skip
+        ]
         if store is None:
             return self._call("SORT_RO", key, *words)
         return self._call("SORT", key, *words, "STORE", store)

@@ -59,9 +59,18 @@ class RedisPySignatures(Caller[Any]):
     """Methods with redis-py's signatures. See redis-py for their documentation."""
 
     def set(
-        self, name: Word, value: Word, ex: Any = None, px: Any = None, nx: bool = False, xx: bool = False,
-        keepttl: bool = False, get: bool = False, exat: Any = None, pxat: Any = None,
-    ) -> Any:  # fmt: skip
+        self,
+        name: Word,
+        value: Word,
+        ex: Any = None,
+        px: Any = None,
+        nx: bool = False,
+        xx: bool = False,
+        keepttl: bool = False,
+        get: bool = False,
+        exat: Any = None,
+        pxat: Any = None,
+    ) -> Any:
         client: Any = self
         if get:
             return client.set_and_get(name, value, ex=ex, px=px, exat=exat, pxat=pxat, nx=nx, xx=xx, keepttl=keepttl)
@@ -91,9 +100,16 @@ class RedisPySignatures(Caller[Any]):
         return self._call("ZMPOP", num_keys, *keys, *flags(min=min, max=max), "COUNT", count, shape=popped_scores)
 
     def zadd(
-        self, name: Word, mapping: Mapping[Any, float], nx: bool = False, xx: bool = False, ch: bool = False,
-        incr: bool = False, gt: bool = False, lt: bool = False,
-    ) -> Any:  # fmt: skip
+        self,
+        name: Word,
+        mapping: Mapping[Any, float],
+        nx: bool = False,
+        xx: bool = False,
+        ch: bool = False,
+        incr: bool = False,
+        gt: bool = False,
+        lt: bool = False,
+    ) -> Any:
         words = [word for member, score in mapping.items() for word in (score, member)]
         options = flags(nx=nx, xx=xx, gt=gt, lt=lt, ch=ch, incr=incr)
         return self._call("ZADD", name, *options, *words, shape=number if incr else None)
@@ -105,17 +121,34 @@ class RedisPySignatures(Caller[Any]):
         return self._call("ZREVRANK", name, value)
 
     def zrange(
-        self, name: Word, start: Word, end: Word, desc: bool = False, withscores: bool = False, *, byscore: bool = False,
-        bylex: bool = False, offset: int | None = None, num: int | None = None,
-    ) -> Any:  # fmt: skip
+        self,
+        name: Word,
+        start: Word,
+        end: Word,
+        desc: bool = False,
+        withscores: bool = False,
+        *,
+        byscore: bool = False,
+        bylex: bool = False,
+        offset: int | None = None,
+        num: int | None = None,
+    ) -> Any:
         words = [*flags(byscore=byscore, bylex=bylex, rev=desc), *option("LIMIT", offset, num)]
         shape = pairs if withscores else None
         return self._call("ZRANGE", name, start, end, *words, *flags(withscores=withscores), shape=shape)
 
     def zrangestore(
-        self, dest: Word, name: Word, start: Word, end: Word, byscore: bool = False, bylex: bool = False,
-        desc: bool = False, offset: int | None = None, num: int | None = None,
-    ) -> Any:  # fmt: skip
+        self,
+        dest: Word,
+        name: Word,
+        start: Word,
+        end: Word,
+        byscore: bool = False,
+        bylex: bool = False,
+        desc: bool = False,
+        offset: int | None = None,
+        num: int | None = None,
+    ) -> Any:
         words = [*flags(byscore=byscore, bylex=bylex, rev=desc), *option("LIMIT", offset, num)]
         return self._call("ZRANGESTORE", dest, name, start, end, *words)
 

@@ -16,9 +16,16 @@ class StreamCommands(Caller[T]):
     """Commands on streams. An entry is ``(id, fields)``; an entry deleted while pending has no fields."""
 
     def xadd(
-        self, name: Word, fields: Mapping[Any, Word], id: Word = "*", maxlen: int | None = None,
-        approximate: bool = True, nomkstream: bool = False, minid: Word | None = None, limit: int | None = None,
-    ) -> T | None:  # fmt: skip
+        self,
+        name: Word,
+        fields: Mapping[Any, Word],
+        id: Word = "*",
+        maxlen: int | None = None,
+        approximate: bool = True,
+        nomkstream: bool = False,
+        minid: Word | None = None,
+        limit: int | None = None,
+    ) -> T | None:
         """Append an entry and trim like :meth:`xtrim`. Return its id, or None if ``nomkstream`` prevented the add."""
         trimming = _trimming(maxlen, minid, limit, approximate=approximate)
         return self._call("XADD", name, *flags(nomkstream=nomkstream), *trimming, id, *flatten_items(fields))
@@ -44,9 +51,13 @@ class StreamCommands(Caller[T]):
         return self._call("XDEL", name, *ids)
 
     def xtrim(
-        self, name: Word, maxlen: int | None = None, approximate: bool = True, minid: Word | None = None,
+        self,
+        name: Word,
+        maxlen: int | None = None,
+        approximate: bool = True,
+        minid: Word | None = None,
         limit: int | None = None,
-    ) -> int:  # fmt: skip
+    ) -> int:
         """Trim the stream to ``maxlen`` or ``minid``, and return the number of entries deleted.
 
         With ``approximate``, a few more entries may remain.
@@ -71,9 +82,14 @@ class StreamCommands(Caller[T]):
         return self._call("XGROUP", "DESTROY", name, groupname, shape=bool)
 
     def xreadgroup(
-        self, groupname: Word, consumername: Word, streams: Mapping[Any, Word], count: int | None = None,
-        block: int | None = None, noack: bool = False,
-    ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:  # fmt: skip
+        self,
+        groupname: Word,
+        consumername: Word,
+        streams: Mapping[Any, Word],
+        count: int | None = None,
+        block: int | None = None,
+        noack: bool = False,
+    ) -> list[tuple[T, list[tuple[T, dict[T, T]]]]]:
         """Read as a group consumer: undelivered entries for ``">"``, or this consumer's pending entries after an id."""
         words = [groupname, consumername, *flags(noack=noack), *_reading(streams, count, block)]
         return self._call("XREADGROUP", "GROUP", *words, shape=_by_stream)

@@ -31,9 +31,18 @@ class StringCommands(Caller[T]):
         return self._call("GET", key)
 
     def set(
-        self, key: Word, value: Word, ex: Duration | None = None, px: Duration | None = None, nx: bool = False, xx: bool = False,
-        keepttl: bool = False, *, exat: Timestamp | None = None, pxat: Timestamp | None = None,
-    ) -> bool:  # fmt: skip
+        self,
+        key: Word,
+        value: Word,
+        ex: Duration | None = None,
+        px: Duration | None = None,
+        nx: bool = False,
+        xx: bool = False,
+        keepttl: bool = False,
+        *,
+        exat: Timestamp | None = None,
+        pxat: Timestamp | None = None,
+    ) -> bool:
         """Set ``key`` to ``value``, with an optional expiry. Return False if ``nx`` or ``xx`` prevented the write."""
         expiry = _expiry(ex, px, exat, pxat)
         return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), shape=is_ok)
@@ -43,9 +52,18 @@ class StringCommands(Caller[T]):
         return self._call("SET", key, value, shape=is_ok)
 
     def set_and_get(
-        self, key: Word, value: Word, *, ex: Duration | None = None, px: Duration | None = None, nx: bool = False,
-        xx: bool = False, keepttl: bool = False, exat: Timestamp | None = None, pxat: Timestamp | None = None,
-    ) -> T | None:  # fmt: skip
+        self,
+        key: Word,
+        value: Word,
+        *,
+        ex: Duration | None = None,
+        px: Duration | None = None,
+        nx: bool = False,
+        xx: bool = False,
+        keepttl: bool = False,
+        exat: Timestamp | None = None,
+        pxat: Timestamp | None = None,
+    ) -> T | None:
         """Like :meth:`set`, but return the old value (SET ... GET)."""
         expiry = _expiry(ex, px, exat, pxat)
         return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), "GET")
@@ -71,9 +89,14 @@ class StringCommands(Caller[T]):
         return self._call("GETDEL", key)
 
     def getex(
-        self, key: Word, ex: Duration | None = None, px: Duration | None = None, exat: Timestamp | None = None,
-        pxat: Timestamp | None = None, persist: bool = False,
-    ) -> T | None:  # fmt: skip
+        self,
+        key: Word,
+        ex: Duration | None = None,
+        px: Duration | None = None,
+        exat: Timestamp | None = None,
+        pxat: Timestamp | None = None,
+        persist: bool = False,
+    ) -> T | None:
         """Return the value of ``key``, and set its expiry or, with ``persist``, remove it."""
         expiry = _expiry(ex, px, exat, pxat)
         return self._call("GETEX", key, *expiry, *flags(persist=persist))

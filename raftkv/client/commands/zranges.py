@@ -21,9 +21,15 @@ class SortedSetRangeCommands(Caller[T]):
 
     @overload
     def zrange(
-        self, key: Word, start: int, stop: int, desc: bool = False, withscores: Literal[False] = False, *,
+        self,
+        key: Word,
+        start: int,
+        stop: int,
+        desc: bool = False,
+        withscores: Literal[False] = False,
+        *,
         rev: bool = False,
-    ) -> list[T]: ...  # fmt: skip
+    ) -> list[T]: ...
     @overload
     def zrange(
         self, key: Word, start: int, stop: int, desc: bool = False, *, withscores: Literal[True], rev: bool = False
@@ -54,18 +60,42 @@ class SortedSetRangeCommands(Caller[T]):
 
     @overload
     def zrangebyscore(
-        self, key: Word, low: Word, high: Word, start: int | None = None, num: int | None = None,
-        withscores: Literal[False] = False, *, offset: int = 0, count: int = -1,
-    ) -> list[T]: ...  # fmt: skip
+        self,
+        key: Word,
+        low: Word,
+        high: Word,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: Literal[False] = False,
+        *,
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[T]: ...
     @overload
     def zrangebyscore(
-        self, key: Word, low: Word, high: Word, start: int | None = None, num: int | None = None, *,
-        withscores: Literal[True], offset: int = 0, count: int = -1,
-    ) -> list[tuple[T, float]]: ...  # fmt: skip
+        self,
+        key: Word,
+        low: Word,
+        high: Word,
+        start: int | None = None,
+        num: int | None = None,
+        *,
+        withscores: Literal[True],
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[tuple[T, float]]: ...
     def zrangebyscore(
-        self, key: Word, low: Word, high: Word, start: int | None = None, num: int | None = None,
-        withscores: bool = False, *, offset: int = 0, count: int = -1,
-    ) -> list[T] | list[tuple[T, float]]:  # fmt: skip
+        self,
+        key: Word,
+        low: Word,
+        high: Word,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        *,
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[T] | list[tuple[T, float]]:
         """Return the members with scores from ``low`` to ``high``.
 
         ``start`` and ``num`` are aliases of ``offset`` and ``count``.
@@ -83,18 +113,42 @@ class SortedSetRangeCommands(Caller[T]):
 
     @overload
     def zrevrangebyscore(
-        self, key: Word, high: Word, low: Word, start: int | None = None, num: int | None = None,
-        withscores: Literal[False] = False, *, offset: int = 0, count: int = -1,
-    ) -> list[T]: ...  # fmt: skip
+        self,
+        key: Word,
+        high: Word,
+        low: Word,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: Literal[False] = False,
+        *,
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[T]: ...
     @overload
     def zrevrangebyscore(
-        self, key: Word, high: Word, low: Word, start: int | None = None, num: int | None = None, *,
-        withscores: Literal[True], offset: int = 0, count: int = -1,
-    ) -> list[tuple[T, float]]: ...  # fmt: skip
+        self,
+        key: Word,
+        high: Word,
+        low: Word,
+        start: int | None = None,
+        num: int | None = None,
+        *,
+        withscores: Literal[True],
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[tuple[T, float]]: ...
     def zrevrangebyscore(
-        self, key: Word, high: Word, low: Word, start: int | None = None, num: int | None = None,
-        withscores: bool = False, *, offset: int = 0, count: int = -1,
-    ) -> list[T] | list[tuple[T, float]]:  # fmt: skip
+        self,
+        key: Word,
+        high: Word,
+        low: Word,
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        *,
+        offset: int = 0,
+        count: int = -1,
+    ) -> list[T] | list[tuple[T, float]]:
         """Return the members with scores from ``high`` down to ``low``.
 
         ``start`` and ``num`` are aliases of ``offset`` and ``count``.
@@ -119,9 +173,15 @@ class SortedSetRangeCommands(Caller[T]):
         return self._call("ZREVRANGEBYLEX", key, high, low, "LIMIT", offset, count)
 
     def zrangestore(
-        self, destination: Word, source: Word, start: Word, stop: Word, *,
-        by: Literal["SCORE", "LEX"] | None = None, rev: bool = False,
-    ) -> int:  # fmt: skip
+        self,
+        destination: Word,
+        source: Word,
+        start: Word,
+        stop: Word,
+        *,
+        by: Literal["SCORE", "LEX"] | None = None,
+        rev: bool = False,
+    ) -> int:
         """Store a range by rank, score or lexicographic order, and return its size."""
         words = [f"BY{by}"] if by else []
         return self._call("ZRANGESTORE", destination, source, start, stop, *words, *flags(rev=rev))

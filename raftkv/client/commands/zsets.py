@@ -15,17 +15,31 @@ class SortedSetCommands(Caller[T]):
     """Commands on sorted sets, whose members are ordered by score and then bytewise."""
 
     def zadd(
-        self, key: Word, scores: Mapping[Any, float], *, nx: bool = False, xx: bool = False, gt: bool = False,
-        lt: bool = False, ch: bool = False,
-    ) -> int:  # fmt: skip
+        self,
+        key: Word,
+        scores: Mapping[Any, float],
+        *,
+        nx: bool = False,
+        xx: bool = False,
+        gt: bool = False,
+        lt: bool = False,
+        ch: bool = False,
+    ) -> int:
         """Add members or update their scores. Return how many are new or, with ``ch``, new or changed."""
         words = [word for member, score in scores.items() for word in (score, member)]
         return self._call("ZADD", key, *flags(nx=nx, xx=xx, gt=gt, lt=lt, ch=ch), *words)
 
     def zadd_incr(
-        self, key: Word, member: Word, amount: float, *, nx: bool = False, xx: bool = False, gt: bool = False,
+        self,
+        key: Word,
+        member: Word,
+        amount: float,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+        gt: bool = False,
         lt: bool = False,
-    ) -> float | None:  # fmt: skip
+    ) -> float | None:
         """Add to a score (ZADD ... INCR). Return the new score, or None if a condition prevented the update."""
         return self._call("ZADD", key, *flags(nx=nx, xx=xx, gt=gt, lt=lt), "INCR", amount, member, shape=number)
 

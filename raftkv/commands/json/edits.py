@@ -34,15 +34,22 @@ from raftkv.protocol.replies import ByProtocol, Reply
 Planned: TypeAlias = tuple[Reply, list[Edit]]
 
 _TYPE_MISMATCH: Final[dict[type, str]] = {
-    int: "does not contains a number", str: "not a string", bool: "not a bool", list: "not an array",
-}  # fmt: skip
+    int: "does not contains a number",
+    str: "not a string",
+    bool: "not a bool",
+    list: "not an array",
+}
 """The ending of RedisJSON's missing-path error for each expected type, copied verbatim."""
 
 
 def _change(
-    ctx: Context, key: bytes, path: Path, kinds: tuple[type, ...], plan: Callable[[Location, WorkBudget], Planned],
+    ctx: Context,
+    key: bytes,
+    path: Path,
+    kinds: tuple[type, ...],
+    plan: Callable[[Location, WorkBudget], Planned],
     adds: Sequence[bytes] = (),
-) -> Reply:  # fmt: skip
+) -> Reply:
     """Plan edits for each matched value whose type is in ``kinds``, then apply them all.
 
     ``adds`` lists the JSON texts that will be inserted into each value.
@@ -82,26 +89,47 @@ def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any]) -
 
 
 @command(
-    "JSON.NUMINCRBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
+    "JSON.NUMINCRBY",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value",
     summary="Increment the numbers at a path. Returns the new values.",
-)  # fmt: skip
+)
 def json_numincrby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.add)
 
 
 @command(
-    "JSON.NUMMULTBY", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
+    "JSON.NUMMULTBY",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value",
     summary="Multiply the numbers at a path. Returns the new values.",
-)  # fmt: skip
+)
 def json_nummultby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.mul)
 
 
 @command(
-    "JSON.STRAPPEND", arity=-3, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key [path] value", complexity="O(N) for N bytes",
+    "JSON.STRAPPEND",
+    arity=-3,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path] value",
+    complexity="O(N) for N bytes",
     summary="Append a quoted JSON string to the strings at a path. Returns the new lengths in bytes.",
-)  # fmt: skip
+)
 def json_strappend(ctx: Context, argv: Argv) -> Reply:
     path, tail = optional_path(argv[:-1]), text.parse(argv[-1])
     if type(tail) is not str:
@@ -115,9 +143,16 @@ def json_strappend(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.TOGGLE", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    "JSON.TOGGLE",
+    arity=-2,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
     summary="Toggle the booleans at a path. Returns the new values.",
-)  # fmt: skip
+)
 def json_toggle(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
 
@@ -147,26 +182,49 @@ def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> 
 
 
 @command(
-    "JSON.ARRAPPEND", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key path value [value ...]", complexity="O(N) for N new values", summary="Append values to the arrays at a path. Returns the new lengths.",
-)  # fmt: skip
+    "JSON.ARRAPPEND",
+    arity=-4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value [value ...]",
+    complexity="O(N) for N new values",
+    summary="Append values to the arrays at a path. Returns the new lengths.",
+)
 def json_arrappend(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, None, argv[3:])
 
 
 @command(
-    "JSON.ARRINSERT", arity=-5, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key path index value [value ...]", complexity="O(N) for N elements",
+    "JSON.ARRINSERT",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path index value [value ...]",
+    complexity="O(N) for N elements",
     summary="Insert values before an index in the arrays at a path. Returns the new lengths.",
-)  # fmt: skip
+)
 def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, parse_int(argv[3]), argv[4:])
 
 
 @command(
-    "JSON.ARRPOP", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path [index]]",
-    complexity="O(N) for N elements after the index", summary="Remove and return the last element of each array at a path, or the element nearest to an index.",
-)  # fmt: skip
+    "JSON.ARRPOP",
+    arity=-2,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path [index]]",
+    complexity="O(N) for N elements after the index",
+    summary="Remove and return the last element of each array at a path, or the element nearest to an index.",
+)
 def json_arrpop(ctx: Context, argv: Argv) -> Reply:
     path, index = optional_path(argv, more=1), parse_int(argv[3]) if len(argv) > 3 else -1
 
@@ -181,9 +239,17 @@ def json_arrpop(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRTRIM", arity=5, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path start stop",
-    complexity="O(N) for N elements", summary="Trim the arrays at a path to an inclusive range. Returns the new lengths.",
-)  # fmt: skip
+    "JSON.ARRTRIM",
+    arity=5,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path start stop",
+    complexity="O(N) for N elements",
+    summary="Trim the arrays at a path to an inclusive range. Returns the new lengths.",
+)
 def json_arrtrim(ctx: Context, argv: Argv) -> Reply:
     start, stop = parse_int(argv[3]), parse_int(argv[4])
 

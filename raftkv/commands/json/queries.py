@@ -24,10 +24,16 @@ def _collections(ctx: Context) -> Collections:
 
 
 @command(
-    "JSON.INDEX ADD", arity=-4, flags="write denyoom", group="json", since="raftkv 0.1.0", version=3,
-    syntax="collection path [PREFIX prefix]", complexity="O(N log N) for N keys of the database",
+    "JSON.INDEX ADD",
+    arity=-4,
+    flags="write denyoom",
+    group="json",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="collection path [PREFIX prefix]",
+    complexity="O(N log N) for N keys of the database",
     summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
-)  # fmt: skip
+)
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
         raise syntax_error()
@@ -40,9 +46,16 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.INDEX DEL", arity=-3, flags="write", group="json", since="raftkv 0.1.0", version=3, syntax="collection [path]",
-    complexity="O(N) for N entries", summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
-)  # fmt: skip
+    "JSON.INDEX DEL",
+    arity=-3,
+    flags="write",
+    group="json",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="collection [path]",
+    complexity="O(N) for N entries",
+    summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
+)
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise syntax_error()
@@ -54,26 +67,43 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.INDEX LIST", arity=-2, flags="readonly", group="json", since="raftkv 0.1.0", version=3, syntax="[collection]",
-    complexity="O(N) for N indexes", summary="List the indexes of the database or of one collection, with their sizes.",
-)  # fmt: skip
+    "JSON.INDEX LIST",
+    arity=-2,
+    flags="readonly",
+    group="json",
+    since="raftkv 0.1.0",
+    version=3,
+    syntax="[collection]",
+    complexity="O(N) for N indexes",
+    summary="List the indexes of the database or of one collection, with their sizes.",
+)
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise syntax_error()
     return [
         {
-            b"collection": name, b"prefix": collection.prefix, b"path": index.path.text.encode(),
-            b"documents": len(index.by_key), b"entries": len(index.entries), b"memory": index.memory,
+            b"collection": name,
+            b"prefix": collection.prefix,
+            b"path": index.path.text.encode(),
+            b"documents": len(index.by_key),
+            b"entries": len(index.entries),
+            b"memory": index.memory,
         }
-        for name, collection in _collections(ctx).by_name.items() if argv[2:] in ([], [name])
+        for name, collection in _collections(ctx).by_name.items()
+        if argv[2:] in ([], [name])
         for index in collection.indexes
-    ]  # fmt: skip
+    ]
 
 
 @command(
-    "JSON.INDEX HELP", arity=2, flags="", group="json", since="raftkv 0.1.0", version=3,
+    "JSON.INDEX HELP",
+    arity=2,
+    flags="",
+    group="json",
+    since="raftkv 0.1.0",
+    version=3,
     summary="List the JSON.INDEX subcommands.",
-)  # fmt: skip
+)
 def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
         "JSON.INDEX <subcommand> [<arg> ...]. Subcommands are:",
@@ -116,11 +146,16 @@ def _parse_find(args: Argv) -> _FindOptions:
 
 
 @command(
-    "JSON.FIND", arity=-3, flags="readonly", group="json", since="raftkv 0.1.0", version=3,
+    "JSON.FIND",
+    arity=-3,
+    flags="readonly",
+    group="json",
+    since="raftkv 0.1.0",
+    version=3,
     syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
     summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
-)  # fmt: skip
+)
 def json_find(ctx: Context, argv: Argv) -> Reply:
     test, opts, work = parse_condition(argv[2]), _parse_find(argv[3:]), WorkBudget()
     collection = _collections(ctx).by_name.get(argv[1])

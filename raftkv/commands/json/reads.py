@@ -90,10 +90,17 @@ def _parse_get(argv: Argv) -> tuple[dict[str, bytes], list[bytes]]:
 
 
 @command(
-    "JSON.GET", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, complexity="O(N) for N values",
+    "JSON.GET",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    complexity="O(N) for N values",
     syntax="key [INDENT indent] [NEWLINE newline] [SPACE space] [path [path ...]]",
     summary="Get a document, or the values at one or more paths, as JSON text.",
-)  # fmt: skip
+)
 def json_get(ctx: Context, argv: Argv) -> Reply:
     work = WorkBudget()
     layout, args = _parse_get(argv)
@@ -118,9 +125,17 @@ def json_get(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.MGET", arity=-3, flags="readonly", keys=(1, -2, 1), group="json", since="8.0.0", version=3, syntax="key [key ...] path",
-    complexity="O(N) for N values", summary="Get the values at a path from several documents, with nil for each missing one.",
-)  # fmt: skip
+    "JSON.MGET",
+    arity=-3,
+    flags="readonly",
+    keys=(1, -2, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [key ...] path",
+    complexity="O(N) for N values",
+    summary="Get the values at a path from several documents, with nil for each missing one.",
+)
 def json_mget(ctx: Context, argv: Argv) -> Reply:
     path, work = parse_path(argv[-1]), WorkBudget()
     return [
@@ -148,9 +163,17 @@ def _as_resp(value: Any, work: WorkBudget) -> Reply:
 
 
 @command(
-    "JSON.RESP", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Get JSON values as nested RESP arrays, in which [ marks an array and { marks an object.",
-)  # fmt: skip
+    "JSON.RESP",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N values",
+    summary="Get JSON values as nested RESP arrays, in which [ marks an array and { marks an object.",
+)
 def json_resp(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), WorkBudget()
     values = _values(ctx, argv[1], path, work)
@@ -159,9 +182,16 @@ def json_resp(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ types and lengths
 @command(
-    "JSON.TYPE", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    "JSON.TYPE",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
     summary="Get the types of the values at a path: object, array, string, integer, number, boolean or null.",
-)  # fmt: skip
+)
 def json_type(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
     values = _values(ctx, argv[1], path, WorkBudget())
@@ -178,9 +208,17 @@ def _missing_key_reply(path: Path) -> Reply:
 
 
 @command(
-    "JSON.STRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N bytes", summary="Get the lengths of the strings at a path, in UTF-8 bytes.",
-)  # fmt: skip
+    "JSON.STRLEN",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N bytes",
+    summary="Get the lengths of the strings at a path, in UTF-8 bytes.",
+)
 def json_strlen(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), WorkBudget()
     values = _values(ctx, argv[1], path, work)
@@ -191,9 +229,16 @@ def json_strlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    "JSON.ARRLEN",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
     summary="Get the lengths of the arrays at a path.",
-)  # fmt: skip
+)
 def json_arrlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
     values = _values(ctx, argv[1], path, WorkBudget())
@@ -203,9 +248,16 @@ def json_arrlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.OBJLEN", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    "JSON.OBJLEN",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
     summary="Get the number of members in the objects at a path.",
-)  # fmt: skip
+)
 def json_objlen(ctx: Context, argv: Argv) -> Reply:
     path = optional_path(argv)
     values = _values(ctx, argv[1], path, WorkBudget())
@@ -218,9 +270,17 @@ def json_objlen(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.OBJKEYS", arity=-2, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N members", summary="Get the member names of the objects at a path, in insertion order.",
-)  # fmt: skip
+    "JSON.OBJKEYS",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N members",
+    summary="Get the member names of the objects at a path, in insertion order.",
+)
 def json_objkeys(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), WorkBudget()
     values = _values(ctx, argv[1], path, work)
@@ -231,10 +291,17 @@ def json_objkeys(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.ARRINDEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key path value [start [stop]]", complexity="O(N) for N elements",
+    "JSON.ARRINDEX",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value [start [stop]]",
+    complexity="O(N) for N elements",
     summary="Find the first index of a value in the arrays at a path, or -1. stop is exclusive, and 0 means the end.",
-)  # fmt: skip
+)
 def json_arrindex(ctx: Context, argv: Argv) -> Reply:
     path, wanted, work = optional_path(argv, more=3), text.parse(argv[3]), WorkBudget()
     start, stop, *_ = [*map(parse_int, argv[4:]), 0, 0]
@@ -251,10 +318,17 @@ def json_arrindex(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.DEBUG MEMORY", arity=-3, flags="readonly", keys=(2, 2, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
+    "JSON.DEBUG MEMORY",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
     complexity="O(1) for a document, O(N) for N values of a part",
     summary="Estimate the memory in bytes of a document, or of each value at a path if stored as its own document.",
-)  # fmt: skip
+)
 def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv, at=3), WorkBudget()
     values = _values(ctx, argv[2], path, work)
@@ -268,9 +342,14 @@ def json_debug_memory(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.DEBUG HELP", arity=2, flags="readonly", group="json", since="8.0.0", version=3,
+    "JSON.DEBUG HELP",
+    arity=2,
+    flags="readonly",
+    group="json",
+    since="8.0.0",
+    version=3,
     summary="List the JSON.DEBUG subcommands.",
-)  # fmt: skip
+)
 def json_debug_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
         "MEMORY <key> [<path>]: about how many bytes a document, or a part of it, takes.",

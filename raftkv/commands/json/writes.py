@@ -88,10 +88,17 @@ def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = 
 
 
 @command(
-    "JSON.SET", arity=-4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3,
-    syntax="key path value [NX | XX]", complexity="O(N) for N values, old and new",
+    "JSON.SET",
+    arity=-4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value [NX | XX]",
+    complexity="O(N) for N values, old and new",
     summary="Create a document, replace the values at a path, or add an object member. Returns nil if nothing was set.",
-)  # fmt: skip
+)
 def json_set(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[4:]]
     if b"FPHA" in options:
@@ -129,10 +136,17 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
 
 
 @command(
-    "JSON.MSET", arity=-4, flags="write denyoom", keys=(1, -1, 3), group="json", since="8.0.0", version=3,
-    syntax="key path value [key path value ...]", complexity="O(N) for N values, old and new",
+    "JSON.MSET",
+    arity=-4,
+    flags="write denyoom",
+    keys=(1, -1, 3),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value [key path value ...]",
+    complexity="O(N) for N values, old and new",
     summary="Perform several JSON.SET operations in order, all or nothing.",
-)  # fmt: skip
+)
 def json_mset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
         raise arity_error(argv)
@@ -166,10 +180,17 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
 
 
 @command(
-    "JSON.MERGE", arity=4, flags="write denyoom", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key path value",
+    "JSON.MERGE",
+    arity=4,
+    flags="write denyoom",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key path value",
     complexity="O(N) for N values, old and new",
     summary="Apply a JSON merge patch (RFC 7396). A null deletes a member; other values are merged or replace it.",
-)  # fmt: skip
+)
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     assignment = _Assignment(argv[1], parse_path(argv[2]), argv[3], text.parse(argv[3]))
     if assignment.key not in ctx.db:
@@ -182,13 +203,29 @@ def json_merge(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.FORGET", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Alias of JSON.DEL.",
-)  # fmt: skip
+    "JSON.FORGET",
+    arity=-2,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N values",
+    summary="Alias of JSON.DEL.",
+)
 @command(
-    "JSON.DEL", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Delete the values at a path, or the whole key for the root path. Returns the number deleted.",
-)  # fmt: skip
+    "JSON.DEL",
+    arity=-2,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N values",
+    summary="Delete the values at a path, or the whole key for the root path. Returns the number deleted.",
+)
 def json_del(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), WorkBudget()
     if ctx.db.typed(argv[1], Document) is None:
@@ -204,9 +241,17 @@ def json_del(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "JSON.CLEAR", arity=-2, flags="write", keys=(1, 1, 1), group="json", since="8.0.0", version=3, syntax="key [path]",
-    complexity="O(N) for N values", summary="Empty the arrays and objects at a path and set numbers to 0. Returns the number changed.",
-)  # fmt: skip
+    "JSON.CLEAR",
+    arity=-2,
+    flags="write",
+    keys=(1, 1, 1),
+    group="json",
+    since="8.0.0",
+    version=3,
+    syntax="key [path]",
+    complexity="O(N) for N values",
+    summary="Empty the arrays and objects at a path and set numbers to 0. Returns the number changed.",
+)
 def json_clear(ctx: Context, argv: Argv) -> Reply:
     path, work = optional_path(argv), WorkBudget()
     editor = DocumentEditor(ctx, argv[1])

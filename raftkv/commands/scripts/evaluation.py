@@ -62,9 +62,17 @@ def _is_read_only(script: Script, *, read_only: bool) -> bool:
 
 # ------------------------------------------------------------------ by source
 @command(
-    "EVAL", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"script {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a Lua script atomically.",
-)  # fmt: skip
+    "EVAL",
+    arity=-3,
+    flags=_WRITES,
+    group="scripting",
+    since="2.6.0",
+    version=2,
+    syntax=f"script {_SYNTAX}",
+    key_finder=keys_of_script,
+    complexity=_COST,
+    summary="Run a Lua script atomically.",
+)
 def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     library = ctx.keyspace.library
@@ -78,9 +86,17 @@ def eval_(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "EVAL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"script {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a read-only Lua script on any node, without writing to the Raft log.",
-)  # fmt: skip
+    "EVAL_RO",
+    arity=-3,
+    flags=_READS,
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax=f"script {_SYNTAX}",
+    key_finder=keys_of_script,
+    complexity=_COST,
+    summary="Run a read-only Lua script on any node, without writing to the Raft log.",
+)
 def eval_ro(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
     runtime = get_runtime(ctx.keyspace.library, ctx.version)
@@ -104,26 +120,49 @@ def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 
 @command(
-    "EVALSHA", arity=-3, flags=_WRITES, group="scripting", since="2.6.0", version=2, syntax=f"sha1 {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a script from the cluster-wide script cache by its SHA-1.",
-)  # fmt: skip
+    "EVALSHA",
+    arity=-3,
+    flags=_WRITES,
+    group="scripting",
+    since="2.6.0",
+    version=2,
+    syntax=f"sha1 {_SYNTAX}",
+    key_finder=keys_of_script,
+    complexity=_COST,
+    summary="Run a script from the cluster-wide script cache by its SHA-1.",
+)
 def evalsha(ctx: Context, argv: Argv) -> Reply:
     return _run_cached(ctx, argv, read_only=False)
 
 
 @command(
-    "EVALSHA_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=f"sha1 {_SYNTAX}",
-    key_finder=keys_of_script, complexity=_COST, summary="Run a cached read-only script by its SHA-1 on any node, without writing to the Raft log.",
-)  # fmt: skip
+    "EVALSHA_RO",
+    arity=-3,
+    flags=_READS,
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax=f"sha1 {_SYNTAX}",
+    key_finder=keys_of_script,
+    complexity=_COST,
+    summary="Run a cached read-only script by its SHA-1 on any node, without writing to the Raft log.",
+)
 def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
     return _run_cached(ctx, argv, read_only=True)
 
 
 # ------------------------------------------------------------------ SCRIPT
 @command(
-    "SCRIPT LOAD", arity=3, flags="logged noscript stale", group="scripting", since="2.6.0", version=2, syntax="script",
-    complexity="O(N) in the length of the script", summary="Load a script into the cache of all nodes. Returns its SHA-1.",
-)  # fmt: skip
+    "SCRIPT LOAD",
+    arity=3,
+    flags="logged noscript stale",
+    group="scripting",
+    since="2.6.0",
+    version=2,
+    syntax="script",
+    complexity="O(N) in the length of the script",
+    summary="Load a script into the cache of all nodes. Returns its SHA-1.",
+)
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
@@ -137,9 +176,16 @@ def script_load(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT EXISTS", arity=-3, flags="noscript", group="scripting", since="2.6.0", version=2, syntax="sha1 [sha1 ...]",
-    complexity="O(N)", summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
-)  # fmt: skip
+    "SCRIPT EXISTS",
+    arity=-3,
+    flags="noscript",
+    group="scripting",
+    since="2.6.0",
+    version=2,
+    syntax="sha1 [sha1 ...]",
+    complexity="O(N)",
+    summary="Check whether scripts are in the cache. Returns 1 or 0 for each SHA-1.",
+)
 def script_exists(ctx: Context, argv: Argv) -> Reply:
     if ctx.native_locks:
         return [int(is_built_in(name)) for name in argv[2:]]
@@ -153,9 +199,16 @@ def check_flush(argv: Argv, message: str) -> None:
 
 
 @command(
-    "SCRIPT FLUSH", arity=-2, flags="logged noscript", group="scripting", since="2.6.0", version=2, syntax="[ASYNC | SYNC]",
-    complexity="O(N) with N the number of scripts", summary="Empty the script cache on all nodes.",
-)  # fmt: skip
+    "SCRIPT FLUSH",
+    arity=-2,
+    flags="logged noscript",
+    group="scripting",
+    since="2.6.0",
+    version=2,
+    syntax="[ASYNC | SYNC]",
+    complexity="O(N) with N the number of scripts",
+    summary="Empty the script cache on all nodes.",
+)
 def script_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "SCRIPT FLUSH only support SYNC|ASYNC option")
     ctx.keyspace.library.flush()
@@ -163,17 +216,28 @@ def script_flush(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT KILL", arity=2, flags="noscript allow_busy", group="scripting", since="2.6.0", version=2,
+    "SCRIPT KILL",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="2.6.0",
+    version=2,
     summary="Always fails with NOTBUSY: scripts run atomically and are stopped by a step limit.",
-)  # fmt: skip
+)
 def script_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
 
 
 @command(
-    "SCRIPT DEBUG", arity=3, flags="noscript", group="scripting", since="3.2.0", version=2, syntax="<YES | SYNC | NO>",
+    "SCRIPT DEBUG",
+    arity=3,
+    flags="noscript",
+    group="scripting",
+    since="3.2.0",
+    version=2,
+    syntax="<YES | SYNC | NO>",
     summary="Only NO is accepted. Scripts run on every replica, so they cannot pause for a debugger.",
-)  # fmt: skip
+)
 def script_debug(_ctx: Context, argv: Argv) -> Reply:
     mode = argv[2].upper()
     if mode == b"NO":
@@ -184,8 +248,13 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "SCRIPT HELP", arity=2, flags="loading stale", group="scripting", since="5.0.0", version=2,
+    "SCRIPT HELP",
+    arity=2,
+    flags="loading stale",
+    group="scripting",
+    since="5.0.0",
+    version=2,
     summary="List the SCRIPT subcommands.",
-)  # fmt: skip
+)
 def script_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

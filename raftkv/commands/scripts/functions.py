@@ -68,26 +68,49 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
 
 
 @command(
-    "FCALL", arity=-3, flags=_WRITES, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
-    complexity="Depends on the function", summary="Call a library function atomically.",
-)  # fmt: skip
+    "FCALL",
+    arity=-3,
+    flags=_WRITES,
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax=_SYNTAX,
+    key_finder=keys_of_script,
+    complexity="Depends on the function",
+    summary="Call a library function atomically.",
+)
 def fcall(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=False)
 
 
 @command(
-    "FCALL_RO", arity=-3, flags=_READS, group="scripting", since="7.0.0", version=2, syntax=_SYNTAX, key_finder=keys_of_script,
-    complexity="Depends on the function", summary="Call a read-only function on any node, without writing to the Raft log.",
-)  # fmt: skip
+    "FCALL_RO",
+    arity=-3,
+    flags=_READS,
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax=_SYNTAX,
+    key_finder=keys_of_script,
+    complexity="Depends on the function",
+    summary="Call a read-only function on any node, without writing to the Raft log.",
+)
 def fcall_ro(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=True)
 
 
 # ------------------------------------------------------------------ libraries
 @command(
-    "FUNCTION LOAD", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
-    syntax="[REPLACE] function-code", complexity="O(1)", summary="Load a function library on all nodes. Returns the library name.",
-)  # fmt: skip
+    "FUNCTION LOAD",
+    arity=-3,
+    flags="write denyoom noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax="[REPLACE] function-code",
+    complexity="O(1)",
+    summary="Load a function library on all nodes. Returns the library name.",
+)
 def function_load(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     for word in argv[2:-1]:
@@ -104,9 +127,15 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION DELETE", arity=3, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="library-name",
+    "FUNCTION DELETE",
+    arity=3,
+    flags="write noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax="library-name",
     summary="Delete a library and its functions, on all nodes.",
-)  # fmt: skip
+)
 def function_delete(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if argv[2] not in library.functions:
@@ -116,9 +145,16 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION FLUSH", arity=-2, flags="write noscript", group="scripting", since="7.0.0", version=2, syntax="[ASYNC | SYNC]",
-    complexity="O(N) with N the number of functions", summary="Delete all libraries, on all nodes.",
-)  # fmt: skip
+    "FUNCTION FLUSH",
+    arity=-2,
+    flags="write noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax="[ASYNC | SYNC]",
+    complexity="O(N) with N the number of functions",
+    summary="Delete all libraries, on all nodes.",
+)
 def function_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "FUNCTION FLUSH only supports SYNC|ASYNC option")
     _require_library(ctx).set_functions({})
@@ -126,10 +162,16 @@ def function_flush(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION LIST", arity=-2, flags="noscript", group="scripting", since="7.0.0", version=2,
-    syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]", complexity="O(N) with N the number of functions",
+    "FUNCTION LIST",
+    arity=-2,
+    flags="noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax="[LIBRARYNAME library-name-pattern] [WITHCODE]",
+    complexity="O(N) with N the number of functions",
     summary="List the libraries and their functions.",
-)  # fmt: skip
+)
 def function_list(ctx: Context, argv: Argv) -> Reply:
     args, with_code, pattern = iter(argv[2:]), False, None
     for word in args:
@@ -158,9 +200,14 @@ def function_list(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION STATS", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
+    "FUNCTION STATS",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="7.0.0",
+    version=2,
     summary="Count the libraries and functions. Never reports a running function, because functions run atomically.",
-)  # fmt: skip
+)
 def function_stats(ctx: Context, _argv: Argv) -> Reply:
     library = ctx.keyspace.library
     functions = get_function_index(library, ctx.version).by_name
@@ -169,26 +216,43 @@ def function_stats(ctx: Context, _argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION KILL", arity=2, flags="noscript allow_busy", group="scripting", since="7.0.0", version=2,
+    "FUNCTION KILL",
+    arity=2,
+    flags="noscript allow_busy",
+    group="scripting",
+    since="7.0.0",
+    version=2,
     summary="Always fails with NOTBUSY: functions run atomically and are stopped by a step limit.",
-)  # fmt: skip
+)
 def function_kill(_ctx: Context, _argv: Argv) -> Reply:
     raise not_busy_error()
 
 
 @command(
-    "FUNCTION DUMP", arity=2, flags="noscript", group="scripting", since="7.0.0", version=2,
-    complexity="O(N) with N the number of functions", summary="Serialize all libraries in a format that Redis can restore.",
-)  # fmt: skip
+    "FUNCTION DUMP",
+    arity=2,
+    flags="noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    complexity="O(N) with N the number of functions",
+    summary="Serialize all libraries in a format that Redis can restore.",
+)
 def function_dump(ctx: Context, _argv: Argv) -> Reply:
     return dump_functions(ctx.keyspace.library.functions.values())
 
 
 @command(
-    "FUNCTION RESTORE", arity=-3, flags="write denyoom noscript", group="scripting", since="7.0.0", version=2,
-    syntax="serialized-value [FLUSH | APPEND | REPLACE]", complexity="O(N) with N the number of functions",
+    "FUNCTION RESTORE",
+    arity=-3,
+    flags="write denyoom noscript",
+    group="scripting",
+    since="7.0.0",
+    version=2,
+    syntax="serialized-value [FLUSH | APPEND | REPLACE]",
+    complexity="O(N) with N the number of functions",
     summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
-)  # fmt: skip
+)
 def function_restore(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if len(argv) > 4:
@@ -210,8 +274,13 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "FUNCTION HELP", arity=2, flags="loading stale", group="scripting", since="7.0.0", version=2,
+    "FUNCTION HELP",
+    arity=2,
+    flags="loading stale",
+    group="scripting",
+    since="7.0.0",
+    version=2,
     summary="List the FUNCTION subcommands.",
-)  # fmt: skip
+)
 def function_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

@@ -35,11 +35,17 @@ def create_stream(ctx: Context, key: bytes) -> Stream:
 
 # ------------------------------------------------------------------ add
 @command(
-    "XADD", arity=-5, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    "XADD",
+    arity=-5,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
     complexity="O(1), and O(N) for N entries that are trimmed",
     summary="Append an entry to a stream. Returns its ID, which * generates from the log timestamp.",
-)  # fmt: skip
+)
 def xadd(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=True)
     given = None
@@ -83,9 +89,16 @@ def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
 
 # ------------------------------------------------------------------ read
 @command(
-    "XLEN", arity=2, flags="readonly fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key",
+    "XLEN",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key",
     summary="Get the number of entries in a stream.",
-)  # fmt: skip
+)
 def xlen(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     return 0 if stream is None else len(stream)
@@ -108,28 +121,50 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
 
 
 @command(
-    "XRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
-    syntax="key start end [COUNT count]", complexity="O(log N + M) for M of N entries",
+    "XRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key start end [COUNT count]",
+    complexity="O(log N + M) for M of N entries",
     summary="Get the entries in a range of IDs. ( makes a bound exclusive; - and + are the smallest and largest IDs.",
-)  # fmt: skip
+)
 def xrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=False)
 
 
 @command(
-    "XREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
-    syntax="key end start [COUNT count]", complexity="O(log N + M) for M of N entries",
+    "XREVRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key end start [COUNT count]",
+    complexity="O(log N + M) for M of N entries",
     summary="Like XRANGE, but return the newest entry first.",
-)  # fmt: skip
+)
 def xrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=True)
 
 
 # ------------------------------------------------------------------ remove
 @command(
-    "XDEL", arity=-3, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key id [id ...]",
-    complexity="O(log N) for each id, of N entries", summary="Delete stream entries by ID. Returns the number deleted.",
-)  # fmt: skip
+    "XDEL",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key id [id ...]",
+    complexity="O(log N) for each id, of N entries",
+    summary="Delete stream entries by ID. Returns the number deleted.",
+)
 def xdel(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     if stream is None:
@@ -141,10 +176,17 @@ def xdel(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XTRIM", arity=-4, flags="write", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
-    syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]", complexity="O(N) for N entries that are removed",
+    "XTRIM",
+    arity=-4,
+    flags="write",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]",
+    complexity="O(N) for N entries that are removed",
     summary="Remove the oldest entries, down to a length (MAXLEN) or below an ID (MINID). ~ may keep a few more.",
-)  # fmt: skip
+)
 def xtrim(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=False)
     check_trim(trim, adds=False)
@@ -156,10 +198,16 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XSETID", arity=-3, flags="write denyoom fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    "XSETID",
+    arity=-3,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
     summary="Set the last ID of a stream, which new IDs must exceed. Intended for tools that copy streams.",
-)  # fmt: skip
+)
 def xsetid(ctx: Context, argv: Argv) -> Reply:
     last_id, added, deleted_id = parse_id(argv[2]), None, ID_MIN
     options = argv[3:]

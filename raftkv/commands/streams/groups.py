@@ -77,10 +77,16 @@ def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
 
 
 @command(
-    "XGROUP CREATE", arity=-5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
+    "XGROUP CREATE",
+    arity=-5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
     summary="Create a consumer group that reads the entries after an ID. $ means the stream's last ID.",
-)  # fmt: skip
+)
 def xgroup_create(ctx: Context, argv: Argv) -> Reply:
     mkstream, read = _parse_options(argv, creating=True)
     stream: Stream | None = ctx.db.typed(argv[2], Stream) if mkstream else _stream_of(ctx, argv)
@@ -95,10 +101,16 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP SETID", arity=-5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
+    "XGROUP SETID",
+    arity=-5,
+    flags="write",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key group <id | $> [ENTRIESREAD entries-read]",
     summary="Set the last delivered ID of a consumer group.",
-)  # fmt: skip
+)
 def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     _, read = _parse_options(argv, creating=False)
     stream, group = _group_of(ctx, argv)
@@ -108,9 +120,17 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP DESTROY", arity=4, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
-    complexity="O(N) for N pending entries", summary="Delete a consumer group and its pending entries list. Returns 1 if it existed.",
-)  # fmt: skip
+    "XGROUP DESTROY",
+    arity=4,
+    flags="write",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key group",
+    complexity="O(N) for N pending entries",
+    summary="Delete a consumer group and its pending entries list. Returns 1 if it existed.",
+)
 def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
     gone = _stream_of(ctx, argv).groups.pop(argv[3], None)
     if gone is not None:
@@ -119,9 +139,16 @@ def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP CREATECONSUMER", arity=5, flags="write denyoom", keys=(2, 2, 1), group="stream", since="6.2.0", version=2,
-    syntax="key group consumer", summary="Create a consumer in a group. Returns 1 if it is new. XREADGROUP also creates consumers.",
-)  # fmt: skip
+    "XGROUP CREATECONSUMER",
+    arity=5,
+    flags="write denyoom",
+    keys=(2, 2, 1),
+    group="stream",
+    since="6.2.0",
+    version=2,
+    syntax="key group consumer",
+    summary="Create a consumer in a group. Returns 1 if it is new. XREADGROUP also creates consumers.",
+)
 def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
     if argv[4] in group.consumers:
@@ -132,10 +159,17 @@ def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XGROUP DELCONSUMER", arity=5, flags="write", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
-    syntax="key group consumer", complexity="O(N) for N entries that are pending for it",
+    "XGROUP DELCONSUMER",
+    arity=5,
+    flags="write",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key group consumer",
+    complexity="O(N) for N entries that are pending for it",
     summary="Delete a consumer from a group. Returns the number of its pending entries, which are no longer pending.",
-)  # fmt: skip
+)
 def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
     if argv[4] not in group.consumers:
@@ -173,10 +207,17 @@ def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ pending
 @command(
-    "XACK", arity=-4, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2, syntax="key group id [id ...]",
+    "XACK",
+    arity=-4,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key group id [id ...]",
     complexity="O(log N) for each id, of N pending entries",
     summary="Acknowledge entries, removing them from the group's pending list. Returns the number acknowledged.",
-)  # fmt: skip
+)
 def xack(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
     group = None if stream is None else stream.groups.get(argv[2])
@@ -203,11 +244,17 @@ def _summary(group: Group) -> Reply:
 
 
 @command(
-    "XPENDING", arity=-3, flags="readonly", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    "XPENDING",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key group [[IDLE min-idle-time] start end count [consumer]]",
     complexity="O(log N + M) for M of N pending entries examined",
     summary="Inspect delivered but unacknowledged entries: a summary, or each entry's consumer, idle time and delivery count.",
-)  # fmt: skip
+)
 def xpending(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
         return _summary(group_at(ctx, argv[1], argv[2])[1])
@@ -285,12 +332,18 @@ def _parse_ids(args: list[bytes]) -> list[Id]:
 
 
 @command(
-    "XCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="5.0.0", version=2,
+    "XCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
     syntax="key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-time-milliseconds] [RETRYCOUNT count] [FORCE] "
     "[JUSTID] [LASTID id]",
     complexity="O(log N) for each id, of N pending entries",
     summary="Transfer pending entries to another consumer if they have been idle for at least min-idle-time milliseconds.",
-)  # fmt: skip
+)
 def xclaim(ctx: Context, argv: Argv) -> Reply:
     stream, group = group_at(ctx, argv[1], argv[2])
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XCLAIM")
@@ -331,10 +384,17 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
 
 
 @command(
-    "XAUTOCLAIM", arity=-6, flags="write fast", keys=(1, 1, 1), group="stream", since="6.2.0", version=2,
-    syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]", complexity="O(1) if count is small",
+    "XAUTOCLAIM",
+    arity=-6,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="stream",
+    since="6.2.0",
+    version=2,
+    syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]",
+    complexity="O(1) if count is small",
     summary="Claim idle pending entries, starting at an ID. Returns the next cursor, the claimed entries and the IDs of deleted entries.",
-)  # fmt: skip
+)
 def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XAUTOCLAIM")
     start = parse_start(argv[5])

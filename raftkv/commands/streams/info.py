@@ -43,10 +43,17 @@ def _entries_read(ctx: Context, group: Group) -> int | None:
 
 
 @command(
-    "XINFO STREAM", arity=-3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2,
-    syntax="key [FULL [COUNT count]]", complexity="O(N) for N / 100 entries",
+    "XINFO STREAM",
+    arity=-3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key [FULL [COUNT count]]",
+    complexity="O(N) for N / 100 entries",
     summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
-)  # fmt: skip
+)
 def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     stream, options, count = _stream(ctx, argv), argv[3:], _FULL_COUNT
     if options:
@@ -116,9 +123,17 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) ->
 
 
 @command(
-    "XINFO GROUPS", arity=3, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key",
-    complexity="O(N) for N groups", summary="List the consumer groups of a stream, with their lag.",
-)  # fmt: skip
+    "XINFO GROUPS",
+    arity=3,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key",
+    complexity="O(N) for N groups",
+    summary="List the consumer groups of a stream, with their lag.",
+)
 def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     stream = _stream(ctx, argv)
     return [
@@ -135,9 +150,17 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "XINFO CONSUMERS", arity=4, flags="readonly", keys=(2, 2, 1), group="stream", since="5.0.0", version=2, syntax="key group",
-    complexity="O(N) for N consumers", summary="List the consumers of a group, with their idle times.",
-)  # fmt: skip
+    "XINFO CONSUMERS",
+    arity=4,
+    flags="readonly",
+    keys=(2, 2, 1),
+    group="stream",
+    since="5.0.0",
+    version=2,
+    syntax="key group",
+    complexity="O(N) for N consumers",
+    summary="List the consumers of a group, with their idle times.",
+)
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     group = _stream(ctx, argv).groups.get(argv[3])
     if group is None:

@@ -140,19 +140,30 @@ def _no_undo(_argv: Argv, _reply: Reply) -> list[Argv]:
 
 def _blocking_spec(*, grouped: bool) -> Blocking:
     return Blocking(
-        lambda argv: _parse(argv, grouped=grouped).block_ms, "stream", stream_keys, _for_key, _no_undo,
-        resolve=None if grouped else _resolve_last_ids, unblock_error=_group_deleted_error if grouped else None,
-    )  # fmt: skip
+        lambda argv: _parse(argv, grouped=grouped).block_ms,
+        "stream",
+        stream_keys,
+        _for_key,
+        _no_undo,
+        resolve=None if grouped else _resolve_last_ids,
+        unblock_error=_group_deleted_error if grouped else None,
+    )
 
 
 # ------------------------------------------------------------------ XREAD
 @command(
-    "XREAD", arity=-4, flags="readonly blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
+    "XREAD",
+    arity=-4,
+    flags="readonly blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    version=2,
+    key_finder=stream_keys,
     syntax="[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Read the entries after the given IDs from one or more streams. $ means the last ID. BLOCK waits for new entries.",
     blocking=_blocking_spec(grouped=False),
-)  # fmt: skip
+)
 def xread(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, grouped=False)
     wanted: list[tuple[bytes, Stream | None, Id]] = []
@@ -175,12 +186,19 @@ def xread(ctx: Context, argv: Argv) -> Reply:
 
 # ------------------------------------------------------------------ XREADGROUP
 @command(
-    "XREADGROUP", arity=-7, flags="write blocking movablekeys", group="stream", since="5.0.0", version=2, key_finder=stream_keys,
+    "XREADGROUP",
+    arity=-7,
+    flags="write blocking movablekeys",
+    group="stream",
+    since="5.0.0",
+    version=2,
+    key_finder=stream_keys,
     syntax="GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Read entries as a group consumer: new entries with >, or its own pending entries after an ID. "
-    "BLOCK waits for new entries.", blocking=_blocking_spec(grouped=True),
-)  # fmt: skip
+    "BLOCK waits for new entries.",
+    blocking=_blocking_spec(grouped=True),
+)
 def xreadgroup(ctx: Context, argv: Argv) -> Reply:
     options = _parse(argv, grouped=True)
     assert options.group is not None

@@ -189,74 +189,109 @@ def stored_keys(argv: Argv) -> list[bytes]:
 
 # -------------------------------------------------------------------- commands
 @command(
-    "ZUNION", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    "ZUNION",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="sorted-set",
+    since="6.2.0",
+    key_finder=counted_keys,
     summary="Get the union of sorted sets, aggregating the scores.",
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
     complexity="O(N + M log M) for N members in all inputs together and M in the result",
-)  # fmt: skip
+)
 def zunion(ctx: Context, argv: Argv) -> Reply:
     return _reply(ctx, argv, _union)
 
 
 @command(
-    "ZINTER", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    "ZINTER",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="sorted-set",
+    since="6.2.0",
+    key_finder=counted_keys,
     summary="Get the intersection of sorted sets, aggregating the scores.",
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
     complexity="O(N K + M log M) for K inputs, the smallest of N members, and M members in the result",
-)  # fmt: skip
+)
 def zinter(ctx: Context, argv: Argv) -> Reply:
     return _reply(ctx, argv, _intersection)
 
 
 @command(
-    "ZDIFF", arity=-3, flags="readonly movablekeys", group="sorted-set", since="6.2.0", key_finder=counted_keys,
+    "ZDIFF",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="sorted-set",
+    since="6.2.0",
+    key_finder=counted_keys,
     summary="Get the members of the first sorted set that are in none of the other sets.",
     syntax="numkeys key [key ...] [WITHSCORES]",
     complexity="O(N + M log M) for N members in all inputs together and M in the result",
-)  # fmt: skip
+)
 def zdiff(ctx: Context, argv: Argv) -> Reply:
     return _reply(ctx, argv, _difference)
 
 
 @command(
-    "ZUNIONSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZUNIONSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     key_finder=stored_keys,
     summary="Store the union of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N) for N members in all inputs together",
-)  # fmt: skip
+)
 def zunionstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _union)
 
 
 @command(
-    "ZINTERSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZINTERSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     key_finder=stored_keys,
     summary="Store the intersection of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N K) for K inputs, the smallest of N members",
-)  # fmt: skip
+)
 def zinterstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _intersection)
 
 
 @command(
-    "ZDIFFSTORE", arity=-4, flags="write denyoom movablekeys", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    "ZDIFFSTORE",
+    arity=-4,
+    flags="write denyoom movablekeys",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="6.2.0",
     key_finder=stored_keys,
     summary="Store the difference of sorted sets, overwriting the destination. Returns its size.",
     syntax="destination numkeys key [key ...]",
     complexity="O(N) for N members in all inputs together",
-)  # fmt: skip
+)
 def zdiffstore(ctx: Context, argv: Argv) -> Reply:
     return _store(ctx, argv, _difference)
 
 
 @command(
-    "ZINTERCARD", arity=-3, flags="readonly movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
+    "ZINTERCARD",
+    arity=-3,
+    flags="readonly movablekeys",
+    group="sorted-set",
+    since="7.0.0",
+    key_finder=counted_keys,
     summary="Count the members in the intersection of sorted sets, up to an optional limit.",
     syntax="numkeys key [key ...] [LIMIT limit]",
     complexity="O(N K) for K inputs, the smallest of N members",
-)  # fmt: skip
+)
 def zintercard(ctx: Context, argv: Argv) -> Reply:
     request = _parse(ctx, argv, 1, Form.COUNT, weighted=False)
     smallest, *others = sorted(request.inputs, key=len)

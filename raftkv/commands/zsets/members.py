@@ -97,9 +97,13 @@ def _parse_add(argv: Argv, *, incr: bool) -> tuple[_AddOptions, list[tuple[bytes
         options = _INCREMENT if incr else _PLAIN
     else:
         options = _AddOptions(
-            nx=b"NX" in flags, xx=b"XX" in flags, gt=b"GT" in flags, lt=b"LT" in flags, ch=b"CH" in flags,
+            nx=b"NX" in flags,
+            xx=b"XX" in flags,
+            gt=b"GT" in flags,
+            lt=b"LT" in flags,
+            ch=b"CH" in flags,
             incr=incr or b"INCR" in flags,
-        )  # fmt: skip
+        )
     options.check(count // 2)
     scores = [parse_float(raw) for raw in argv[at::2]]
     return options, list(zip(argv[at + 1 :: 2], scores, strict=True))
@@ -136,30 +140,46 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
 
 
 @command(
-    "ZADD", arity=-4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZADD",
+    arity=-4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Add members to a sorted set or update their scores. Returns the number added.",
     syntax="key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]",
     complexity="O(log N) for each member added to a set of N",
-)  # fmt: skip
+)
 def zadd(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv, incr=False)
 
 
 @command(
-    "ZINCRBY", arity=4, flags="write denyoom fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZINCRBY",
+    arity=4,
+    flags="write denyoom fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Increment the score of a member. A missing member counts as 0.",
-    syntax="key increment member", complexity="O(log N) for N members",
-)  # fmt: skip
+    syntax="key increment member",
+    complexity="O(log N) for N members",
+)
 def zincrby(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv, incr=True)
 
 
 @command(
-    "ZREM", arity=-3, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZREM",
+    arity=-3,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Remove members from a sorted set. Returns the number removed.",
     syntax="key member [member ...]",
     complexity="O(M log N) for M arguments and N members",
-)  # fmt: skip
+)
 def zrem(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
     zset = zset_at(ctx, key)
@@ -173,50 +193,78 @@ def zrem(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- look up
 @command(
-    "ZSCORE", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZSCORE",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Get the score of a member, or nil if it does not exist.",
     syntax="key member",
-)  # fmt: skip
+)
 def zscore(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     return None if zset is None else zset.score(argv[2])
 
 
 @command(
-    "ZMSCORE", arity=-3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    "ZMSCORE",
+    arity=-3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="6.2.0",
     summary="Get the scores of several members, with nil for each missing member.",
-    syntax="key member [member ...]", complexity="O(N) for N members requested",
-)  # fmt: skip
+    syntax="key member [member ...]",
+    complexity="O(N) for N members requested",
+)
 def zmscore(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     return [None if zset is None else zset.score(member) for member in argv[2:]]
 
 
 @command(
-    "ZCARD", arity=2, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZCARD",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Get the number of members in a sorted set.",
     syntax="key",
-)  # fmt: skip
+)
 def zcard(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     return 0 if zset is None else len(zset)
 
 
 @command(
-    "ZRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZRANK",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     summary="Get the rank of a member, lowest score first, or nil if it does not exist.",
-    syntax="key member", complexity="O(log N) for N members",
-)  # fmt: skip
+    syntax="key member",
+    complexity="O(log N) for N members",
+)
 def zrank(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     return None if zset is None else zset.rank(argv[2])
 
 
 @command(
-    "ZREVRANK", arity=3, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZREVRANK",
+    arity=3,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     summary="Get the rank of a member, highest score first, or nil if it does not exist.",
-    syntax="key member", complexity="O(log N) for N members",
-)  # fmt: skip
+    syntax="key member",
+    complexity="O(log N) for N members",
+)
 def zrevrank(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1])
     rank = None if zset is None else zset.rank(argv[2])
@@ -224,10 +272,16 @@ def zrevrank(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "ZCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZCOUNT",
+    arity=4,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     summary="Count the members within a score range.",
-    syntax="key min max", complexity="O(log N) for N members",
-)  # fmt: skip
+    syntax="key min max",
+    complexity="O(log N) for N members",
+)
 def zcount(ctx: Context, argv: Argv) -> Reply:
     wanted = parse_score_range(argv[2], argv[3])
     zset = zset_at(ctx, argv[1])
@@ -236,10 +290,16 @@ def zcount(ctx: Context, argv: Argv) -> Reply:
 
 
 @command(
-    "ZLEXCOUNT", arity=4, flags="readonly fast", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    "ZLEXCOUNT",
+    arity=4,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.8.9",
     summary="Count the members within a lexicographic range. All scores must be equal.",
-    syntax="key min max", complexity="O(log N) for N members",
-)  # fmt: skip
+    syntax="key min max",
+    complexity="O(log N) for N members",
+)
 def zlexcount(ctx: Context, argv: Argv) -> Reply:
     wanted = parse_lex_range(argv[2], argv[3])
     zset = zset_at(ctx, argv[1])
@@ -271,21 +331,31 @@ def _pop(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
 
 
 @command(
-    "ZPOPMIN", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
+    "ZPOPMIN",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="5.0.0",
     summary="Remove and return the member with the lowest score, or count such members.",
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
-)  # fmt: skip
+)
 def zpopmin(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, lowest=True)
 
 
 @command(
-    "ZPOPMAX", arity=-2, flags="write fast", keys=(1, 1, 1), group="sorted-set", since="5.0.0",
+    "ZPOPMAX",
+    arity=-2,
+    flags="write fast",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="5.0.0",
     summary="Remove and return the member with the highest score, or count such members.",
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
-)  # fmt: skip
+)
 def zpopmax(ctx: Context, argv: Argv) -> Reply:
     return _pop(ctx, argv, lowest=False)
 
@@ -307,11 +377,16 @@ def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
 
 
 @command(
-    "ZMPOP", arity=-4, flags="write movablekeys", group="sorted-set", since="7.0.0", key_finder=counted_keys,
+    "ZMPOP",
+    arity=-4,
+    flags="write movablekeys",
+    group="sorted-set",
+    since="7.0.0",
+    key_finder=counted_keys,
     summary="Pop members from the first non-empty sorted set. Returns its key and the members with their scores.",
     syntax="numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
-)  # fmt: skip
+)
 def zmpop(ctx: Context, argv: Argv) -> Reply:
     keys, lowest, count = parse_mpop(argv)
     for key in keys:
@@ -323,11 +398,16 @@ def zmpop(ctx: Context, argv: Argv) -> Reply:
 
 # -------------------------------------------------------------------- random members and scanning
 @command(
-    "ZRANDMEMBER", arity=-2, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="6.2.0",
+    "ZRANDMEMBER",
+    arity=-2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="6.2.0",
     summary="Get random members of a sorted set. A positive count returns distinct members; a negative count allows repeats.",
     syntax="key [count [WITHSCORES]]",
     complexity="O(M log N) for M draws from N members",
-)  # fmt: skip
+)
 def zrandmember(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 2:
         zset = zset_at(ctx, argv[1])
@@ -348,11 +428,16 @@ def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) 
 
 
 @command(
-    "ZSCAN", arity=-3, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.0",
+    "ZSCAN",
+    arity=-3,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.8.0",
     summary="Iterate over the members and scores of a sorted set. Cursor 0 starts and ends the iteration.",
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(N) per call and O(N) for a full iteration, for N members",
-)  # fmt: skip
+)
 def zscan(ctx: Context, argv: Argv) -> Reply:
     cursor = parse_cursor(argv[2])
     zset = zset_at(ctx, argv[1])

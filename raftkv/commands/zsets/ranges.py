@@ -144,72 +144,107 @@ def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
 
 # -------------------------------------------------------------------- read
 @command(
-    "ZRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Get a range of members by rank, by score or lexicographically.",
     syntax="key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options())
 
 
 @command(
-    "ZREVRANGE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZREVRANGE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Get a range of members by rank, highest score first.",
     syntax="key start stop [WITHSCORES]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=RangeType.RANK, reverse=True))
 
 
 @command(
-    "ZRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="1.0.5",
+    "ZRANGEBYSCORE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.0.5",
     summary="Get the members within a score range, lowest score first.",
     syntax="key min max [WITHSCORES] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=False))
 
 
 @command(
-    "ZREVRANGEBYSCORE", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.2.0",
+    "ZREVRANGEBYSCORE",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.2.0",
     summary="Get the members within a score range, highest score first.",
     syntax="key max min [WITHSCORES] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=RangeType.SCORE, reverse=True))
 
 
 @command(
-    "ZRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    "ZRANGEBYLEX",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.8.9",
     summary="Get the members within a lexicographic range. All scores must be equal.",
     syntax="key min max [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=False))
 
 
 @command(
-    "ZREVRANGEBYLEX", arity=-4, flags="readonly", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    "ZREVRANGEBYLEX",
+    arity=-4,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.8.9",
     summary="Get the members within a lexicographic range, in reverse order. All scores must be equal.",
     syntax="key max min [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
-)  # fmt: skip
+)
 def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, _Options(by=RangeType.LEX, reverse=True))
 
 
 # -------------------------------------------------------------------- write
 @command(
-    "ZRANGESTORE", arity=-5, flags="write denyoom", keys=(1, 2, 1), group="sorted-set", since="6.2.0",
+    "ZRANGESTORE",
+    arity=-5,
+    flags="write denyoom",
+    keys=(1, 2, 1),
+    group="sorted-set",
+    since="6.2.0",
     summary="Store the result of ZRANGE, overwriting the destination. Returns its size.",
     syntax="dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members stored",
-)  # fmt: skip
+)
 def zrangestore(ctx: Context, argv: Argv) -> Reply:
     query = _parse(argv[3:], _Options(), store=True)
     source = zset_at(ctx, argv[2])
@@ -229,30 +264,45 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
 
 
 @command(
-    "ZREMRANGEBYRANK", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.0.0",
+    "ZREMRANGEBYRANK",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.0.0",
     summary="Remove the members within a rank range. Returns the number removed.",
     syntax="key start stop",
     complexity="O(log N + M) for M of N members removed",
-)  # fmt: skip
+)
 def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], RankRange(parse_int(argv[2]), parse_int(argv[3])))
 
 
 @command(
-    "ZREMRANGEBYSCORE", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="1.2.0",
+    "ZREMRANGEBYSCORE",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="1.2.0",
     summary="Remove the members within a score range. Returns the number removed.",
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
-)  # fmt: skip
+)
 def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], parse_score_range(argv[2], argv[3]))
 
 
 @command(
-    "ZREMRANGEBYLEX", arity=4, flags="write", keys=(1, 1, 1), group="sorted-set", since="2.8.9",
+    "ZREMRANGEBYLEX",
+    arity=4,
+    flags="write",
+    keys=(1, 1, 1),
+    group="sorted-set",
+    since="2.8.9",
     summary="Remove the members within a lexicographic range, where all scores are equal. Returns the number removed.",
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
-)  # fmt: skip
+)
 def zremrangebylex(ctx: Context, argv: Argv) -> Reply:
     return _remove(ctx, argv[1], parse_lex_range(argv[2], argv[3]))

@@ -257,9 +257,7 @@ _WRAPPED: Final = b"\xc5"
 def wrap(configuration: Configuration, payload: bytes) -> bytes:
     """Encode a snapshot's ``extra`` field: the configuration as of its last entry, and that entry's payload."""
     head = configuration.encode()
-    return b"".join((
-        _WRAPPED, len(head).to_bytes(4, "big"), configuration.index.to_bytes(8, "big"), head, payload,
-    ))  # fmt: skip
+    return b"".join((_WRAPPED, len(head).to_bytes(4, "big"), configuration.index.to_bytes(8, "big"), head, payload))
 
 
 def unwrap(extra: bytes) -> tuple[Configuration | None, bytes]:

@@ -106,8 +106,11 @@ class _Transfer:
     def matches(self, message: SnapshotChunk) -> bool:
         """Return whether the chunk belongs to this transfer's file."""
         return (self.index, self.last_term, self.total_bytes, self.seal) == (
-            message.index, message.last_term, message.total_bytes, message.seal,
-        )  # fmt: skip
+            message.index,
+            message.last_term,
+            message.total_bytes,
+            message.seal,
+        )
 
 
 class SnapshotReceiver:

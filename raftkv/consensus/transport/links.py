@@ -515,11 +515,19 @@ class Links:
     def _hello(self) -> dict[str, Any]:
         me = self.me
         return {
-            "node": me.node_id, "boot": me.boot_id, "client": me.client_address, "http": me.http_address,
-            "peer": me.peer_address, "disk": me.disk, "configuration": self.admission.voter_configuration_index,
-            "former": me.former, "speaks": V3_FLAGS, "supports": me.version, "limit": me.version_limit,
+            "node": me.node_id,
+            "boot": me.boot_id,
+            "client": me.client_address,
+            "http": me.http_address,
+            "peer": me.peer_address,
+            "disk": me.disk,
+            "configuration": self.admission.voter_configuration_index,
+            "former": me.former,
+            "speaks": V3_FLAGS,
+            "supports": me.version,
+            "limit": me.version_limit,
             "from_version_1": self.from_version_1,
-        }  # fmt: skip
+        }
 
     def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
         if doubt := self.connector.certificate_error(writer, peer):

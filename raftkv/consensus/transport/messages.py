@@ -259,10 +259,28 @@ class Application:
 
 
 Message: TypeAlias = (
-    AppendEntries | Heartbeat | AppendReply | RequestVote | Vote | PreVote | PreVoteGranted | TermNotice | TimeoutNow
-    | ReadProbe | ReadProbeAck | ReadIndexRequest | ReadIndexReply | SnapshotChunk | SnapshotAck | Application
-    | RepairRequest | RepairReply | DigestRequest | DigestReport | ApplyStatus
-)  # fmt: skip
+    AppendEntries
+    | Heartbeat
+    | AppendReply
+    | RequestVote
+    | Vote
+    | PreVote
+    | PreVoteGranted
+    | TermNotice
+    | TimeoutNow
+    | ReadProbe
+    | ReadProbeAck
+    | ReadIndexRequest
+    | ReadIndexReply
+    | SnapshotChunk
+    | SnapshotAck
+    | Application
+    | RepairRequest
+    | RepairReply
+    | DigestRequest
+    | DigestReport
+    | ApplyStatus
+)
 
 _LENGTH: Final = struct.Struct("!I")
 _HEAD: Final = struct.Struct("!IB")

@@ -158,9 +158,12 @@ class Target:
     def _commit(self, commands: list[Argv]) -> None:
         # Setting, reading and removing a TTL reveals the entry's timestamp, and invalidates watches on the owner key.
         commands = [
-            *commands, [b"SELECT", b"%d" % self.metadata_db], [b"PEXPIRE", self._owner, b"%d" % _PROBE_MS],
-            [b"PEXPIRETIME", self._owner], [b"PERSIST", self._owner],
-        ]  # fmt: skip
+            *commands,
+            [b"SELECT", b"%d" % self.metadata_db],
+            [b"PEXPIRE", self._owner, b"%d" % _PROBE_MS],
+            [b"PEXPIRETIME", self._owner],
+            [b"PERSIST", self._owner],
+        ]
         while True:
             slow = threading.Timer(SLOW_S, self._on_wait, [f"no answer for {SLOW_S:g} s"])
             slow.start()

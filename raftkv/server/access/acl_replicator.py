@@ -41,9 +41,15 @@ class AclReplicator:
     """Proposes ACL changes through Raft and waits until every member has applied them."""
 
     def __init__(
-        self, access: AccessControl, bootstrap: BootstrapUsers, part: Users, raft: RaftNode, calls: PeerCalls,
-        submit: Callable[[PendingRequest], None], log: Logger,
-    ) -> None:  # fmt: skip
+        self,
+        access: AccessControl,
+        bootstrap: BootstrapUsers,
+        part: Users,
+        raft: RaftNode,
+        calls: PeerCalls,
+        submit: Callable[[PendingRequest], None],
+        log: Logger,
+    ) -> None:
         self._access = access
         self._part = part
         self._raft = raft

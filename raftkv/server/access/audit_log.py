@@ -25,11 +25,28 @@ from raftkv.util.clock import Clock
 
 AuditCategory: TypeAlias = Literal["changes", "refusals"]
 
-AUDITED: Final = frozenset({
-    "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "ACL SAVE", "CONFIG SET", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE",
-    "RAFT.REPAIR", "RAFT.ABORT", "RAFT.QUARANTINE CLEAR",
-    "RAFT.TRANSFER", "RAFT.ALARM CLEAR", "RAFT.BACKUP BEGIN", "FAULT CUT", "FAULT HEAL", "CLIENT KILL", "CLIENT PAUSE",
-})  # fmt: skip
+AUDITED: Final = frozenset(
+    {
+        "ACL SETUSER",
+        "ACL DELUSER",
+        "ACL LOAD",
+        "ACL SAVE",
+        "CONFIG SET",
+        "RAFT.ADD",
+        "RAFT.REMOVE",
+        "RAFT.PROMOTE",
+        "RAFT.REPAIR",
+        "RAFT.ABORT",
+        "RAFT.QUARANTINE CLEAR",
+        "RAFT.TRANSFER",
+        "RAFT.ALARM CLEAR",
+        "RAFT.BACKUP BEGIN",
+        "FAULT CUT",
+        "FAULT HEAL",
+        "CLIENT KILL",
+        "CLIENT PAUSE",
+    }
+)
 FILE_BYTES: Final = 4 * 1024 * 1024
 """The size at which a file is rotated, replacing the previously rotated file."""
 ARGUMENT_BYTES_MAX: Final = 256
@@ -119,9 +136,13 @@ class AuditLog:
             self._left_out += 1
             return
         fields = {
-            "user": new.user, "client": address, "reason": new.reason, "object": argument_text(new.what, None),
-            "context": new.context, "count": new.count,
-        }  # fmt: skip
+            "user": new.user,
+            "client": address,
+            "reason": new.reason,
+            "object": argument_text(new.what, None),
+            "context": new.context,
+            "count": new.count,
+        }
         self._add("refusals", fields | ({"left_out": self._left_out} if self._left_out else {}))
         self._left_out = 0
 

@@ -49,9 +49,12 @@ class Usage(msgspec.Struct, array_like=True):
         for usage in parts:
             count.add(usage.count)
         return cls(
-            count, all(usage.complete for usage in parts), max(usage.first_s for usage in parts),
-            min(usage.read_s for usage in parts), min(usage.written_s for usage in parts),
-        )  # fmt: skip
+            count,
+            all(usage.complete for usage in parts),
+            max(usage.first_s for usage in parts),
+            min(usage.read_s for usage in parts),
+            min(usage.written_s for usage in parts),
+        )
 
 
 class Histories:

@@ -105,9 +105,13 @@ class ReplyDispatcher:
     """
 
     def __init__(
-        self, clients: BlockedClients, machine: StateMachine, leadership: LeadershipView, propose: Callable[[Group, Applied], None],
+        self,
+        clients: BlockedClients,
+        machine: StateMachine,
+        leadership: LeadershipView,
+        propose: Callable[[Group, Applied], None],
         call_soon: Callable[[Callable[[], None]], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """``propose`` proposes a group as the leader, without retry. ``call_soon`` runs a function after the current
         apply.
         """

@@ -25,9 +25,15 @@ class BlockingService:
     """Owns a node's blocked clients and reply dispatcher. Implements :class:`raftkv.server.blocking.reply_dispatcher.LeadershipView`."""
 
     def __init__(
-        self, raft: RaftNode, machine: StateMachine, time: LeaderTime, ticker: Ticker, submit: Callable[[PendingRequest], None],
-        request_s: float, header: Callable[[int], bytes],
-    ) -> None:  # fmt: skip
+        self,
+        raft: RaftNode,
+        machine: StateMachine,
+        time: LeaderTime,
+        ticker: Ticker,
+        submit: Callable[[PendingRequest], None],
+        request_s: float,
+        header: Callable[[int], bytes],
+    ) -> None:
         """``submit`` sends a write to the leader, from any node."""
         self._raft = raft
         self._header = header

@@ -25,8 +25,15 @@ _OPEN = "noscript loading stale"
 _ADMIN = "admin noscript loading stale"
 
 
-@command("ACL WHOAMI", arity=2, flags=_OPEN, group="server", since="6.0.0", scope="server",
-         summary="Return the user of this connection.")  # fmt: skip
+@command(
+    "ACL WHOAMI",
+    arity=2,
+    flags=_OPEN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    summary="Return the user of this connection.",
+)
 def acl_whoami(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.user.encode()
 
@@ -39,8 +46,17 @@ def _by_category() -> dict[str, list[Command]]:
     return found
 
 
-@command("ACL CAT", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[category]",
-         summary="List the ACL categories, or the commands in a category.", complexity="O(N) with N the number of commands")  # fmt: skip
+@command(
+    "ACL CAT",
+    arity=-2,
+    flags=_OPEN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="[category]",
+    summary="List the ACL categories, or the commands in a category.",
+    complexity="O(N) with N the number of commands",
+)
 def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     found = _by_category()
     if len(argv) == 2:
@@ -51,8 +67,16 @@ def acl_cat(_context: ServerContext, argv: Argv) -> Reply:
     return [command.wire_name.encode() for command in found[asked] if not is_container(command)]
 
 
-@command("ACL GENPASS", arity=-2, flags=_OPEN, group="server", since="6.0.0", scope="server", syntax="[bits]",
-         summary="Generate a random password of the given number of bits (default 256).")  # fmt: skip
+@command(
+    "ACL GENPASS",
+    arity=-2,
+    flags=_OPEN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="[bits]",
+    summary="Generate a random password of the given number of bits (default 256).",
+)
 def acl_genpass(_context: ServerContext, argv: Argv) -> Reply:
     _check_max_one_argument(argv)
     bits = parse_int(argv[2]) if len(argv) > 2 else 256
@@ -80,20 +104,44 @@ def _name(word: bytes) -> str:
     return word.decode("utf-8", "surrogateescape")
 
 
-@command("ACL LIST", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="List the users as ACL rules. requirepass is not included.", complexity="O(N) with N the number of users")  # fmt: skip
+@command(
+    "ACL LIST",
+    arity=2,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    summary="List the users as ACL rules. requirepass is not included.",
+    complexity="O(N) with N the number of users",
+)
 def acl_list(context: ServerContext, _argv: Argv) -> Reply:
     return [format_user(name, user) for name, user in _effective_users(context).items()]
 
 
-@command("ACL USERS", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="List the user names.", complexity="O(N) with N the number of users")  # fmt: skip
+@command(
+    "ACL USERS",
+    arity=2,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    summary="List the user names.",
+    complexity="O(N) with N the number of users",
+)
 def acl_users(context: ServerContext, _argv: Argv) -> Reply:
     return [name.encode() for name in _effective_users(context)]
 
 
-@command("ACL GETUSER", arity=3, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="username",
-         summary="Return a user's flags, password hashes and permissions.")  # fmt: skip
+@command(
+    "ACL GETUSER",
+    arity=3,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="username",
+    summary="Return a user's flags, password hashes and permissions.",
+)
 def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
     guard, name = context.node.access, _name(argv[2])
     if name not in guard.users:
@@ -103,8 +151,16 @@ def acl_getuser(context: ServerContext, argv: Argv) -> Reply:
     return {b"flags": SetReply(user_flags(user)), b"passwords": list(user.passwords), **first, b"selectors": others}
 
 
-@command("ACL DRYRUN", arity=-4, flags=_ADMIN, group="server", since="7.0.0", scope="server",
-         syntax="username command [arg [arg ...]]", summary="Check whether a user may run a command, without running it.")  # fmt: skip
+@command(
+    "ACL DRYRUN",
+    arity=-4,
+    flags=_ADMIN,
+    group="server",
+    since="7.0.0",
+    scope="server",
+    syntax="username command [arg [arg ...]]",
+    summary="Check whether a user may run a command, without running it.",
+)
 def acl_dryrun(context: ServerContext, argv: Argv) -> Reply:
     user, words = context.node.access.users.get(_name(argv[2])), argv[3:]
     if user is None:
@@ -129,8 +185,16 @@ async def _change(context: ServerContext, edit: Edit) -> None:
         client.acl_change_pending = False
 
 
-@command("ACL SETUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         syntax="username [rule [rule ...]]", summary="Create or modify a user on all nodes.")  # fmt: skip
+@command(
+    "ACL SETUSER",
+    arity=-3,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="username [rule [rule ...]]",
+    summary="Create or modify a user on all nodes.",
+)
 async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
     name = parse_user_name(argv[2])
     new = DEFAULT if name == DEFAULT_NAME else User()
@@ -140,8 +204,16 @@ async def acl_setuser(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("ACL DELUSER", arity=-3, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         syntax="username [username ...]", summary="Delete users on all nodes and close their connections. Returns the number deleted.")  # fmt: skip
+@command(
+    "ACL DELUSER",
+    arity=-3,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="username [username ...]",
+    summary="Delete users on all nodes and close their connections. Returns the number deleted.",
+)
 async def acl_deluser(context: ServerContext, argv: Argv) -> Reply:
     names, removed = set(map(_name, argv[2:])), 0
     if DEFAULT_NAME in names:
@@ -163,8 +235,16 @@ def _file(context: ServerContext) -> Path:
     return file
 
 
-@command("ACL LOAD", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="Replace the users on all nodes with those in this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+@command(
+    "ACL LOAD",
+    arity=2,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    summary="Replace the users on all nodes with those in this node's aclfile.",
+    complexity="O(N) with N the number of users",
+)
 async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
     file = _file(context)
 
@@ -176,16 +256,33 @@ async def acl_load(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command("ACL SAVE", arity=2, flags=_ADMIN, group="server", since="6.0.0", scope="server",
-         summary="Write the users to this node's aclfile.", complexity="O(N) with N the number of users")  # fmt: skip
+@command(
+    "ACL SAVE",
+    arity=2,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    summary="Write the users to this node's aclfile.",
+    complexity="O(N) with N the number of users",
+)
 async def acl_save(context: ServerContext, _argv: Argv) -> Reply:
     await context.node.acl_replicator.write_on_thread(write_acl_file, _file(context), _effective_users(context))
     return OK
 
 
 # ---------------------------------------------------------------- ACL LOG and audit log
-@command("ACL LOG", arity=-2, flags=_ADMIN, group="server", since="6.0.0", scope="server", syntax="[count | RESET]",
-         summary="List this node's recent ACL denials, newest first.", complexity="O(N) with N the number of entries")  # fmt: skip
+@command(
+    "ACL LOG",
+    arity=-2,
+    flags=_ADMIN,
+    group="server",
+    since="6.0.0",
+    scope="server",
+    syntax="[count | RESET]",
+    summary="List this node's recent ACL denials, newest first.",
+    complexity="O(N) with N the number of entries",
+)
 def acl_log(context: ServerContext, argv: Argv) -> Reply:
     _check_max_one_argument(argv)
     recent, now = context.node.access.audit_log.recent, context.node.clock.monotonic()
@@ -195,16 +292,29 @@ def acl_log(context: ServerContext, argv: Argv) -> Reply:
     count = max(0, parse_int(argv[2])) if len(argv) > 2 else 10
     return [
         {
-            b"count": entry.count, b"reason": entry.reason.encode(), b"context": entry.context.encode(), b"object": entry.what,
-            b"username": entry.user.encode(), b"age-seconds": round(now - entry.last, 3), b"client-info": entry.client.encode(),
+            b"count": entry.count,
+            b"reason": entry.reason.encode(),
+            b"context": entry.context.encode(),
+            b"object": entry.what,
+            b"username": entry.user.encode(),
+            b"age-seconds": round(now - entry.last, 3),
+            b"client-info": entry.client.encode(),
         }
         for entry in list(reversed(recent.values()))[:count]
-    ]  # fmt: skip
+    ]
 
 
-@command("RAFT.AUDIT", arity=-2, flags=_ADMIN, group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="<CHANGES | REFUSALS> [count]", complexity="O(N) with N the size of the audit log",
-         summary="Return this node's latest audit records, oldest first: changes to users, members and settings, or denials.")  # fmt: skip
+@command(
+    "RAFT.AUDIT",
+    arity=-2,
+    flags=_ADMIN,
+    group="raft",
+    since="raftkv 0.1.0",
+    scope="server",
+    syntax="<CHANGES | REFUSALS> [count]",
+    complexity="O(N) with N the size of the audit log",
+    summary="Return this node's latest audit records, oldest first: changes to users, members and settings, or denials.",
+)
 async def audit(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 3 or argv[1].upper() not in {b"CHANGES", b"REFUSALS"}:
         raise syntax_error()

@@ -20,9 +20,16 @@ def alarm_texts(node: Node) -> list[str]:
     return [f"{alarm.node} {alarm.kind}: {alarm.reason}" for alarm in node.machine.alarms.active]
 
 
-@command("RAFT.ALARM LIST", arity=2, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="List the active alarms known to this node: member, kind, reason and start time.",
-         complexity="O(N) with N the number of alarms")  # fmt: skip
+@command(
+    "RAFT.ALARM LIST",
+    arity=2,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="List the active alarms known to this node: member, kind, reason and start time.",
+    complexity="O(N) with N the number of alarms",
+)
 def alarm_list(context: ServerContext, _argv: Argv) -> Reply:
     return [
         {
@@ -35,8 +42,16 @@ def alarm_list(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command("RAFT.ALARM CLEAR", arity=4, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member kind",
-         summary="Clear an alarm on every member, and return the number cleared. A member whose disk is still full raises it again.")  # fmt: skip
+@command(
+    "RAFT.ALARM CLEAR",
+    arity=4,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="member kind",
+    summary="Clear an alarm on every member, and return the number cleared. A member whose disk is still full raises it again.",
+)
 async def alarm_clear(context: ServerContext, argv: Argv) -> Reply:
     node, kind = (word.decode("utf-8", "backslashreplace") for word in argv[2:4])
     if kind.upper() not in KINDS:

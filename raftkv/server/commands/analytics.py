@@ -57,8 +57,18 @@ def _window_s(reports: dict[str, Report]) -> int:
     return round(max(report.window_s for report in reports.values()))
 
 
-@command("ANALYZE", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
-         summary="Report how often and when a key was read and written, across all nodes.", complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "ANALYZE",
+    arity=2,
+    flags=_FLAGS,
+    keys=(1, 1, 1),
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="key",
+    summary="Report how often and when a key was read and written, across all nodes.",
+    complexity=_COMPLEXITY,
+)
 async def analyze(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
     return {
@@ -71,17 +81,35 @@ async def analyze(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-@command("SUGGEST-TTL", arity=2, flags=_FLAGS, keys=(1, 1, 1), group="server", since=_SINCE, scope="server", syntax="key",
-         summary="Suggest a TTL for a key from its access pattern, with the reason. Does not modify the key.", complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "SUGGEST-TTL",
+    arity=2,
+    flags=_FLAGS,
+    keys=(1, 1, 1),
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="key",
+    summary="Suggest a TTL for a key from its access pattern, with the reason. Does not modify the key.",
+    complexity=_COMPLEXITY,
+)
 async def suggest(context: ServerContext, argv: Argv) -> Reply:
     usage, coverage = await _usage(context, argv[1])
     ttl_s, confidence, reason = suggest_ttl(usage)
     return {b"ttl_s": ttl_s, b"reason": reason.encode(), b"confidence": confidence.encode(), **coverage}
 
 
-@command("HOTKEYS", arity=-1, flags=_FLAGS, group="server", since=_SINCE, scope="server", syntax="[count]",
-         summary="List this database's most accessed keys in the last five minutes, across all nodes.",
-         complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "HOTKEYS",
+    arity=-1,
+    flags=_FLAGS,
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="[count]",
+    summary="List this database's most accessed keys in the last five minutes, across all nodes.",
+    complexity=_COMPLEXITY,
+)
 async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise syntax_error()
@@ -94,9 +122,16 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     return {b"keys": keys, b"window_s": _window_s(reports), **coverage}
 
 
-@command("ANOMALIES", arity=1, flags=_FLAGS, group="server", since=_SINCE, scope="server",
-         summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
-         complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "ANOMALIES",
+    arity=1,
+    flags=_FLAGS,
+    group="server",
+    since=_SINCE,
+    scope="server",
+    summary="List key bursts, traffic spikes and traffic drops in this database during the last minute, per node.",
+    complexity=_COMPLEXITY,
+)
 async def anomalies(context: ServerContext, _argv: Argv) -> Reply:
     reports, coverage = await _query_members(context, AnalyticsQuery("anomalies", context.client.db))
     found = [(node, anomaly) for node, report in reports.items() for anomaly in report.anomalies or ()]

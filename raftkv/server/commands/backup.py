@@ -26,12 +26,19 @@ _ATTEMPTS: Final = 3
 declare_help("RAFT.BACKUP", "raft", _SINCE)
 
 
-@command("RAFT.BACKUP BEGIN", arity=-2, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server",
-         syntax="[STALE] [EVENTUAL]",
-         summary="Open a snapshot of this node for reading. It covers every write acknowledged so far; STALE uses the latest existing "
-         "snapshot and needs no leader. Returns the id, log position and size. EVENTUAL appends a new snapshot of the "
-         "eventual databases.",
-         complexity="O(N) with N the number of keys; O(1) with STALE alone")  # fmt: skip
+@command(
+    "RAFT.BACKUP BEGIN",
+    arity=-2,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="[STALE] [EVENTUAL]",
+    summary="Open a snapshot of this node for reading. It covers every write acknowledged so far; STALE uses the latest existing "
+    "snapshot and needs no leader. Returns the id, log position and size. EVENTUAL appends a new snapshot of the "
+    "eventual databases.",
+    complexity="O(N) with N the number of keys; O(1) with STALE alone",
+)
 async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
     options = {word.upper() for word in argv[2:]}
     if len(options) < len(argv) - 2 or options - {b"STALE", b"EVENTUAL"}:
@@ -109,17 +116,32 @@ async def _ensure_current_snapshot(node: Node) -> None:
         )
 
 
-@command("RAFT.BACKUP READ", arity=5, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server",
-         syntax="id offset length",
-         summary="Read bytes of the snapshot. Returns fewer than length at the end, and at most the piece size that BEGIN returned.",
-         complexity="O(N) with N the length")  # fmt: skip
+@command(
+    "RAFT.BACKUP READ",
+    arity=5,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="id offset length",
+    summary="Read bytes of the snapshot. Returns fewer than length at the end, and at most the piece size that BEGIN returned.",
+    complexity="O(N) with N the length",
+)
 async def backup_read(context: ServerContext, argv: Argv) -> Reply:
     number, offset, length = (parse_int(item, low=0) for item in argv[2:])
     return await context.node.backups.read(number, offset, length)
 
 
-@command("RAFT.BACKUP END", arity=3, flags="admin noscript no_multi", group="raft", since=_SINCE, scope="server", syntax="id",
-         summary="Release the snapshot. A snapshot that is not read for a minute is released automatically.")  # fmt: skip
+@command(
+    "RAFT.BACKUP END",
+    arity=3,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="id",
+    summary="Release the snapshot. A snapshot that is not read for a minute is released automatically.",
+)
 def backup_end(context: ServerContext, argv: Argv) -> Reply:
     context.node.backups.end(parse_int(argv[2], low=0))
     return OK

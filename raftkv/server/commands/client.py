@@ -32,35 +32,72 @@ _TYPES: Final[dict[bytes, ClientType]] = {
 
 
 # ---------------------------------------------------------------- the calling connection
-@command("CLIENT ID", arity=2, flags=_OWN, group="connection", since="5.0.0", scope="server",
-         summary="Return the id of this connection.")  # fmt: skip
+@command(
+    "CLIENT ID",
+    arity=2,
+    flags=_OWN,
+    group="connection",
+    since="5.0.0",
+    scope="server",
+    summary="Return the id of this connection.",
+)
 def client_id(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.id
 
 
-@command("CLIENT INFO", arity=2, flags=_OWN, group="connection", since="6.2.0", scope="server",
-         summary="Return the CLIENT LIST line for this connection.")  # fmt: skip
+@command(
+    "CLIENT INFO",
+    arity=2,
+    flags=_OWN,
+    group="connection",
+    since="6.2.0",
+    scope="server",
+    summary="Return the CLIENT LIST line for this connection.",
+)
 def client_info(context: ServerContext, _argv: Argv) -> Reply:
     line = describe_client(context.client, context.node.clock.monotonic())
     # go-redis rejects unknown fields, so they are omitted unless the client used READ or an eventual database.
     return text(line.removesuffix(f" read={LINEARIZABLE}") + "\n")
 
 
-@command("CLIENT SETNAME", arity=3, flags=_OWN, group="connection", since="2.6.9", scope="server",
-         syntax="connection-name", summary="Set the name of this connection.")  # fmt: skip
+@command(
+    "CLIENT SETNAME",
+    arity=3,
+    flags=_OWN,
+    group="connection",
+    since="2.6.9",
+    scope="server",
+    syntax="connection-name",
+    summary="Set the name of this connection.",
+)
 def client_setname(context: ServerContext, argv: Argv) -> Reply:
     context.client.name = printable(argv[2], "Client names")
     return OK
 
 
-@command("CLIENT GETNAME", arity=2, flags=_OWN, group="connection", since="2.6.9", scope="server",
-         summary="Return the name of this connection, or nil if it has none.")  # fmt: skip
+@command(
+    "CLIENT GETNAME",
+    arity=2,
+    flags=_OWN,
+    group="connection",
+    since="2.6.9",
+    scope="server",
+    summary="Return the name of this connection, or nil if it has none.",
+)
 def client_getname(context: ServerContext, _argv: Argv) -> Reply:
     return context.client.name.encode() or None
 
 
-@command("CLIENT SETINFO", arity=4, flags=_OWN, group="connection", since="7.2.0", scope="server",
-         syntax="<LIB-NAME libname | LIB-VER libver>", summary="Set the client library name or version of this connection.")  # fmt: skip
+@command(
+    "CLIENT SETINFO",
+    arity=4,
+    flags=_OWN,
+    group="connection",
+    since="7.2.0",
+    scope="server",
+    syntax="<LIB-NAME libname | LIB-VER libver>",
+    summary="Set the client library name or version of this connection.",
+)
 def client_setinfo(context: ServerContext, argv: Argv) -> Reply:
     attribute = argv[2].upper()
     if attribute == b"LIB-NAME":
@@ -72,8 +109,16 @@ def client_setinfo(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("CLIENT REPLY", arity=3, flags=_OWN, group="connection", since="3.2.0", scope="server", syntax="<ON | OFF | SKIP>",
-         summary="Turn replies on or off for this connection, or skip the next reply.")  # fmt: skip
+@command(
+    "CLIENT REPLY",
+    arity=3,
+    flags=_OWN,
+    group="connection",
+    since="3.2.0",
+    scope="server",
+    syntax="<ON | OFF | SKIP>",
+    summary="Turn replies on or off for this connection, or skip the next reply.",
+)
 def client_reply(context: ServerContext, argv: Argv) -> Reply:
     client, mode = context.client, argv[2].upper()
     if mode == b"ON":
@@ -89,15 +134,31 @@ def client_reply(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("CLIENT NO-EVICT", arity=3, flags=_ADMIN, group="connection", since="7.0.0", scope="server", syntax="<ON | OFF>",
-         summary="Exempt this connection from client eviction. Has no effect, because raftkv never evicts clients.")  # fmt: skip
+@command(
+    "CLIENT NO-EVICT",
+    arity=3,
+    flags=_ADMIN,
+    group="connection",
+    since="7.0.0",
+    scope="server",
+    syntax="<ON | OFF>",
+    summary="Exempt this connection from client eviction. Has no effect, because raftkv never evicts clients.",
+)
 def client_no_evict(context: ServerContext, argv: Argv) -> Reply:
     context.client.no_evict = on_off(argv[2])
     return OK
 
 
-@command("CLIENT NO-TOUCH", arity=3, flags=_OWN, group="connection", since="7.2.0", scope="server", syntax="<ON | OFF>",
-         summary="Do not count reads as key accesses. Accepted, but has no effect.")  # fmt: skip
+@command(
+    "CLIENT NO-TOUCH",
+    arity=3,
+    flags=_OWN,
+    group="connection",
+    since="7.2.0",
+    scope="server",
+    syntax="<ON | OFF>",
+    summary="Do not count reads as key accesses. Accepted, but has no effect.",
+)
 def client_no_touch(_context: ServerContext, argv: Argv) -> Reply:
     on_off(argv[2])
     return OK
@@ -111,9 +172,17 @@ def _client_type(raw: bytes) -> ClientType:
     return found
 
 
-@command("CLIENT LIST", arity=-2, flags=_ADMIN, group="connection", since="2.4.0", scope="server",
-         syntax="[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
-         summary="List the connections to this node, one per line.", complexity="O(N) with N the number of connections")  # fmt: skip
+@command(
+    "CLIENT LIST",
+    arity=-2,
+    flags=_ADMIN,
+    group="connection",
+    since="2.4.0",
+    scope="server",
+    syntax="[TYPE <NORMAL | MASTER | REPLICA | PUBSUB>] [ID client-id [client-id ...]]",
+    summary="List the connections to this node, one per line.",
+    complexity="O(N) with N the number of connections",
+)
 def client_list(context: ServerContext, argv: Argv) -> Reply:
     registry = context.node.clients
     if len(argv) == 2:
@@ -159,9 +228,17 @@ def _kill(context: ServerContext, victim: Client) -> None:
         victim.close()
 
 
-@command("CLIENT KILL", arity=-3, flags=_ADMIN, group="connection", since="2.4.0", scope="server",
-         syntax="<ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>]>",
-         summary="Close connections to this node.", complexity="O(N) with N the number of connections")  # fmt: skip
+@command(
+    "CLIENT KILL",
+    arity=-3,
+    flags=_ADMIN,
+    group="connection",
+    since="2.4.0",
+    scope="server",
+    syntax="<ip:port | [ID client-id] [TYPE type] [USER username] [ADDR ip:port] [LADDR ip:port] [SKIPME <YES | NO>]>",
+    summary="Close connections to this node.",
+    complexity="O(N) with N the number of connections",
+)
 def client_kill(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) == 3:  # the pre-2.8.12 form, which replies OK
         victims = [client for client in context.node.clients if client.address.encode() == argv[2]]
@@ -188,9 +265,17 @@ def client_kill(context: ServerContext, argv: Argv) -> Reply:
     return len(victims)
 
 
-@command("CLIENT UNBLOCK", arity=-3, flags=_ADMIN, group="connection", since="5.0.0", scope="server",
-         syntax="client-id [TIMEOUT | ERROR]", complexity="O(log N) with N the number of connections",
-         summary="Unblock a blocked client of this node, as if it had timed out or with an error. Returns 1 if it was blocked.")  # fmt: skip
+@command(
+    "CLIENT UNBLOCK",
+    arity=-3,
+    flags=_ADMIN,
+    group="connection",
+    since="5.0.0",
+    scope="server",
+    syntax="client-id [TIMEOUT | ERROR]",
+    complexity="O(log N) with N the number of connections",
+    summary="Unblock a blocked client of this node, as if it had timed out or with an error. Returns 1 if it was blocked.",
+)
 def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     how = argv[3].upper() if len(argv) == 4 else b"TIMEOUT"
     if len(argv) > 4 or how not in {b"TIMEOUT", b"ERROR"}:
@@ -201,8 +286,16 @@ def client_unblock(context: ServerContext, argv: Argv) -> Reply | Awaitable[Repl
     return completed(partial(context.node.blocked_clients.unblock, client.id, error=how == b"ERROR"))
 
 
-@command("CLIENT PAUSE", arity=-3, flags=_ADMIN, group="connection", since="3.0.0", scope="server",
-         syntax="timeout [WRITE | ALL]", summary="Suspend client commands for the given number of milliseconds.")  # fmt: skip
+@command(
+    "CLIENT PAUSE",
+    arity=-3,
+    flags=_ADMIN,
+    group="connection",
+    since="3.0.0",
+    scope="server",
+    syntax="timeout [WRITE | ALL]",
+    summary="Suspend client commands for the given number of milliseconds.",
+)
 def client_pause(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise CommandError("syntax error")
@@ -217,8 +310,15 @@ def client_pause(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("CLIENT UNPAUSE", arity=2, flags=_ADMIN, group="connection", since="6.2.0", scope="server",
-         summary="Resume the clients suspended by CLIENT PAUSE.")  # fmt: skip
+@command(
+    "CLIENT UNPAUSE",
+    arity=2,
+    flags=_ADMIN,
+    group="connection",
+    since="6.2.0",
+    scope="server",
+    summary="Resume the clients suspended by CLIENT PAUSE.",
+)
 def client_unpause(context: ServerContext, _argv: Argv) -> Reply:
     context.node.pause_clients(0.0, writes_only=False)
     return OK

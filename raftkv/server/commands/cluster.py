@@ -23,8 +23,15 @@ def _topology(context: ServerContext) -> list[Member]:
     return members(context.node)
 
 
-@command("CLUSTER INFO", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="Return the cluster state, which is ok while this node knows a leader.")  # fmt: skip
+@command(
+    "CLUSTER INFO",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="Return the cluster state, which is ok while this node knows a leader.",
+)
 def cluster_info(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = members(context.node)
@@ -62,8 +69,16 @@ def _nodes_line(member: Member, context: ServerContext, term: int, master: str) 
     )
 
 
-@command("CLUSTER NODES", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="List the members, one per line: id, address, role and slots.", complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "CLUSTER NODES",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="List the members, one per line: id, address, role and slots.",
+    complexity="O(N) with N the number of members",
+)
 def cluster_nodes(context: ServerContext, _argv: Argv) -> Reply:
     context.client.is_cluster_manager = True
     found = _topology(context)
@@ -76,9 +91,16 @@ def _replicas_of(owner: Member, found: list[Member]) -> list[Member]:
     return [member for member in found if owner.slots and member.reachable and member.voter and not member.master]
 
 
-@command("CLUSTER SLOTS", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="List the slot ranges, each with the members that serve it, master first.",
-         complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "CLUSTER SLOTS",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="List the slot ranges, each with the members that serve it, master first.",
+    complexity="O(N) with N the number of members",
+)
 def cluster_slots(context: ServerContext, _argv: Argv) -> Reply:
     found = _topology(context)
 
@@ -106,8 +128,16 @@ def _shard_node(member: Member) -> Reply:
     }
 
 
-@command("CLUSTER SHARDS", arity=2, flags="stale", group="cluster", since="7.0.0", scope="server",
-         summary="List the shards, each with its slot ranges and members.", complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "CLUSTER SHARDS",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.0.0",
+    scope="server",
+    summary="List the shards, each with its slot ranges and members.",
+    complexity="O(N) with N the number of members",
+)
 def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
     found = _topology(context)
     masters = [member for member in found if member.master]
@@ -121,8 +151,15 @@ def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command("CLUSTER MYID", arity=2, flags="stale", group="cluster", since="3.0.0", scope="server",
-         summary="Return this node's 40-digit hex id, as shown in CLUSTER NODES.")  # fmt: skip
+@command(
+    "CLUSTER MYID",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="Return this node's 40-digit hex id, as shown in CLUSTER NODES.",
+)
 def cluster_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
@@ -142,28 +179,57 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "3.0.0")):
     command(
-        f"CLUSTER {_name}", arity=3, flags="admin stale", group="cluster", since=_since, scope="server", syntax="node-id",
+        f"CLUSTER {_name}",
+        arity=3,
+        flags="admin stale",
+        group="cluster",
+        since=_since,
+        scope="server",
+        syntax="node-id",
         summary="Return the CLUSTER NODES lines for the replicas of a master.",
         complexity="O(N) with N the number of members",
-    )(_replicas)  # fmt: skip
+    )(_replicas)
 
 
-@command("CLUSTER LINKS", arity=2, flags="stale", group="cluster", since="7.0.0", scope="server",
-         summary="List the Redis Cluster bus links. Always empty; RAFT.NODES shows the links between members.")  # fmt: skip
+@command(
+    "CLUSTER LINKS",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.0.0",
+    scope="server",
+    summary="List the Redis Cluster bus links. Always empty; RAFT.NODES shows the links between members.",
+)
 def cluster_links(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
 # ---------------------------------------------------------------- keys and slots
-@command("CLUSTER KEYSLOT", arity=3, flags="stale", group="cluster", since="3.0.0", scope="server", syntax="key",
-         summary="Return the hash slot of a key.", complexity="O(N) with N the length of the key")  # fmt: skip
+@command(
+    "CLUSTER KEYSLOT",
+    arity=3,
+    flags="stale",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    syntax="key",
+    summary="Return the hash slot of a key.",
+    complexity="O(N) with N the length of the key",
+)
 def cluster_keyslot(_context: ServerContext, argv: Argv) -> Reply:
     return key_slot(argv[2])
 
 
-@command("CLUSTER COUNTKEYSINSLOT", arity=3, flags="readonly stale", group="cluster", since="3.0.0", syntax="slot",
-         summary="Count the keys in a hash slot of the selected database.",
-         complexity="O(N) with N the number of keys in the slot")  # fmt: skip
+@command(
+    "CLUSTER COUNTKEYSINSLOT",
+    arity=3,
+    flags="readonly stale",
+    group="cluster",
+    since="3.0.0",
+    syntax="slot",
+    summary="Count the keys in a hash slot of the selected database.",
+    complexity="O(N) with N the number of keys in the slot",
+)
 def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     slot = parse_int(argv[2])
     if not 0 <= slot < SLOTS:
@@ -171,9 +237,16 @@ def cluster_countkeysinslot(context: Context, argv: Argv) -> Reply:
     return len(context.db.keys_in_slot(slot))
 
 
-@command("CLUSTER GETKEYSINSLOT", arity=4, flags="readonly stale", group="cluster", since="3.0.0", syntax="slot count",
-         summary="List up to count keys in a hash slot of the selected database.",
-         complexity="O(N) with N the number of keys in the slot")  # fmt: skip
+@command(
+    "CLUSTER GETKEYSINSLOT",
+    arity=4,
+    flags="readonly stale",
+    group="cluster",
+    since="3.0.0",
+    syntax="slot count",
+    summary="List up to count keys in a hash slot of the selected database.",
+    complexity="O(N) with N the number of keys in the slot",
+)
 def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
     slot, count = parse_int(argv[2]), parse_int(argv[3])
     if not 0 <= slot < SLOTS or count < 0:
@@ -182,22 +255,43 @@ def cluster_getkeysinslot(context: Context, argv: Argv) -> Reply:
 
 
 # ---------------------------------------------------------------- connection state
-@command("READONLY", arity=1, flags="loading stale fast", group="cluster", since="3.0.0", scope="server",
-         summary="Let replicas serve this connection's reads. In raftkv, reads are linearizable on every member regardless.")  # fmt: skip
+@command(
+    "READONLY",
+    arity=1,
+    flags="loading stale fast",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="Let replicas serve this connection's reads. In raftkv, reads are linearizable on every member regardless.",
+)
 def readonly(context: ServerContext, _argv: Argv) -> Reply:
     context.client.readonly = True
     return OK
 
 
-@command("READWRITE", arity=1, flags="loading stale fast", group="cluster", since="3.0.0", scope="server",
-         summary="Undo READONLY.")  # fmt: skip
+@command(
+    "READWRITE",
+    arity=1,
+    flags="loading stale fast",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="Undo READONLY.",
+)
 def readwrite(context: ServerContext, _argv: Argv) -> Reply:
     context.client.readonly = False
     return OK
 
 
-@command("ASKING", arity=1, flags="fast", group="cluster", since="3.0.0", scope="server",
-         summary="Announce a command that was redirected with ASK. Has no effect, because slots never migrate.")  # fmt: skip
+@command(
+    "ASKING",
+    arity=1,
+    flags="fast",
+    group="cluster",
+    since="3.0.0",
+    scope="server",
+    summary="Announce a command that was redirected with ASK. Has no effect, because slots never migrate.",
+)
 def asking(context: ServerContext, _argv: Argv) -> Reply:
     context.client.asking = True
     return OK

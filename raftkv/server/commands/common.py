@@ -26,9 +26,15 @@ def declare_help(parent: str, group: str, since: str) -> None:
         return lines
 
     command(
-        f"{parent} HELP", arity=2, flags="loading stale", group=group, since=since, scope="server",
-        summary=f"List the sub-commands of {parent}.", complexity="O(N) with N the number of sub-commands",
-    )(show_help)  # fmt: skip
+        f"{parent} HELP",
+        arity=2,
+        flags="loading stale",
+        group=group,
+        since=since,
+        scope="server",
+        summary=f"List the sub-commands of {parent}.",
+        complexity="O(N) with N the number of sub-commands",
+    )(show_help)
 
 
 def unknown_subcommand(argv: Argv) -> CommandError:

@@ -27,9 +27,17 @@ from raftkv.server.context import ServerContext
 _FLAGS = "admin noscript loading stale"
 
 
-@command("CONFIG GET", arity=-3, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter [parameter ...]", summary="Return the settings whose names match any of the patterns. Secrets are shown as empty.",
-         complexity="O(N) with N the number of settings times that of patterns")  # fmt: skip
+@command(
+    "CONFIG GET",
+    arity=-3,
+    flags=_FLAGS,
+    group="server",
+    since="2.0.0",
+    scope="server",
+    syntax="parameter [parameter ...]",
+    summary="Return the settings whose names match any of the patterns. Secrets are shown as empty.",
+    complexity="O(N) with N the number of settings times that of patterns",
+)
 def config_get(context: ServerContext, argv: Argv) -> Reply:
     matches = [compile_glob(pattern.lower()) for pattern in argv[2:]]
     secret = {setting.config_name for setting in SETTINGS.values() if setting.secret}
@@ -54,9 +62,17 @@ def _is_noop_on_immutable(settings: Settings, name: str, value: str) -> bool:
     return shown == value
 
 
-@command("CONFIG SET", arity=-4, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         syntax="parameter value [parameter value ...]", summary="Change this node's settings until it stops. Memory settings change on all nodes and persist.",
-         complexity="O(N) with N the number of settings given")  # fmt: skip
+@command(
+    "CONFIG SET",
+    arity=-4,
+    flags=_FLAGS,
+    group="server",
+    since="2.0.0",
+    scope="server",
+    syntax="parameter value [parameter value ...]",
+    summary="Change this node's settings until it stops. Memory settings change on all nodes and persist.",
+    complexity="O(N) with N the number of settings given",
+)
 def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     if len(argv) % 2:
         raise CommandError("wrong number of arguments for 'config|set' command")
@@ -82,16 +98,30 @@ async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list
     return OK
 
 
-@command("CONFIG RESETSTAT", arity=2, flags=_FLAGS, group="server", since="2.0.0", scope="server",
-         summary="Reset the counters that INFO shows.")  # fmt: skip
+@command(
+    "CONFIG RESETSTAT",
+    arity=2,
+    flags=_FLAGS,
+    group="server",
+    since="2.0.0",
+    scope="server",
+    summary="Reset the counters that INFO shows.",
+)
 def config_resetstat(context: ServerContext, _argv: Argv) -> Reply:
     context.node.reset_statistics()
     context.node.clients.reset_counters()
     return OK
 
 
-@command("CONFIG REWRITE", arity=2, flags=_FLAGS, group="server", since="2.8.0", scope="server",
-         summary="Not supported: a node never writes its configuration file.")  # fmt: skip
+@command(
+    "CONFIG REWRITE",
+    arity=2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.0",
+    scope="server",
+    summary="Not supported: a node never writes its configuration file.",
+)
 def config_rewrite(_context: ServerContext, _argv: Argv) -> Reply:
     raise CommandError("CONFIG REWRITE is not supported: change the file or the environment that this node starts with")
 

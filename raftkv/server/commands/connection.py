@@ -36,8 +36,16 @@ _HELLO_NOAUTH = (
 )
 
 
-@command("PING", arity=-1, flags="fast", group="connection", since="1.0.0", scope="server", syntax="[message]",
-         summary="Return PONG, or the message.")  # fmt: skip
+@command(
+    "PING",
+    arity=-1,
+    flags="fast",
+    group="connection",
+    since="1.0.0",
+    scope="server",
+    syntax="[message]",
+    summary="Return PONG, or the message.",
+)
 def ping(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'ping' command")
@@ -46,21 +54,44 @@ def ping(context: ServerContext, argv: Argv) -> Reply:
     return argv[1] if len(argv) == 2 else "PONG"
 
 
-@command("ECHO", arity=2, flags="loading stale fast", group="connection", since="1.0.0", scope="server",
-         syntax="message", summary="Return the message.")  # fmt: skip
+@command(
+    "ECHO",
+    arity=2,
+    flags="loading stale fast",
+    group="connection",
+    since="1.0.0",
+    scope="server",
+    syntax="message",
+    summary="Return the message.",
+)
 def echo(_context: ServerContext, argv: Argv) -> Reply:
     return argv[1]
 
 
-@command("QUIT", arity=-1, flags=_NO_AUTH, group="connection", since="1.0.0", scope="server",
-         summary="Close the connection once its replies are sent.")  # fmt: skip
+@command(
+    "QUIT",
+    arity=-1,
+    flags=_NO_AUTH,
+    group="connection",
+    since="1.0.0",
+    scope="server",
+    summary="Close the connection once its replies are sent.",
+)
 def quit_(context: ServerContext, _argv: Argv) -> Reply:
     context.client.closing = True
     return OK
 
 
-@command("SELECT", arity=2, flags="loading stale fast", group="connection", since="1.0.0", scope="server",
-         syntax="index|name", summary="Select the database for this connection.")  # fmt: skip
+@command(
+    "SELECT",
+    arity=2,
+    flags="loading stale fast",
+    group="connection",
+    since="1.0.0",
+    scope="server",
+    syntax="index|name",
+    summary="Select the database for this connection.",
+)
 def select(context: ServerContext, argv: Argv) -> Reply:
     index = parse_int(context.resolve_database(argv[1]))
     if not -_INT32_MAX - 1 <= index <= _INT32_MAX:
@@ -71,8 +102,15 @@ def select(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("RESET", arity=1, flags=_NO_AUTH, group="connection", since="6.2.0", scope="server",
-         summary="Reset the connection to its initial state.")  # fmt: skip
+@command(
+    "RESET",
+    arity=1,
+    flags=_NO_AUTH,
+    group="connection",
+    since="6.2.0",
+    scope="server",
+    summary="Reset the connection to its initial state.",
+)
 def reset(context: ServerContext, _argv: Argv) -> Reply:
     client = context.client
     leave_transaction(client)
@@ -97,9 +135,16 @@ def reset(context: ServerContext, _argv: Argv) -> Reply:
     return "RESET"
 
 
-@command("READ", arity=-1, flags="noscript loading stale fast", group="connection", since="raftkv 0.1.0", scope="server",
-         syntax="[LINEARIZABLE | LOCAL | BOUNDED milliseconds | AT LEAST token]",
-         summary="Set this connection's read consistency level, or return the current level.")  # fmt: skip
+@command(
+    "READ",
+    arity=-1,
+    flags="noscript loading stale fast",
+    group="connection",
+    since="raftkv 0.1.0",
+    scope="server",
+    syntax="[LINEARIZABLE | LOCAL | BOUNDED milliseconds | AT LEAST token]",
+    summary="Set this connection's read consistency level, or return the current level.",
+)
 def read(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     if len(argv) == 1:
@@ -137,8 +182,16 @@ def _log_in_then(context: ServerContext, user: bytes, password: bytes, then: Cal
     return login
 
 
-@command("AUTH", arity=-2, flags=_NO_AUTH, group="connection", since="1.0.0", scope="server",
-         syntax="[username] password", summary="Log in with a password.")  # fmt: skip
+@command(
+    "AUTH",
+    arity=-2,
+    flags=_NO_AUTH,
+    group="connection",
+    since="1.0.0",
+    scope="server",
+    syntax="[username] password",
+    summary="Log in with a password.",
+)
 def auth(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 3:
         raise CommandError("syntax error")
@@ -178,9 +231,16 @@ def _hello_options(argv: Argv) -> _HelloOptions:
     return _HelloOptions(proto, credentials, name)
 
 
-@command("HELLO", arity=-1, flags=_NO_AUTH, group="connection", since="6.0.0", scope="server",
-         syntax="[protover [AUTH username password] [SETNAME clientname]]",
-         summary="Choose RESP2 or RESP3, log in and name the connection in one step.")  # fmt: skip
+@command(
+    "HELLO",
+    arity=-1,
+    flags=_NO_AUTH,
+    group="connection",
+    since="6.0.0",
+    scope="server",
+    syntax="[protover [AUTH username password] [SETNAME clientname]]",
+    summary="Choose RESP2 or RESP3, log in and name the connection in one step.",
+)
 def hello(context: ServerContext, argv: Argv) -> Reply:
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
     if options.proto == 2 and context.client.is_watcher:
@@ -211,8 +271,15 @@ def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
     }
 
 
-@command("TIME", arity=1, flags="loading stale fast", group="server", since="2.6.0", scope="server",
-         summary="Return this node's time: seconds since the epoch, and microseconds.")  # fmt: skip
+@command(
+    "TIME",
+    arity=1,
+    flags="loading stale fast",
+    group="server",
+    since="2.6.0",
+    scope="server",
+    summary="Return this node's time: seconds since the epoch, and microseconds.",
+)
 def time_(context: ServerContext, _argv: Argv) -> Reply:
     seconds, millis = divmod(context.node.clock.wall_ms(), 1000)
     return [b"%d" % seconds, b"%d" % (millis * 1000)]

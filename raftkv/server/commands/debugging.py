@@ -35,10 +35,17 @@ async def _sleep(seconds: float) -> Reply:
     return OK
 
 
-@command("DEBUG", arity=-2, flags="admin noscript loading stale", group="server", since="1.0.0", scope="server",
-         syntax="(SLEEP seconds | PROTOCOL type | HELP)",
-         summary="SLEEP: return OK after a delay, without blocking other clients. PROTOCOL: return a sample reply of a type "
-         "(string, integer, double, null, array, set, map, verbatim, true, false).")  # fmt: skip
+@command(
+    "DEBUG",
+    arity=-2,
+    flags="admin noscript loading stale",
+    group="server",
+    since="1.0.0",
+    scope="server",
+    syntax="(SLEEP seconds | PROTOCOL type | HELP)",
+    summary="SLEEP: return OK after a delay, without blocking other clients. PROTOCOL: return a sample reply of a type "
+    "(string, integer, double, null, array, set, map, verbatim, true, false).",
+)
 def debug(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     word = argv[1].upper()
     if word == b"HELP" and len(argv) == 2:
@@ -63,8 +70,16 @@ def debug(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
 _ROWS: Final = 16
 
 
-@command("LOLWUT", arity=-1, flags="readonly fast", group="server", since="5.0.0", scope="server", syntax="[VERSION version]",
-         summary="Draw a Sierpinski triangle and show the raftkv version.")  # fmt: skip
+@command(
+    "LOLWUT",
+    arity=-1,
+    flags="readonly fast",
+    group="server",
+    since="5.0.0",
+    scope="server",
+    syntax="[VERSION version]",
+    summary="Draw a Sierpinski triangle and show the raftkv version.",
+)
 def lolwut(_context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 1:
         if len(argv) < 3 or argv[1].upper() != b"VERSION":

@@ -19,8 +19,17 @@ _SLOWLOG_DEFAULT = 10
 
 
 # ---------------------------------------------------------------- SLOWLOG
-@command("SLOWLOG GET", arity=-2, flags=_LOG, group="server", since="2.2.12", scope="server", syntax="[count]",
-         summary="Return this node's most recent slow log entries; -1 returns all.", complexity="O(N) with N the number of entries returned")  # fmt: skip
+@command(
+    "SLOWLOG GET",
+    arity=-2,
+    flags=_LOG,
+    group="server",
+    since="2.2.12",
+    scope="server",
+    syntax="[count]",
+    summary="Return this node's most recent slow log entries; -1 returns all.",
+    complexity="O(N) with N the number of entries returned",
+)
 def slowlog_get(context: ServerContext, argv: Argv) -> Reply:
     count = _SLOWLOG_DEFAULT
     if len(argv) > 2:
@@ -31,21 +40,43 @@ def slowlog_get(context: ServerContext, argv: Argv) -> Reply:
     ]
 
 
-@command("SLOWLOG LEN", arity=2, flags=_LOG, group="server", since="2.2.12", scope="server",
-         summary="Return the number of slow log entries.")  # fmt: skip
+@command(
+    "SLOWLOG LEN",
+    arity=2,
+    flags=_LOG,
+    group="server",
+    since="2.2.12",
+    scope="server",
+    summary="Return the number of slow log entries.",
+)
 def slowlog_len(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.slowlog)
 
 
-@command("SLOWLOG RESET", arity=2, flags=_LOG, group="server", since="2.2.12", scope="server",
-         summary="Clear the slow log.", complexity="O(N) with N the number of entries")  # fmt: skip
+@command(
+    "SLOWLOG RESET",
+    arity=2,
+    flags=_LOG,
+    group="server",
+    since="2.2.12",
+    scope="server",
+    summary="Clear the slow log.",
+    complexity="O(N) with N the number of entries",
+)
 def slowlog_reset(context: ServerContext, _argv: Argv) -> Reply:
     context.node.slowlog.reset()
     return OK
 
 
-@command("MONITOR", arity=1, flags="admin noscript loading stale", group="server", since="1.0.0", scope="server",
-         summary="Stream the commands that this node's clients send, until RESET. Passwords are redacted.")  # fmt: skip
+@command(
+    "MONITOR",
+    arity=1,
+    flags="admin noscript loading stale",
+    group="server",
+    since="1.0.0",
+    scope="server",
+    summary="Stream the commands that this node's clients send, until RESET. Passwords are redacted.",
+)
 def monitor(context: ServerContext, _argv: Argv) -> Reply:
     context.node.account.monitors.add(context.client)
     return OK
@@ -55,26 +86,56 @@ declare_help("SLOWLOG", "server", "6.2.0")
 
 
 # ---------------------------------------------------------------- LATENCY
-@command("LATENCY LATEST", arity=2, flags=_LATENCY, group="server", since="2.8.13", scope="server",
-         summary="List latency events. Always empty; use the metrics or LATENCY HISTOGRAM.")  # fmt: skip
+@command(
+    "LATENCY LATEST",
+    arity=2,
+    flags=_LATENCY,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    summary="List latency events. Always empty; use the metrics or LATENCY HISTOGRAM.",
+)
 def latency_latest(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
-@command("LATENCY HISTORY", arity=3, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="event",
-         summary="List the samples of a latency event. Always empty.")  # fmt: skip
+@command(
+    "LATENCY HISTORY",
+    arity=3,
+    flags=_LATENCY,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    syntax="event",
+    summary="List the samples of a latency event. Always empty.",
+)
 def latency_history(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 
 
-@command("LATENCY RESET", arity=-2, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="[event [event ...]]",
-         summary="Reset latency events. Always returns 0.")  # fmt: skip
+@command(
+    "LATENCY RESET",
+    arity=-2,
+    flags=_LATENCY,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    syntax="[event [event ...]]",
+    summary="Reset latency events. Always returns 0.",
+)
 def latency_reset(_context: ServerContext, _argv: Argv) -> Reply:
     return 0
 
 
-@command("LATENCY DOCTOR", arity=2, flags=_LATENCY, group="server", since="2.8.13", scope="server",
-         summary="Summarize the slow log and suggest where to investigate latency.")  # fmt: skip
+@command(
+    "LATENCY DOCTOR",
+    arity=2,
+    flags=_LATENCY,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    summary="Summarize the slow log and suggest where to investigate latency.",
+)
 def latency_doctor(context: ServerContext, _argv: Argv) -> Reply:
     entries = context.node.slowlog.get()
     slowest = max((entry.micros for entry in entries), default=0)
@@ -88,9 +149,17 @@ def _histogram(statistics: CommandStatistics) -> Reply:
     return {b"calls": statistics.calls, b"histogram_usec": dict(statistics.histogram)}
 
 
-@command("LATENCY HISTOGRAM", arity=-2, flags=_LATENCY, group="server", since="7.0.0", scope="server",
-         syntax="[command [command ...]]", summary="Return the cumulative distribution of command latencies, in microseconds.",
-         complexity="O(N) with N the number of commands")  # fmt: skip
+@command(
+    "LATENCY HISTOGRAM",
+    arity=-2,
+    flags=_LATENCY,
+    group="server",
+    since="7.0.0",
+    scope="server",
+    syntax="[command [command ...]]",
+    summary="Return the cumulative distribution of command latencies, in microseconds.",
+    complexity="O(N) with N the number of commands",
+)
 def latency_histogram(context: ServerContext, argv: Argv) -> Reply:
     known = {
         name: statistics for name, statistics in sorted(context.node.statistics().commands.items()) if statistics.calls
@@ -103,8 +172,16 @@ def latency_histogram(context: ServerContext, argv: Argv) -> Reply:
     return {name.encode(): _histogram(statistics) for name, statistics in chosen.items()}
 
 
-@command("LATENCY GRAPH", arity=3, flags=_LATENCY, group="server", since="2.8.13", scope="server", syntax="event",
-         summary="Always fails, because raftkv records no latency events.")  # fmt: skip
+@command(
+    "LATENCY GRAPH",
+    arity=3,
+    flags=_LATENCY,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    syntax="event",
+    summary="Always fails, because raftkv records no latency events.",
+)
 def latency_graph(_context: ServerContext, argv: Argv) -> Reply:
     raise CommandError(f"No samples available for event '{printable_arg(argv[2])}'")
 
@@ -113,8 +190,15 @@ declare_help("LATENCY", "server", "2.8.13")
 
 
 # ---------------------------------------------------------------- MEMORY
-@command("MEMORY DOCTOR", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Report this process's memory use and the machine's total memory.")  # fmt: skip
+@command(
+    "MEMORY DOCTOR",
+    arity=2,
+    flags="",
+    group="server",
+    since="4.0.0",
+    scope="server",
+    summary="Report this process's memory use and the machine's total memory.",
+)
 def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
     usage = context.node.process_usage()
     keys = sum(database.size for database in context.node.machine.keyspace.databases)
@@ -124,9 +208,16 @@ def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
     )
 
 
-@command("MEMORY STATS", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Return the memory use of this process and its connections, in bytes.",
-         complexity="O(N) with N the number of connections")  # fmt: skip
+@command(
+    "MEMORY STATS",
+    arity=2,
+    flags="",
+    group="server",
+    since="4.0.0",
+    scope="server",
+    summary="Return the memory use of this process and its connections, in bytes.",
+    complexity="O(N) with N the number of connections",
+)
 def memory_stats(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     usage = node.process_usage()
@@ -141,14 +232,28 @@ def memory_stats(context: ServerContext, _argv: Argv) -> Reply:
     }
 
 
-@command("MEMORY MALLOC-STATS", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Report that allocator statistics are unavailable, as Redis does without jemalloc. See MEMORY STATS.")  # fmt: skip
+@command(
+    "MEMORY MALLOC-STATS",
+    arity=2,
+    flags="",
+    group="server",
+    since="4.0.0",
+    scope="server",
+    summary="Report that allocator statistics are unavailable, as Redis does without jemalloc. See MEMORY STATS.",
+)
 def memory_malloc_stats(_context: ServerContext, _argv: Argv) -> Reply:
     return b"Stats not supported for the current allocator"
 
 
-@command("MEMORY PURGE", arity=2, flags="", group="server", since="4.0.0", scope="server",
-         summary="Has no effect: free memory is returned to the operating system automatically.")  # fmt: skip
+@command(
+    "MEMORY PURGE",
+    arity=2,
+    flags="",
+    group="server",
+    since="4.0.0",
+    scope="server",
+    summary="Has no effect: free memory is returned to the operating system automatically.",
+)
 def memory_purge(_context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
@@ -157,8 +262,15 @@ declare_help("MEMORY", "server", "4.0.0")
 
 
 # ---------------------------------------------------------------- MODULE
-@command("MODULE LIST", arity=2, flags="admin noscript", group="server", since="4.0.0", scope="server",
-         summary="List the loaded modules. Always empty, because raftkv does not support modules.")  # fmt: skip
+@command(
+    "MODULE LIST",
+    arity=2,
+    flags="admin noscript",
+    group="server",
+    since="4.0.0",
+    scope="server",
+    summary="List the loaded modules. Always empty, because raftkv does not support modules.",
+)
 def module_list(_context: ServerContext, _argv: Argv) -> Reply:
     return []
 

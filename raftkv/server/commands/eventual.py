@@ -28,8 +28,15 @@ def _databases(context: ServerContext, *, selected: bool = False) -> EventualDat
     return found
 
 
-@command("CRDT.STATUS", arity=1, flags="loading stale", group="eventual", since=_SINCE, scope="server",
-         summary="Report each peer's pending operations and replication lag.")  # fmt: skip
+@command(
+    "CRDT.STATUS",
+    arity=1,
+    flags="loading stale",
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    summary="Report each peer's pending operations and replication lag.",
+)
 def status(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context)
     exchange, now_ms = databases.replicator, databases.store.clock.now_ms
@@ -46,15 +53,30 @@ def status(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command("CRDT.TOKEN", arity=1, flags="noscript fast", group="eventual", since=_SINCE, scope="server",
-         summary="Return a token that covers every write this node has, for CRDT.WAIT on another node.")  # fmt: skip
+@command(
+    "CRDT.TOKEN",
+    arity=1,
+    flags="noscript fast",
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    summary="Return a token that covers every write this node has, for CRDT.WAIT on another node.",
+)
 def token(context: ServerContext, _argv: Argv) -> Reply:
     databases = _databases(context, selected=True)
     return b"%s:%d" % (context.node.replicator.status().node_id.encode(), databases.store.clock.now_ms)
 
 
-@command("CRDT.WAIT", arity=3, flags="noscript", group="eventual", since=_SINCE, scope="server", syntax="token timeout",
-         summary="Wait until this node has every write that a token covers. Returns 1, or 0 after the timeout in milliseconds.")  # fmt: skip
+@command(
+    "CRDT.WAIT",
+    arity=3,
+    flags="noscript",
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    syntax="token timeout",
+    summary="Wait until this node has every write that a token covers. Returns 1, or 0 after the timeout in milliseconds.",
+)
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     databases = _databases(context, selected=True)
     name, _, time = argv[1].decode("ascii", "replace").rpartition(":")
@@ -82,9 +104,18 @@ async def _wait_until_received(
     return 1
 
 
-@command("CRDT.INFO", arity=2, flags="readonly", keys=(1, 1, 1), group="eventual", since=_SINCE, scope="server", syntax="key",
-         complexity="O(N) for N elements",
-         summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.")  # fmt: skip
+@command(
+    "CRDT.INFO",
+    arity=2,
+    flags="readonly",
+    keys=(1, 1, 1),
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    syntax="key",
+    complexity="O(N) for N elements",
+    summary="Return a key's CRDT metadata: types, writes, counter sums, tombstones and the time of the last write.",
+)
 def info(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.contents import NAMES
     from raftkv.eventual.timestamps import ms_of, replica_of
@@ -106,9 +137,17 @@ def info(context: ServerContext, argv: Argv) -> Reply:
     }
 
 
-@command("CRDT.CONFLICTS", arity=-1, flags="readonly", group="eventual", since=_SINCE, scope="server", syntax="[key]",
-         complexity="O(N) for N conflicts retained",
-         summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times.")  # fmt: skip
+@command(
+    "CRDT.CONFLICTS",
+    arity=-1,
+    flags="readonly",
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    syntax="[key]",
+    complexity="O(N) for N conflicts retained",
+    summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times.",
+)
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
     from raftkv.eventual.timestamps import ms_of, replica_of
 

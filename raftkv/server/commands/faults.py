@@ -16,9 +16,16 @@ def _check_allowed(node: Node) -> None:
         raise CommandError("faults are not allowed here: start the nodes with the setting faults (raftkv dev --faults)")
 
 
-@command("FAULT CUT", arity=-3, flags="admin noscript no_multi loading stale", group="server", since=_SINCE, scope="server",
-         syntax="member|* [milliseconds]",
-         summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time.")  # fmt: skip
+@command(
+    "FAULT CUT",
+    arity=-3,
+    flags="admin noscript no_multi loading stale",
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="member|* [milliseconds]",
+    summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time.",
+)
 def cut(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     _check_allowed(node)
@@ -33,8 +40,15 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("FAULT HEAL", arity=2, flags="admin noscript no_multi loading stale", group="server", since=_SINCE, scope="server",
-         summary="Reconnect this node to all its peers.")  # fmt: skip
+@command(
+    "FAULT HEAL",
+    arity=2,
+    flags="admin noscript no_multi loading stale",
+    group="server",
+    since=_SINCE,
+    scope="server",
+    summary="Reconnect this node to all its peers.",
+)
 def heal(context: ServerContext, _argv: Argv) -> Reply:
     _check_allowed(context.node)
     context.node.partition_from(set(), 0)

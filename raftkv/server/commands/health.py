@@ -19,8 +19,15 @@ QUORUM_TIMEOUT_S: Final = 1.0
 """How long HEALTH waits for a majority to confirm that this node is up to date."""
 
 
-@command("STATS", arity=1, flags="loading stale", group="server", since="raftkv 0.1.0", scope="server",
-         summary="Return this node's main statistics: keys, clients, commands, memory and log.")  # fmt: skip
+@command(
+    "STATS",
+    arity=1,
+    flags="loading stale",
+    group="server",
+    since="raftkv 0.1.0",
+    scope="server",
+    summary="Return this node's main statistics: keys, clients, commands, memory and log.",
+)
 def stats(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     status, counted, databases = node.replicator.status(), node.statistics(), databases_of(node)
@@ -44,8 +51,15 @@ def stats(context: ServerContext, _argv: Argv) -> Reply:
     }
 
 
-@command("HEALTH", arity=1, flags="noscript loading stale no_multi", group="server", since="raftkv 0.1.0", scope="server",
-         summary="Report as JSON whether this node is healthy, degraded or unavailable, and why.")  # fmt: skip
+@command(
+    "HEALTH",
+    arity=1,
+    flags="noscript loading stale no_multi",
+    group="server",
+    since="raftkv 0.1.0",
+    scope="server",
+    summary="Report as JSON whether this node is healthy, degraded or unavailable, and why.",
+)
 async def health(context: ServerContext, _argv: Argv) -> Reply:
     node = context.node
     failure = await _why_unavailable(node)

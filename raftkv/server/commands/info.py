@@ -380,8 +380,16 @@ def render_info(node: Node, titles: list[str]) -> str:
     return "\r\n".join(parts)
 
 
-@command("INFO", arity=-1, flags="loading stale dangerous", group="server", since="1.0.0", scope="server",
-         syntax="[section [section ...]]", summary="Return this node's state and statistics.",
-         complexity="O(N) with N the number of connections and commands")  # fmt: skip
+@command(
+    "INFO",
+    arity=-1,
+    flags="loading stale dangerous",
+    group="server",
+    since="1.0.0",
+    scope="server",
+    syntax="[section [section ...]]",
+    summary="Return this node's state and statistics.",
+    complexity="O(N) with N the number of connections and commands",
+)
 def info(context: ServerContext, argv: Argv) -> Reply:
     return text(render_info(context.node, chosen_sections(argv[1:])))

@@ -21,10 +21,26 @@ from raftkv.server.commands.syntax import Argument, parse_syntax
 _FLAGS = "loading stale"
 
 FLAG_ORDER: Final = (
-    "write", "readonly", "denyoom", "admin", "pubsub", "noscript", "blocking", "loading", "stale", "skip_monitor",
-    "skip_slowlog", "fast", "no_auth", "may_replicate", "no_mandatory_keys", "no_async_loading", "no_multi", "movablekeys",
+    "write",
+    "readonly",
+    "denyoom",
+    "admin",
+    "pubsub",
+    "noscript",
+    "blocking",
+    "loading",
+    "stale",
+    "skip_monitor",
+    "skip_slowlog",
+    "fast",
+    "no_auth",
+    "may_replicate",
+    "no_mandatory_keys",
+    "no_async_loading",
+    "no_multi",
+    "movablekeys",
     "allow_busy",
-)  # fmt: skip
+)
 """The flags reported to clients, in Redis' order. Other flags (``dangerous``) only determine ACL categories."""
 
 
@@ -127,17 +143,33 @@ def info_entry(one: Command) -> list[Reply]:
     ]
 
 
-@command("COMMAND", arity=-1, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         summary="Return details of every command.", complexity="O(N) with N the number of commands")  # fmt: skip
+@command(
+    "COMMAND",
+    arity=-1,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    summary="Return details of every command.",
+    complexity="O(N) with N the number of commands",
+)
 def command_(_context: object, argv: Argv) -> Reply:
     if len(argv) > 1:
         raise unknown_subcommand(argv)
     return [info_entry(command) for command in all_commands()]
 
 
-@command("COMMAND INFO", arity=-2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         syntax="[command-name [command-name ...]]", summary="Return details of the given commands, with nil for each unknown name.",
-         complexity="O(N) with N the number of commands requested")  # fmt: skip
+@command(
+    "COMMAND INFO",
+    arity=-2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    syntax="[command-name [command-name ...]]",
+    summary="Return details of the given commands, with nil for each unknown name.",
+    complexity="O(N) with N the number of commands requested",
+)
 def command_info(_context: object, argv: Argv) -> Reply:
     if len(argv) == 2:
         return [info_entry(command) for command in all_commands()]
@@ -145,8 +177,15 @@ def command_info(_context: object, argv: Argv) -> Reply:
     return [None if command is None else info_entry(command) for command in found]
 
 
-@command("COMMAND COUNT", arity=2, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         summary="Return the number of commands.")  # fmt: skip
+@command(
+    "COMMAND COUNT",
+    arity=2,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    summary="Return the number of commands.",
+)
 def command_count(_context: object, _argv: Argv) -> Reply:
     return len(all_commands())
 
@@ -182,9 +221,17 @@ def docs_entry(one: Command) -> dict[bytes, Reply]:
     return entry
 
 
-@command("COMMAND DOCS", arity=-2, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="[command-name [command-name ...]]", summary="Return the documentation of commands. Unknown names are skipped.",
-         complexity="O(N) with N the number of commands requested")  # fmt: skip
+@command(
+    "COMMAND DOCS",
+    arity=-2,
+    flags=_FLAGS,
+    group="server",
+    since="7.0.0",
+    scope="server",
+    syntax="[command-name [command-name ...]]",
+    summary="Return the documentation of commands. Unknown names are skipped.",
+    complexity="O(N) with N the number of commands requested",
+)
 def command_docs(_context: object, argv: Argv) -> Reply:
     found = [find(name) for name in argv[2:]] if len(argv) > 2 else all_commands()
     return {command.wire_name.encode(): docs_entry(command) for command in found if command is not None}
@@ -203,9 +250,17 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
     raise CommandError("syntax error")
 
 
-@command("COMMAND LIST", arity=-2, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]", summary="List command names.",
-         complexity="O(N) with N the number of commands")  # fmt: skip
+@command(
+    "COMMAND LIST",
+    arity=-2,
+    flags=_FLAGS,
+    group="server",
+    since="7.0.0",
+    scope="server",
+    syntax="[FILTERBY <MODULE module-name | ACLCAT category | PATTERN pattern>]",
+    summary="List command names.",
+    complexity="O(N) with N the number of commands",
+)
 def command_list(_context: object, argv: Argv) -> Reply:
     every = with_subcommands(all_commands())
     if len(argv) == 2:
@@ -232,16 +287,32 @@ def _keys_in(words: Argv) -> tuple[Command, list[bytes]]:
     return command, keys
 
 
-@command("COMMAND GETKEYS", arity=-4, flags=_FLAGS, group="server", since="2.8.13", scope="server",
-         syntax="command [arg [arg ...]]", summary="Extract the keys from a command.",
-         complexity="O(N) with N the number of arguments")  # fmt: skip
+@command(
+    "COMMAND GETKEYS",
+    arity=-4,
+    flags=_FLAGS,
+    group="server",
+    since="2.8.13",
+    scope="server",
+    syntax="command [arg [arg ...]]",
+    summary="Extract the keys from a command.",
+    complexity="O(N) with N the number of arguments",
+)
 def command_getkeys(_context: object, argv: Argv) -> Reply:
     return _keys_in(argv[2:])[1]
 
 
-@command("COMMAND GETKEYSANDFLAGS", arity=-4, flags=_FLAGS, group="server", since="7.0.0", scope="server",
-         syntax="command [arg [arg ...]]", summary="Extract the keys from a command, each with its access flags.",
-         complexity="O(N) with N the number of arguments")  # fmt: skip
+@command(
+    "COMMAND GETKEYSANDFLAGS",
+    arity=-4,
+    flags=_FLAGS,
+    group="server",
+    since="7.0.0",
+    scope="server",
+    syntax="command [arg [arg ...]]",
+    summary="Extract the keys from a command, each with its access flags.",
+    complexity="O(N) with N the number of arguments",
+)
 def command_getkeysandflags(_context: object, argv: Argv) -> Reply:
     command, keys = _keys_in(argv[2:])
     uses = key_flags_for_call(command, argv[2:], len(keys))

@@ -46,9 +46,16 @@ def _last_contact_ms(member: Member) -> int:
     return int(member.last_contact_s * 1000) if member.last_contact_s >= 0 else -1
 
 
-@command("RAFT.NODES", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="List the members as this node sees them. Only the leader knows match_index.",
-         complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "RAFT.NODES",
+    arity=1,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="List the members as this node sees them. Only the leader knows match_index.",
+    complexity="O(N) with N the number of members",
+)
 def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     http = {peer.node_id: peer.http_address for peer in status.peers.values()}
@@ -71,10 +78,17 @@ def raft_nodes(context: ServerContext, _argv: Argv) -> Reply:
     ]
 
 
-@command("RAFT.MEMBERS", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="Return the latest cluster configuration in this node's log, and each member's status. "
-         "Only the leader knows match_index and lag (in entries).",
-         complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "RAFT.MEMBERS",
+    arity=1,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Return the latest cluster configuration in this node's log, and each member's status. "
+    "Only the leader knows match_index and lag (in entries).",
+    complexity="O(N) with N the number of members",
+)
 def raft_members(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     return {
@@ -149,10 +163,17 @@ def _text(raw: bytes) -> str:
     return raw.decode("utf-8", "backslashreplace")[:128]
 
 
-@command("RAFT.ADD", arity=-3, flags="admin noscript", group="raft", since=_SINCE, scope="server",
-         syntax="node host:port [LEARNER] [REPLACES member]",
-         summary="Add a node that listens for peers at host:port. It joins as a learner and is promoted to voter once it has "
-         "caught up, replacing member if given. With LEARNER it remains a learner until RAFT.PROMOTE.")  # fmt: skip
+@command(
+    "RAFT.ADD",
+    arity=-3,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="node host:port [LEARNER] [REPLACES member]",
+    summary="Add a node that listens for peers at host:port. It joins as a learner and is promoted to voter once it has "
+    "caught up, replacing member if given. With LEARNER it remains a learner until RAFT.PROMOTE.",
+)
 async def raft_add(context: ServerContext, argv: Argv) -> Reply:
     try:
         ((node_id, address),) = Members().read({_text(argv[1]): _text(argv[2])}).items()
@@ -177,9 +198,17 @@ async def raft_add(context: ServerContext, argv: Argv) -> Reply:
     return await _commit_change(context, Add(node_id, address, promote, replaces))
 
 
-@command("RAFT.REMOVE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
-         summary="Remove a member permanently: it stops, and its data directory can never rejoin. A leader asked to remove "
-         "itself transfers leadership and replies CLUSTERDOWN; retry at the new leader.")  # fmt: skip
+@command(
+    "RAFT.REMOVE",
+    arity=2,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="member",
+    summary="Remove a member permanently: it stops, and its data directory can never rejoin. A leader asked to remove "
+    "itself transfers leadership and replies CLUSTERDOWN; retry at the new leader.",
+)
 async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     while True:
@@ -189,14 +218,30 @@ async def raft_remove(context: ServerContext, argv: Argv) -> Reply:
     return await _commit_change(context, Remove(_text(argv[1])))
 
 
-@command("RAFT.PROMOTE", arity=2, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="member",
-         summary="Promote a learner that has caught up to voter.")  # fmt: skip
+@command(
+    "RAFT.PROMOTE",
+    arity=2,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="member",
+    summary="Promote a learner that has caught up to voter.",
+)
 async def raft_promote(context: ServerContext, argv: Argv) -> Reply:
     return await _commit_change(context, Promote(_text(argv[1])))
 
 
-@command("RAFT.TRANSFER", arity=-1, flags="admin noscript", group="raft", since=_SINCE, scope="server", syntax="[member]",
-         summary="Transfer leadership to the given voter, or to the most up-to-date voter.")  # fmt: skip
+@command(
+    "RAFT.TRANSFER",
+    arity=-1,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="[member]",
+    summary="Transfer leadership to the given voter, or to the most up-to-date voter.",
+)
 async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2:
         raise CommandError("wrong number of arguments for 'raft.transfer' command")

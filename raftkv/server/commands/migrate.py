@@ -71,11 +71,20 @@ def _keys(argv: Argv) -> list[bytes]:
     return []
 
 
-@command("MIGRATE", arity=-6, flags="write dangerous movablekeys", keys=(3, 3, 1), key_finder=_keys, group="generic",
-         since="2.6.0", scope="server", complexity="O(N) for N elements",
-         syntax="host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]",
-         summary="Move keys to Redis or another cluster without blocking other clients. If a key changes meanwhile, no key is "
-         "deleted here and an error is returned. Not allowed in transactions.")  # fmt: skip
+@command(
+    "MIGRATE",
+    arity=-6,
+    flags="write dangerous movablekeys",
+    keys=(3, 3, 1),
+    key_finder=_keys,
+    group="generic",
+    since="2.6.0",
+    scope="server",
+    complexity="O(N) for N elements",
+    syntax="host port key destination-db timeout [COPY] [REPLACE] [AUTH password | AUTH2 username password] [KEYS key [key ...]]",
+    summary="Move keys to Redis or another cluster without blocking other clients. If a key changes meanwhile, no key is "
+    "deleted here and an error is returned. Not allowed in transactions.",
+)
 async def migrate(context: ServerContext, argv: Argv) -> Reply:
     options, database = _parse(argv), context.client.db
     timeout_ms = parse_int(argv[5])

@@ -36,15 +36,31 @@ _OTHER_CHILD: Final = (
 
 
 # ---------------------------------------------------------------- Redis commands
-@command("SAVE", arity=1, flags=_FLAGS + " no_multi", group="server", since="1.0.0", scope="server",
-         summary="Write a snapshot of this node and wait for it.", complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "SAVE",
+    arity=1,
+    flags=_FLAGS + " no_multi",
+    group="server",
+    since="1.0.0",
+    scope="server",
+    summary="Write a snapshot of this node and wait for it.",
+    complexity=_COMPLEXITY,
+)
 async def save(context: ServerContext, _argv: Argv) -> Reply:
     await completed(context.node.saves.begin_snapshot)
     return OK
 
 
-@command("BGSAVE", arity=-1, flags=_FLAGS, group="server", since="1.0.0", scope="server", syntax="[SCHEDULE]",
-         summary="Start writing a snapshot of this node.")  # fmt: skip
+@command(
+    "BGSAVE",
+    arity=-1,
+    flags=_FLAGS,
+    group="server",
+    since="1.0.0",
+    scope="server",
+    syntax="[SCHEDULE]",
+    summary="Start writing a snapshot of this node.",
+)
 def bgsave(context: ServerContext, argv: Argv) -> Reply:
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() != b"SCHEDULE"):
         raise CommandError("syntax error")
@@ -57,8 +73,15 @@ def bgsave(context: ServerContext, argv: Argv) -> Reply:
     return "Background saving started"
 
 
-@command("BGREWRITEAOF", arity=1, flags=_FLAGS, group="server", since="1.0.0", scope="server",
-         summary="Start writing a snapshot of this node, so that its log can be compacted.")  # fmt: skip
+@command(
+    "BGREWRITEAOF",
+    arity=1,
+    flags=_FLAGS,
+    group="server",
+    since="1.0.0",
+    scope="server",
+    summary="Start writing a snapshot of this node, so that its log can be compacted.",
+)
 def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     in_progress = context.node.saves.in_progress
     if in_progress == "rewrite":
@@ -70,8 +93,15 @@ def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     return "Background append only file rewriting started"
 
 
-@command("LASTSAVE", arity=1, flags="loading stale fast dangerous", group="server", since="1.0.0", scope="server",
-         summary="Return the Unix time when this node last wrote or received a snapshot, or else its start time.")  # fmt: skip
+@command(
+    "LASTSAVE",
+    arity=1,
+    flags="loading stale fast dangerous",
+    group="server",
+    since="1.0.0",
+    scope="server",
+    summary="Return the Unix time when this node last wrote or received a snapshot, or else its start time.",
+)
 def lastsave(context: ServerContext, _argv: Argv) -> Reply:
     return last_save_s(context.node)
 
@@ -103,9 +133,17 @@ async def _result_or_error(work: Awaitable[Reply]) -> Reply:
         return error
 
 
-@command("SYNC", arity=-1, flags="admin noscript no_multi", group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="[ALL]", summary="Fsync the log of this node, or of all members, and return the synced index. For a Redis replica or redis-cli --rdb, "
-         "it acts like PSYNC.")  # fmt: skip
+@command(
+    "SYNC",
+    arity=-1,
+    flags="admin noscript no_multi",
+    group="raft",
+    since="raftkv 0.1.0",
+    scope="server",
+    syntax="[ALL]",
+    summary="Fsync the log of this node, or of all members, and return the synced index. For a Redis replica or redis-cli --rdb, "
+    "it acts like PSYNC.",
+)
 async def sync(context: ServerContext, argv: Argv) -> Reply:
     """Return the log index up to which entries survive a power failure. With ALL, return a map by member."""
     node = context.node
@@ -123,9 +161,17 @@ async def _compacted(start: Callable[[Callable[[Compacted | None, RaftKVError | 
     return {b"index": done.index, b"first_index": done.first_index, b"freed_bytes": done.freed_bytes}
 
 
-@command("COMPACT", arity=-1, flags="admin noscript no_multi", group="raft", since="raftkv 0.1.0", scope="server",
-         syntax="[ALL]", summary="Write a snapshot of this node, or of all members, and truncate the log entries it covers.",
-         complexity=_COMPLEXITY)  # fmt: skip
+@command(
+    "COMPACT",
+    arity=-1,
+    flags="admin noscript no_multi",
+    group="raft",
+    since="raftkv 0.1.0",
+    scope="server",
+    syntax="[ALL]",
+    summary="Write a snapshot of this node, or of all members, and truncate the log entries it covers.",
+    complexity=_COMPLEXITY,
+)
 async def compact(context: ServerContext, argv: Argv) -> Reply:
     """Return the snapshot's index, the first remaining log index and the bytes freed. With ALL, return a map by member.
 

@@ -31,13 +31,29 @@ def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str
         return context.node.pubsub.unsubscribe(context.client, kind, argv[1:])
 
     command(
-        f"{name}SUBSCRIBE", arity=-2, flags=_SUBSCRIBE_FLAGS, group="pubsub", since=since, scope="server", complexity=_PER_NAME,
-        syntax=f"{word} [{word} ...]", summary=f"Subscribe to {what}, for messages published on any node.", keys=keys,
-    )(subscribe)  # fmt: skip
+        f"{name}SUBSCRIBE",
+        arity=-2,
+        flags=_SUBSCRIBE_FLAGS,
+        group="pubsub",
+        since=since,
+        scope="server",
+        complexity=_PER_NAME,
+        syntax=f"{word} [{word} ...]",
+        summary=f"Subscribe to {what}, for messages published on any node.",
+        keys=keys,
+    )(subscribe)
     command(
-        f"{name}UNSUBSCRIBE", arity=-1, flags=_SUBSCRIBE_FLAGS, group="pubsub", since=since, scope="server", complexity=_PER_NAME,
-        syntax=f"[{word} [{word} ...]]", summary=f"Unsubscribe from {what}, or from all if none are given.", keys=keys,
-    )(unsubscribe)  # fmt: skip
+        f"{name}UNSUBSCRIBE",
+        arity=-1,
+        flags=_SUBSCRIBE_FLAGS,
+        group="pubsub",
+        since=since,
+        scope="server",
+        complexity=_PER_NAME,
+        syntax=f"[{word} [{word} ...]]",
+        summary=f"Unsubscribe from {what}, or from all if none are given.",
+        keys=keys,
+    )(unsubscribe)
 
 
 _declare("", CHANNEL, "2.0.0", "these channels", "channel")
@@ -45,15 +61,33 @@ _declare("P", PATTERN, "2.0.0", "channels that match these patterns", "pattern")
 _declare("S", SHARD, "7.0.0", "these sharded channels", "shardchannel")
 
 
-@command("PUBLISH", arity=3, flags=_PUBLISH_FLAGS, group="pubsub", since="2.0.0", scope="server", syntax="channel message",
-         summary="Publish a message to subscribers on all nodes, and return the number of receivers.",
-         complexity="O(N+M) with N the number of receivers and M that of patterns")  # fmt: skip
+@command(
+    "PUBLISH",
+    arity=3,
+    flags=_PUBLISH_FLAGS,
+    group="pubsub",
+    since="2.0.0",
+    scope="server",
+    syntax="channel message",
+    summary="Publish a message to subscribers on all nodes, and return the number of receivers.",
+    complexity="O(N+M) with N the number of receivers and M that of patterns",
+)
 def publish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(CHANNEL, argv[1], argv[2], context.client.published_index)
 
 
-@command("SPUBLISH", arity=3, flags=_PUBLISH_FLAGS, group="pubsub", since="7.0.0", scope="server", syntax="shardchannel message", keys=(1, 1, 1),
-         summary="Publish a message to a sharded channel, and return the number of receivers.", complexity="O(N) with N the number of receivers")  # fmt: skip
+@command(
+    "SPUBLISH",
+    arity=3,
+    flags=_PUBLISH_FLAGS,
+    group="pubsub",
+    since="7.0.0",
+    scope="server",
+    syntax="shardchannel message",
+    keys=(1, 1, 1),
+    summary="Publish a message to a sharded channel, and return the number of receivers.",
+    complexity="O(N) with N the number of receivers",
+)
 def spublish(context: ServerContext, argv: Argv) -> Reply:
     return context.node.pubsub.publish(SHARD, argv[1], argv[2], context.client.published_index)
 
@@ -67,34 +101,75 @@ def _clients(context: ServerContext, argv: Argv, kind: SubscriptionType) -> Repl
     return [part for name in argv[2:] for part in (name, context.node.pubsub.count(kind, name))]
 
 
-@command("PUBSUB CHANNELS", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server", syntax="[pattern]",
-         summary="List the channels that have subscribers, across the whole cluster.",
-         complexity="O(N) with N the number of channels")  # fmt: skip
+@command(
+    "PUBSUB CHANNELS",
+    arity=-2,
+    flags=_QUERY_FLAGS,
+    group="pubsub",
+    since="2.8.0",
+    scope="server",
+    syntax="[pattern]",
+    summary="List the channels that have subscribers, across the whole cluster.",
+    complexity="O(N) with N the number of channels",
+)
 def pubsub_channels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, CHANNEL)
 
 
-@command("PUBSUB NUMSUB", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server", complexity=_PER_NAME,
-         syntax="[channel [channel ...]]", summary="Count the subscribers of each channel.")  # fmt: skip
+@command(
+    "PUBSUB NUMSUB",
+    arity=-2,
+    flags=_QUERY_FLAGS,
+    group="pubsub",
+    since="2.8.0",
+    scope="server",
+    complexity=_PER_NAME,
+    syntax="[channel [channel ...]]",
+    summary="Count the subscribers of each channel.",
+)
 def pubsub_numsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, CHANNEL)
 
 
-@command("PUBSUB NUMPAT", arity=2, flags=_QUERY_FLAGS, group="pubsub", since="2.8.0", scope="server",
-         summary="Count the subscribed patterns.")  # fmt: skip
+@command(
+    "PUBSUB NUMPAT",
+    arity=2,
+    flags=_QUERY_FLAGS,
+    group="pubsub",
+    since="2.8.0",
+    scope="server",
+    summary="Count the subscribed patterns.",
+)
 def pubsub_numpat(context: ServerContext, _argv: Argv) -> Reply:
     return len(context.node.pubsub.channels(PATTERN))
 
 
-@command("PUBSUB SHARDCHANNELS", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="7.0.0", scope="server", syntax="[pattern]",
-         summary="List the sharded channels that have subscribers.", complexity="O(N) with N the number of channels")  # fmt: skip
+@command(
+    "PUBSUB SHARDCHANNELS",
+    arity=-2,
+    flags=_QUERY_FLAGS,
+    group="pubsub",
+    since="7.0.0",
+    scope="server",
+    syntax="[pattern]",
+    summary="List the sharded channels that have subscribers.",
+    complexity="O(N) with N the number of channels",
+)
 def pubsub_shardchannels(context: ServerContext, argv: Argv) -> Reply:
     return _channels(context, argv, SHARD)
 
 
-@command("PUBSUB SHARDNUMSUB", arity=-2, flags=_QUERY_FLAGS, group="pubsub", since="7.0.0", scope="server", complexity=_PER_NAME,
-         syntax="[shardchannel [shardchannel ...]]",
-         summary="Count the subscribers of each sharded channel.")  # fmt: skip
+@command(
+    "PUBSUB SHARDNUMSUB",
+    arity=-2,
+    flags=_QUERY_FLAGS,
+    group="pubsub",
+    since="7.0.0",
+    scope="server",
+    complexity=_PER_NAME,
+    syntax="[shardchannel [shardchannel ...]]",
+    summary="Count the subscribers of each sharded channel.",
+)
 def pubsub_shardnumsub(context: ServerContext, argv: Argv) -> Reply:
     return _clients(context, argv, SHARD)
 

@@ -22,10 +22,18 @@ from raftkv.versions import LATEST
 _SINCE = "raftkv 0.1.0"
 
 
-@command("RAFT.STATUS", arity=-1, flags="loading stale", group="raft", since=_SINCE, scope="server", syntax="[field ...]",
-         summary="Return this replica's state, or only the named fields. The data digest (digest, digest_index) "
-         "is computed only when named.",
-         complexity="O(1); with the digest O(N) with N the number of keys in slots that changed since the last one")  # fmt: skip
+@command(
+    "RAFT.STATUS",
+    arity=-1,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="[field ...]",
+    summary="Return this replica's state, or only the named fields. The data digest (digest, digest_index) "
+    "is computed only when named.",
+    complexity="O(1); with the digest O(N) with N the number of keys in slots that changed since the last one",
+)
 def raft_status(context: ServerContext, argv: Argv) -> Reply:
     wanted = argv[1:]
     fields = _status_fields(context)
@@ -84,21 +92,42 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     }
 
 
-@command("RAFT.METRICS", arity=1, flags="loading stale", group="raft", since=_SINCE, scope="server",
-         summary="Return this node's metrics in the Prometheus format of /metrics.",
-         complexity="O(N) with N the number of metrics")  # fmt: skip
+@command(
+    "RAFT.METRICS",
+    arity=1,
+    flags="loading stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Return this node's metrics in the Prometheus format of /metrics.",
+    complexity="O(N) with N the number of metrics",
+)
 def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
     return text(context.node.metrics_text())
 
 
-@command("RAFT.TOKEN", arity=1, flags="noscript", group="raft", since=_SINCE, scope="server",
-         summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received.")  # fmt: skip
+@command(
+    "RAFT.TOKEN",
+    arity=1,
+    flags="noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received.",
+)
 async def raft_token(context: ServerContext, _argv: Argv) -> Reply:
     return await acknowledged_index(context.node)
 
 
-@command("RAFT.SNAPSHOT", arity=1, flags="admin noscript", group="raft", since=_SINCE, scope="server",
-         summary="Write a snapshot of this node and return the log index that it covers.",
-         complexity="O(N) with N the number of keys")  # fmt: skip
+@command(
+    "RAFT.SNAPSHOT",
+    arity=1,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Write a snapshot of this node and return the log index that it covers.",
+    complexity="O(N) with N the number of keys",
+)
 async def raft_snapshot(context: ServerContext, _argv: Argv) -> Reply:
     return await completed(context.node.saves.begin_snapshot)

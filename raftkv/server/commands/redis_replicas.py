@@ -16,8 +16,16 @@ from raftkv.server.client_state import ReplicaOptions
 from raftkv.server.context import ServerContext
 
 
-@command("REPLCONF", arity=-1, flags="admin noscript loading stale allow_busy", group="server", since="3.0.0", scope="server",
-         syntax="[option value ...]", summary="Configure a Redis replica's connection before it replicates this node.")  # fmt: skip
+@command(
+    "REPLCONF",
+    arity=-1,
+    flags="admin noscript loading stale allow_busy",
+    group="server",
+    since="3.0.0",
+    scope="server",
+    syntax="[option value ...]",
+    summary="Configure a Redis replica's connection before it replicates this node.",
+)
 def replconf(context: ServerContext, argv: Argv) -> Reply:
     if not len(argv) % 2:
         raise CommandError("syntax error")
@@ -42,9 +50,17 @@ def replconf(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("PSYNC", arity=-3, flags="admin noscript no_async_loading no_multi", group="server", since="2.8.0", scope="server",
-         syntax="replicationid offset", complexity="O(N) with N the number of keys",
-         summary="Send a Redis replica a copy of all databases, followed by a stream of changes.")  # fmt: skip
+@command(
+    "PSYNC",
+    arity=-3,
+    flags="admin noscript no_async_loading no_multi",
+    group="server",
+    since="2.8.0",
+    scope="server",
+    syntax="replicationid offset",
+    complexity="O(N) with N the number of keys",
+    summary="Send a Redis replica a copy of all databases, followed by a stream of changes.",
+)
 async def psync(context: ServerContext, _argv: Argv) -> Reply:
     """Always start a full resynchronization, because no replication backlog is kept."""
     context.client.replica = context.client.replica or ReplicaOptions()

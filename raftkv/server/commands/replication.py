@@ -31,8 +31,15 @@ _RETRY_DELAY_S: Final = 0.1
 _NOT_NEGATIVE: Final = "value is out of range, must be positive"
 
 
-@command("ROLE", arity=1, flags="noscript loading stale fast dangerous", group="server", since="2.8.12", scope="server",
-         summary="Return master and the replicas on the leader, or slave and the leader's address on other nodes.")  # fmt: skip
+@command(
+    "ROLE",
+    arity=1,
+    flags="noscript loading stale fast dangerous",
+    group="server",
+    since="2.8.12",
+    scope="server",
+    summary="Return master and the replicas on the leader, or slave and the leader's address on other nodes.",
+)
 def role(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
     found = members(context.node)
@@ -63,9 +70,16 @@ def followers_holding(status: ReplicationStatus, index: int) -> int:
     return max(by_commit, sum(peer.voter and peer.match_index >= index for peer in status.peers.values()))
 
 
-@command("WAIT", arity=3, flags="noscript", group="connection", since="3.0.0", scope="server",
-         syntax="numreplicas timeout",
-         summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).")  # fmt: skip
+@command(
+    "WAIT",
+    arity=3,
+    flags="noscript",
+    group="connection",
+    since="3.0.0",
+    scope="server",
+    syntax="numreplicas timeout",
+    summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).",
+)
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     """Wait only for followers beyond the majority that already holds every acknowledged write.
 
@@ -204,9 +218,16 @@ async def _waitaof(node: Node, wants_local: bool, wanted: int, timeout_ms: int) 
     return [int(progress.local), len(progress.peers)]
 
 
-@command("WAITAOF", arity=4, flags="noscript blocking", group="connection", since="7.2.0", scope="server",
-         syntax="numlocal numreplicas timeout",
-         summary="Fsync all acknowledged writes on this node and on numreplicas other voters.")  # fmt: skip
+@command(
+    "WAITAOF",
+    arity=4,
+    flags="noscript blocking",
+    group="connection",
+    since="7.2.0",
+    scope="server",
+    syntax="numlocal numreplicas timeout",
+    summary="Fsync all acknowledged writes on this node and on numreplicas other voters.",
+)
 def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     """Return [1 if this node has fsynced the writes, the number of other voters that have], under any ``fsync``
     setting.

@@ -70,41 +70,66 @@ def _master_state(node: Node, name: bytes, found: list[Member]) -> Reply:
     head = leader(found)
     # With no leader, report the master as subjectively and objectively down, so that clients use no member as master.
     flags = _flags("master", head) if head is not None else "s_down,o_down,master"
-    return flat_text({
-        "name": name.decode(),
-        "ip": head.host if head else "",
-        "port": head.port if head else 0,
-        "runid": head.cluster_name if head else "",
-        "flags": flags,
-        **(_link_fields(head) if head else {}),
-        "down-after-milliseconds": node.settings.election_timeout_ms,
-        "info-refresh": _last_contact_ms(head) if head else 0,
-        "role-reported": "master",
-        "config-epoch": node.replicator.status().term,
-        "num-slaves": sum(not member.is_leader for member in found),
-        "num-other-sentinels": _peer_count(found),
-        "quorum": _quorum(len(found)),
-        "failover-timeout": node.settings.election_timeout_ms,
-        "parallel-syncs": 1,
-    })  # fmt: skip
+    return flat_text(
+        {
+            "name": name.decode(),
+            "ip": head.host if head else "",
+            "port": head.port if head else 0,
+            "runid": head.cluster_name if head else "",
+            "flags": flags,
+            **(_link_fields(head) if head else {}),
+            "down-after-milliseconds": node.settings.election_timeout_ms,
+            "info-refresh": _last_contact_ms(head) if head else 0,
+            "role-reported": "master",
+            "config-epoch": node.replicator.status().term,
+            "num-slaves": sum(not member.is_leader for member in found),
+            "num-other-sentinels": _peer_count(found),
+            "quorum": _quorum(len(found)),
+            "failover-timeout": node.settings.election_timeout_ms,
+            "parallel-syncs": 1,
+        }
+    )
 
 
-@command("SENTINEL MASTERS", arity=2, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         summary="List the leader once under each master name.")  # fmt: skip
+@command(
+    "SENTINEL MASTERS",
+    arity=2,
+    flags="admin",
+    group="sentinel",
+    since="2.8.4",
+    scope="server",
+    summary="List the leader once under each master name.",
+)
 def sentinel_masters(context: ServerContext, _argv: Argv) -> Reply:
     found = members(context.node)
     return [_master_state(context.node, name, found) for name in MASTER_NAMES]
 
 
-@command("SENTINEL MASTER", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server", syntax="master-name",
-         summary="Return the leader's state as a Sentinel master.")  # fmt: skip
+@command(
+    "SENTINEL MASTER",
+    arity=3,
+    flags="admin",
+    group="sentinel",
+    since="2.8.4",
+    scope="server",
+    syntax="master-name",
+    summary="Return the leader's state as a Sentinel master.",
+)
 def sentinel_master(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     return _master_state(context.node, argv[2], members(context.node))
 
 
-@command("SENTINEL GET-MASTER-ADDR-BY-NAME", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         syntax="master-name", summary="Return the leader's host and port, or nil if the leader or the name is unknown.")  # fmt: skip
+@command(
+    "SENTINEL GET-MASTER-ADDR-BY-NAME",
+    arity=3,
+    flags="admin",
+    group="sentinel",
+    since="2.8.4",
+    scope="server",
+    syntax="master-name",
+    summary="Return the leader's host and port, or nil if the leader or the name is unknown.",
+)
 def sentinel_get_master_addr_by_name(context: ServerContext, argv: Argv) -> Reply:
     head = leader(members(context.node))
     if argv[2] not in MASTER_NAMES or head is None or not head.address:
@@ -113,23 +138,25 @@ def sentinel_get_master_addr_by_name(context: ServerContext, argv: Argv) -> Repl
 
 
 def _replica_state(member: Member, head: Member | None) -> Reply:
-    return flat_text({
-        "name": member.address,
-        "ip": member.host,
-        "port": member.port,
-        "runid": member.cluster_name,
-        "flags": _flags("slave", member),
-        **_link_fields(member),
-        "info-refresh": _last_contact_ms(member),
-        "role-reported": "slave",
-        "master-link-down-time": 0,
-        "master-link-status": "ok" if head else "err",
-        "master-host": head.host if head else "?",
-        "master-port": head.port if head else 0,
-        "slave-priority": 100,
-        "slave-repl-offset": member.offset,
-        "replica-announced": 1,
-    })  # fmt: skip
+    return flat_text(
+        {
+            "name": member.address,
+            "ip": member.host,
+            "port": member.port,
+            "runid": member.cluster_name,
+            "flags": _flags("slave", member),
+            **_link_fields(member),
+            "info-refresh": _last_contact_ms(member),
+            "role-reported": "slave",
+            "master-link-down-time": 0,
+            "master-link-status": "ok" if head else "err",
+            "master-host": head.host if head else "?",
+            "master-port": head.port if head else 0,
+            "slave-priority": 100,
+            "slave-repl-offset": member.offset,
+            "replica-announced": 1,
+        }
+    )
 
 
 def _replicas(context: ServerContext, argv: Argv) -> Reply:
@@ -140,35 +167,60 @@ def _replicas(context: ServerContext, argv: Argv) -> Reply:
 
 for _name, _since in (("REPLICAS", "5.0.0"), ("SLAVES", "2.8.4")):
     command(
-        f"SENTINEL {_name}", arity=3, flags="admin", group="sentinel", since=_since, scope="server", syntax="master-name",
-        summary="List the voters other than the leader.", complexity="O(N) with N the number of members",
-    )(_replicas)  # fmt: skip
+        f"SENTINEL {_name}",
+        arity=3,
+        flags="admin",
+        group="sentinel",
+        since=_since,
+        scope="server",
+        syntax="master-name",
+        summary="List the voters other than the leader.",
+        complexity="O(N) with N the number of members",
+    )(_replicas)
 
 
-@command("SENTINEL SENTINELS", arity=3, flags="admin", group="sentinel", since="2.8.4", scope="server",
-         syntax="master-name", summary="List the other voters, each of which also acts as a Sentinel.",
-         complexity="O(N) with N the number of members")  # fmt: skip
+@command(
+    "SENTINEL SENTINELS",
+    arity=3,
+    flags="admin",
+    group="sentinel",
+    since="2.8.4",
+    scope="server",
+    syntax="master-name",
+    summary="List the other voters, each of which also acts as a Sentinel.",
+    complexity="O(N) with N the number of members",
+)
 def sentinel_sentinels(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     return [
-        flat_text({
-            "name": member.cluster_name,
-            "ip": member.host,
-            "port": member.port,
-            "runid": member.cluster_name,
-            "flags": _flags("sentinel", member),
-            **_link_fields(member),
-            "last-hello-message": _last_contact_ms(member),
-            "voted-leader": "?",
-            "voted-leader-epoch": 0,
-        })
+        flat_text(
+            {
+                "name": member.cluster_name,
+                "ip": member.host,
+                "port": member.port,
+                "runid": member.cluster_name,
+                "flags": _flags("sentinel", member),
+                **_link_fields(member),
+                "last-hello-message": _last_contact_ms(member),
+                "voted-leader": "?",
+                "voted-leader-epoch": 0,
+            }
+        )
         for member in members(context.node)
         if not member.is_self and member.address
-    ]  # fmt: skip
+    ]
 
 
-@command("SENTINEL CKQUORUM", arity=3, flags="admin", group="sentinel", since="3.0.0", scope="server",
-         syntax="master-name", summary="Check whether this node can reach a majority of the voters.")  # fmt: skip
+@command(
+    "SENTINEL CKQUORUM",
+    arity=3,
+    flags="admin",
+    group="sentinel",
+    since="3.0.0",
+    scope="server",
+    syntax="master-name",
+    summary="Check whether this node can reach a majority of the voters.",
+)
 def sentinel_ckquorum(context: ServerContext, argv: Argv) -> Reply:
     _require_known(argv[2])
     found = members(context.node)
@@ -181,8 +233,15 @@ def sentinel_ckquorum(context: ServerContext, argv: Argv) -> Reply:
     return f"OK {usable} usable Sentinels. Quorum and failover authorization can be reached"
 
 
-@command("SENTINEL MYID", arity=2, flags="admin", group="sentinel", since="6.2.0", scope="server",
-         summary="Return this node's 40-digit hex id.")  # fmt: skip
+@command(
+    "SENTINEL MYID",
+    arity=2,
+    flags="admin",
+    group="sentinel",
+    since="6.2.0",
+    scope="server",
+    summary="Return this node's 40-digit hex id.",
+)
 def sentinel_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 

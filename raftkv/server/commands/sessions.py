@@ -15,24 +15,45 @@ from raftkv.server.context import ServerContext
 declare_help("RAFT.SESSION", "raft", "0.1.0")
 
 
-@command("RAFT.SESSION OPEN", arity=2, flags="write noscript fast", group="raft", since="0.1.0", scope="server",
-         summary="Open a client session in the replicated state and return its id: 32 hex digits, or 64 for a restricted user.")  # fmt: skip
+@command(
+    "RAFT.SESSION OPEN",
+    arity=2,
+    flags="write noscript fast",
+    group="raft",
+    since="0.1.0",
+    scope="server",
+    summary="Open a client session in the replicated state and return its id: 32 hex digits, or 64 for a restricted user.",
+)
 def session_open(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION OPEN reached the command table; the connection runs it")
 
 
-@command("RAFT.SESSION RUN", arity=-6, flags="write noscript", group="raft", since="0.1.0", scope="server",
-         syntax="id sequence acknowledged command [arg ...]",
-         summary="Run a data command (or EXEC) at most once: a repeated sequence gets the first attempt's reply.",
-         complexity="Depends on the command")  # fmt: skip
+@command(
+    "RAFT.SESSION RUN",
+    arity=-6,
+    flags="write noscript",
+    group="raft",
+    since="0.1.0",
+    scope="server",
+    syntax="id sequence acknowledged command [arg ...]",
+    summary="Run a data command (or EXEC) at most once: a repeated sequence gets the first attempt's reply.",
+    complexity="Depends on the command",
+)
 def session_run(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.SESSION RUN reached the command table; the connection runs it")
 
 
-@command("RAFT.ONCE", arity=3, flags="write noscript", group="raft", since="0.1.0", scope="server",
-         syntax="name fingerprint",
-         summary="Run EXEC unless this user already ran a transaction with this name. Returns the log index, whether this is a "
-         "retry, and the first attempt's replies.",
-         complexity="Depends on the queued commands")  # fmt: skip
+@command(
+    "RAFT.ONCE",
+    arity=3,
+    flags="write noscript",
+    group="raft",
+    since="0.1.0",
+    scope="server",
+    syntax="name fingerprint",
+    summary="Run EXEC unless this user already ran a transaction with this name. Returns the log index, whether this is a "
+    "retry, and the first attempt's replies.",
+    complexity="Depends on the queued commands",
+)
 def once(_context: ServerContext, _argv: Argv) -> Reply:
     raise InvariantError("RAFT.ONCE reached the command table; the connection runs it")

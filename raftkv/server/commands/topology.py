@@ -70,21 +70,34 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
     own_address = node.client_address(status.node_id)
     found = [
         Member(
-            node_id=status.node_id, cluster_name=cluster_name(status.node_id), address=own_address,
-            peer_address=node.settings.peer_advertise, is_self=True, voter=status.voter, is_leader=status.role == "leader",
-            reachable=bool(own_address) and status.is_member and not status.halted, last_contact_s=0.0,
+            node_id=status.node_id,
+            cluster_name=cluster_name(status.node_id),
+            address=own_address,
+            peer_address=node.settings.peer_advertise,
+            is_self=True,
+            voter=status.voter,
+            is_leader=status.role == "leader",
+            reachable=bool(own_address) and status.is_member and not status.halted,
+            last_contact_s=0.0,
             offset=status.applied_index,
         )
-    ]  # fmt: skip
+    ]
     for peer in status.peers.values():
         address = node.client_address(peer.node_id) or peer.client_address
         found.append(
             Member(
-                node_id=peer.node_id, cluster_name=cluster_name(peer.node_id), address=address,
-                peer_address=peer.peer_address, is_self=False, voter=peer.voter, is_leader=status.leader_id == peer.node_id,
-                reachable=peer.connected and bool(address), last_contact_s=peer.last_contact_s, offset=peer.match_index,
+                node_id=peer.node_id,
+                cluster_name=cluster_name(peer.node_id),
+                address=address,
+                peer_address=peer.peer_address,
+                is_self=False,
+                voter=peer.voter,
+                is_leader=status.leader_id == peer.node_id,
+                reachable=peer.connected and bool(address),
+                last_contact_s=peer.last_contact_s,
+                offset=peer.match_index,
             )
-        )  # fmt: skip
+        )
     return sorted(found, key=lambda member: member.node_id)
 
 

@@ -56,9 +56,16 @@ def _check(options: TrackingOptions, known: list[bytes]) -> None:
                     )
 
 
-@command("CLIENT TRACKING", arity=-3, flags=_OWN, group="connection", since="6.0.0", scope="server",
-         syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
-         summary="Send invalidations when keys that this connection has read change. Its own changes are reported even with NOLOOP.")  # fmt: skip
+@command(
+    "CLIENT TRACKING",
+    arity=-3,
+    flags=_OWN,
+    group="connection",
+    since="6.0.0",
+    scope="server",
+    syntax="<ON | OFF> [REDIRECT client-id] [PREFIX prefix [PREFIX prefix ...]] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
+    summary="Send invalidations when keys that this connection has read change. Its own changes are reported even with NOLOOP.",
+)
 def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     options = _options(argv[3:], context.node.clients)
@@ -70,8 +77,16 @@ def client_tracking(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("CLIENT CACHING", arity=3, flags=_OWN, group="connection", since="6.0.0", scope="server", syntax="<YES | NO>",
-         summary="In OPTIN or OPTOUT mode, choose whether the keys that the next command reads are tracked.")  # fmt: skip
+@command(
+    "CLIENT CACHING",
+    arity=3,
+    flags=_OWN,
+    group="connection",
+    since="6.0.0",
+    scope="server",
+    syntax="<YES | NO>",
+    summary="In OPTIN or OPTOUT mode, choose whether the keys that the next command reads are tracked.",
+)
 def client_caching(context: ServerContext, argv: Argv) -> Reply:
     options, word = context.client.tracking, argv[2].upper()
     if options is None or not (options.opt_in or options.opt_out):
@@ -88,25 +103,45 @@ def client_caching(context: ServerContext, argv: Argv) -> Reply:
     return OK
 
 
-@command("CLIENT GETREDIR", arity=2, flags=_OWN, group="connection", since="6.0.0", scope="server",
-         summary="Return the id of the connection that receives invalidations: 0 for this one, -1 if tracking is off.")  # fmt: skip
+@command(
+    "CLIENT GETREDIR",
+    arity=2,
+    flags=_OWN,
+    group="connection",
+    since="6.0.0",
+    scope="server",
+    summary="Return the id of the connection that receives invalidations: 0 for this one, -1 if tracking is off.",
+)
 def client_getredir(context: ServerContext, _argv: Argv) -> Reply:
     options = context.client.tracking
     return -1 if options is None else options.redirect
 
 
-@command("CLIENT TRACKINGINFO", arity=2, flags=_OWN, group="connection", since="6.2.0", scope="server",
-         summary="Return this connection's client-side caching options.")  # fmt: skip
+@command(
+    "CLIENT TRACKINGINFO",
+    arity=2,
+    flags=_OWN,
+    group="connection",
+    since="6.2.0",
+    scope="server",
+    summary="Return this connection's client-side caching options.",
+)
 def client_trackinginfo(context: ServerContext, _argv: Argv) -> Reply:
     options = context.client.tracking
     if options is None:
         return {b"flags": SetReply([b"off"]), b"redirect": -1, b"prefixes": []}
     flags = {
-        b"on": True, b"bcast": options.broadcast, b"optin": options.opt_in, b"caching-yes": options.caching is True,
-        b"optout": options.opt_out, b"caching-no": options.caching is False, b"noloop": options.no_loop,
+        b"on": True,
+        b"bcast": options.broadcast,
+        b"optin": options.opt_in,
+        b"caching-yes": options.caching is True,
+        b"optout": options.opt_out,
+        b"caching-no": options.caching is False,
+        b"noloop": options.no_loop,
         b"broken_redirect": bool(options.redirect) and context.node.clients.get(options.redirect) is None,
-    }  # fmt: skip
+    }
     return {
-        b"flags": SetReply([name for name, holds in flags.items() if holds]), b"redirect": options.redirect,
+        b"flags": SetReply([name for name, holds in flags.items() if holds]),
+        b"redirect": options.redirect,
         b"prefixes": options.prefixes,
-    }  # fmt: skip
+    }

@@ -16,8 +16,15 @@ from raftkv.server.context import ServerContext
 _FLAGS = "noscript loading stale fast allow_busy"
 
 
-@command("MULTI", arity=1, flags=_FLAGS, group="transactions", since="1.2.0", scope="server",
-         summary="Start a transaction: queue the following commands until EXEC.")  # fmt: skip
+@command(
+    "MULTI",
+    arity=1,
+    flags=_FLAGS,
+    group="transactions",
+    since="1.2.0",
+    scope="server",
+    summary="Start a transaction: queue the following commands until EXEC.",
+)
 def multi(context: ServerContext, _argv: Argv) -> Reply:
     client = context.client
     if client.transaction is not None:
@@ -27,8 +34,16 @@ def multi(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command("DISCARD", arity=1, flags=_FLAGS, group="transactions", since="2.0.0", scope="server",
-         summary="Discard the queued commands and unwatch all keys.", complexity="O(N) with N the number of queued commands")  # fmt: skip
+@command(
+    "DISCARD",
+    arity=1,
+    flags=_FLAGS,
+    group="transactions",
+    since="2.0.0",
+    scope="server",
+    summary="Discard the queued commands and unwatch all keys.",
+    complexity="O(N) with N the number of queued commands",
+)
 def discard(context: ServerContext, _argv: Argv) -> Reply:
     if context.client.transaction is None:
         raise CommandError("DISCARD without MULTI")
@@ -36,26 +51,49 @@ def discard(context: ServerContext, _argv: Argv) -> Reply:
     return OK
 
 
-@command("EXEC", arity=1, flags="noscript loading stale skip_slowlog", group="transactions", since="1.2.0", scope="server",
-         summary="Run the queued commands as one log entry, unless a watched key changed.",
-         complexity="Depends on the queued commands")  # fmt: skip
+@command(
+    "EXEC",
+    arity=1,
+    flags="noscript loading stale skip_slowlog",
+    group="transactions",
+    since="1.2.0",
+    scope="server",
+    summary="Run the queued commands as one log entry, unless a watched key changed.",
+    complexity="Depends on the queued commands",
+)
 def exec_(context: ServerContext, _argv: Argv) -> Reply:
     if context.client.transaction is None:
         raise CommandError("EXEC without MULTI")
     raise InvariantError("EXEC reached the command table; the connection runs it")
 
 
-@command("WATCH", arity=-2, flags=_FLAGS, group="transactions", since="2.2.0", scope="server", keys=(1, -1, 1),
-         syntax="key [key ...]", summary="Make the next EXEC fail if one of the keys changes before it is applied.",
-         complexity="O(N) with N the number of keys")  # fmt: skip
+@command(
+    "WATCH",
+    arity=-2,
+    flags=_FLAGS,
+    group="transactions",
+    since="2.2.0",
+    scope="server",
+    keys=(1, -1, 1),
+    syntax="key [key ...]",
+    summary="Make the next EXEC fail if one of the keys changes before it is applied.",
+    complexity="O(N) with N the number of keys",
+)
 def watch(context: ServerContext, _argv: Argv) -> Reply:
     if context.client.transaction is not None:
         raise CommandError("WATCH inside MULTI is not allowed")
     raise InvariantError("WATCH reached the command table; the connection runs it")
 
 
-@command("UNWATCH", arity=1, flags=_FLAGS, group="transactions", since="2.2.0", scope="server",
-         summary="Unwatch all keys of this connection.")  # fmt: skip
+@command(
+    "UNWATCH",
+    arity=1,
+    flags=_FLAGS,
+    group="transactions",
+    since="2.2.0",
+    scope="server",
+    summary="Unwatch all keys of this connection.",
+)
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
     context.client.watches.clear()
     return OK

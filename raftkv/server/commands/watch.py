@@ -23,10 +23,18 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
     return interests, parse_int(starts[0], "FROM takes an index of the log, 1 or more", low=1) if starts else None
 
 
-@command("RAFT.WATCH", arity=-3, flags="noscript no_multi", group="raft", since=_SINCE, scope="server", syntax=_SYNTAX,
-         summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
-         "starts. Requires RESP3.",
-         complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot")  # fmt: skip
+@command(
+    "RAFT.WATCH",
+    arity=-3,
+    flags="noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax=_SYNTAX,
+    summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
+    "starts. Requires RESP3.",
+    complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot",
+)
 async def watch(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     interests, first = _parse(argv, client.db)
@@ -42,7 +50,14 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     return await context.node.watch_service.watch(client, interests, first)
 
 
-@command("RAFT.UNWATCH", arity=1, flags="noscript no_multi fast", group="raft", since=_SINCE, scope="server",
-         summary="Cancel this connection's RAFT.WATCH. Returns 1 if there was one.")  # fmt: skip
+@command(
+    "RAFT.UNWATCH",
+    arity=1,
+    flags="noscript no_multi fast",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Cancel this connection's RAFT.WATCH. Returns 1 if there was one.",
+)
 def unwatch(context: ServerContext, _argv: Argv) -> Reply:
     return int(context.node.watch_service.forget(context.client))

@@ -20,10 +20,19 @@ from raftkv.server.connections.sessions import RUN
 
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
-) | {"PING", "QUIT", "RESET"}  # fmt: skip
-_CLUSTER_WIDE_COMMANDS: Final = frozenset({
-    "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE", "RAFT.TRANSFER", "RAFT.ALARM CLEAR",
-})  # fmt: skip
+) | {"PING", "QUIT", "RESET"}
+_CLUSTER_WIDE_COMMANDS: Final = frozenset(
+    {
+        "ACL SETUSER",
+        "ACL DELUSER",
+        "ACL LOAD",
+        "RAFT.ADD",
+        "RAFT.REMOVE",
+        "RAFT.PROMOTE",
+        "RAFT.TRANSFER",
+        "RAFT.ALARM CLEAR",
+    }
+)
 
 
 def admit(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> None:

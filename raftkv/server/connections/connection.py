@@ -250,9 +250,16 @@ class Connection(ReplySequencer):
         self._step(commands)
 
     def _start(
-        self, kind: int, commands: list[Argv] | None, count: int, raw: bytes | None, counts: dict[bytes, int] | None,
-        last: bytes, *, mute: bool,
-    ) -> None:  # fmt: skip
+        self,
+        kind: int,
+        commands: list[Argv] | None,
+        count: int,
+        raw: bytes | None,
+        counts: dict[bytes, int] | None,
+        last: bytes,
+        *,
+        mute: bool,
+    ) -> None:
         self._kind = kind
         self.client.seat.last_command = last
         caching, request_type = self.client.tracking, PendingPipeline

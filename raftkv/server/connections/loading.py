@@ -59,19 +59,36 @@ class StartingNode:
     def status(self) -> ReplicationStatus:
         """Return the status of a follower with no known leader."""
         return ReplicationStatus(
-            node_id=self.settings.node_id, cluster_id=self.settings.cluster_id, role="follower", leader_id="", term=0,
-            commit_index=0, applied_index=0, last_index=0, first_index=0, durable_index=0, snapshot_index=0, pending=0, halted="",
-        )  # fmt: skip
+            node_id=self.settings.node_id,
+            cluster_id=self.settings.cluster_id,
+            role="follower",
+            leader_id="",
+            term=0,
+            commit_index=0,
+            applied_index=0,
+            last_index=0,
+            first_index=0,
+            durable_index=0,
+            snapshot_index=0,
+            pending=0,
+            halted="",
+        )
 
     def info(self) -> Reply:
         """Return the INFO fields that clients poll to decide when to retry."""
         status, mode = self.progress.status(), "cluster" if self.settings.cluster_enabled else "standalone"
         share = 100 * status.done / status.total if status.total else 0.0
         fields = {
-            "redis_version": REDIS_VERSION, "raftkv_version": __version__, "redis_mode": mode, "loading": 1, "async_loading": 0,
-            "loading_total_bytes": status.total, "loading_loaded_bytes": status.done,
-            "loading_loaded_perc": f"{share:.2f}", "loading_eta_seconds": round(status.eta_s or 1),
-        }  # fmt: skip
+            "redis_version": REDIS_VERSION,
+            "raftkv_version": __version__,
+            "redis_mode": mode,
+            "loading": 1,
+            "async_loading": 0,
+            "loading_total_bytes": status.total,
+            "loading_loaded_bytes": status.done,
+            "loading_loaded_perc": f"{share:.2f}",
+            "loading_eta_seconds": round(status.eta_s or 1),
+        }
         return text("".join(f"{name}:{value}\r\n" for name, value in fields.items()))
 
 
@@ -106,10 +123,14 @@ class LoadingConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self.client = Client(
-            id=self._next_id(), address=address_of(transport.get_extra_info("peername")), local_address="", created=0.0,
-            close=self.transport.close, write=self.transport.write,
+            id=self._next_id(),
+            address=address_of(transport.get_extra_info("peername")),
+            local_address="",
+            created=0.0,
+            close=self.transport.close,
+            write=self.transport.write,
             certificate_user=certified_user(self._listener.node.settings, transport) or "",
-        )  # fmt: skip
+        )
         self._listener.node.access.init_client(self.client)
         self._listener.register(self)
 

@@ -42,9 +42,15 @@ def exec_once(connection: ReplySequencer, argv: Argv) -> Reply:
         return result
 
     group = idempotent_group(
-        client.user.encode(errors="surrogateescape"), argv[1], argv[2], queue, database=client.db, proto=client.proto,
-        window_ms=node.settings.idempotency_window_s * 1000, capacity=node.settings.idempotency_max_bytes,
-    )  # fmt: skip
+        client.user.encode(errors="surrogateescape"),
+        argv[1],
+        argv[2],
+        queue,
+        database=client.db,
+        proto=client.proto,
+        window_ms=node.settings.idempotency_window_s * 1000,
+        capacity=node.settings.idempotency_max_bytes,
+    )
     connection.writer.submit(
         PendingGroup(group, queue, client.proto, connection.defer_reply(lookup(argv), argv, show_to_monitors))
     )

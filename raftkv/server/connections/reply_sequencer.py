@@ -50,7 +50,7 @@ class ReplySequencer(ReplyWriter):
         "reader",
         "reading",
         "writer",
-    )  # fmt: skip
+    )
 
     context: ServerContext
 
@@ -95,10 +95,15 @@ class ReplySequencer(ReplyWriter):
         else:
             self._select_raft_paths()
         self.fast_path = (
-            client.authenticated and client.transaction is None and client.reply_on and not client.reply_skip
-            and not client.in_subscribed_mode and not client.script_debug and (client.tracking is None or client.tracking.broadcast)
+            client.authenticated
+            and client.transaction is None
+            and client.reply_on
+            and not client.reply_skip
+            and not client.in_subscribed_mode
+            and not client.script_debug
+            and (client.tracking is None or client.tracking.broadcast)
             and (self.node.access.up_to_date or client.eventual)
-        )  # fmt: skip
+        )
         self._lane = client.seat.lane = None
 
     def refresh_dispatch(self) -> None:
@@ -273,9 +278,15 @@ class PendingPipeline(PendingRequest):
     encoded = True
 
     def __init__(
-        self, connection: ReplySequencer, commands: list[Argv] | None, count: int, raw: bytes | None,
-        counts: dict[bytes, int] | None, *, mute: bool,
-    ) -> None:  # fmt: skip
+        self,
+        connection: ReplySequencer,
+        commands: list[Argv] | None,
+        count: int,
+        raw: bytes | None,
+        counts: dict[bytes, int] | None,
+        *,
+        mute: bool,
+    ) -> None:
         # Hot path: set the base class fields directly to save a call.
         self.parsed = commands
         self.count = count

@@ -144,9 +144,13 @@ class ReplyWriter(asyncio.Protocol):
     def _disconnect(self, text: str, size: int, limit: int) -> None:
         self.node.metrics.slow_readers_closed += 1
         self.node.log.warning(
-            text, client=self.client.address, id=self.client.id, bytes=size, limit=limit,
+            text,
+            client=self.client.address,
+            id=self.client.id,
+            bytes=size,
+            limit=limit,
             remedy="read replies faster, or request less data at once",
-        )  # fmt: skip
+        )
         self._closed = self.client.closing = True
         self.transport.abort()
 

@@ -119,9 +119,17 @@ class Archiver:
     """Archives a node's log in the background. The node calls :meth:`step` a few times per second."""
 
     def __init__(
-        self, source: ArchiveSource, options: ArchiverOptions, *, cluster_id: str, node_id: str, clock: Clock, report: Report,
-        call_soon_threadsafe: Callable[[Callable[[], None]], object], files: Files | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        source: ArchiveSource,
+        options: ArchiverOptions,
+        *,
+        cluster_id: str,
+        node_id: str,
+        clock: Clock,
+        report: Report,
+        call_soon_threadsafe: Callable[[Callable[[], None]], object],
+        files: Files | None = None,
+    ) -> None:
         self._source = source
         self._options = options
         self._cluster_id, self._node_id = cluster_id, node_id
@@ -221,8 +229,13 @@ class Archiver:
         view = self._view or _WriterView()
         if archived := max(self._newest, view.archived.index):
             self.state.gaps += 1
-            self._report.error("ARCHIVE GAP: points between its runs cannot be restored", directory=self._options.directory,
-                               run=view.run, archived=archived, reason=reason)  # fmt: skip
+            self._report.error(
+                "ARCHIVE GAP: points between its runs cannot be restored",
+                directory=self._options.directory,
+                run=view.run,
+                archived=archived,
+                reason=reason,
+            )
             self._newest = 0
         self._retain_from = 1 if snapshot is None else snapshot.index + 1
         self._submit(lambda: self._begin(snapshot))
@@ -292,9 +305,14 @@ class Archiver:
 
     def _origin(self, snapshot: OpenSnapshot) -> BackupHeader:
         return BackupHeader(
-            self._cluster_id, self._node_id, snapshot.index, snapshot.term, snapshot.size_bytes, self._clock.wall_ms(),
+            self._cluster_id,
+            self._node_id,
+            snapshot.index,
+            snapshot.term,
+            snapshot.size_bytes,
+            self._clock.wall_ms(),
             f"raftkv {__version__}",
-        )  # fmt: skip
+        )
 
     # ------------------------------------------------------------ to the thread and back
     def _submit(self, job: Callable[[], None]) -> None:
@@ -351,8 +369,12 @@ class Archiver:
         state = self.state
         state.failures += 1
         if text != state.error or self._retry_s >= RETRY_S_MAX:
-            self._report.warning("archive failed; the node keeps running and will retry", directory=self._options.directory,
-                                 reason=text, retry_s=self._retry_s)  # fmt: skip
+            self._report.warning(
+                "archive failed; the node keeps running and will retry",
+                directory=self._options.directory,
+                reason=text,
+                retry_s=self._retry_s,
+            )
         state.error = text
         self._retry_at = self._clock.monotonic() + self._retry_s
         self._retry_s = min(2 * self._retry_s, RETRY_S_MAX)
@@ -384,9 +406,12 @@ class Archiver:
 
 
 def make_archiver(
-    settings: Settings, raft: RaftNode, clock: Clock, report: Report,
+    settings: Settings,
+    raft: RaftNode,
+    clock: Clock,
+    report: Report,
     call_soon_threadsafe: Callable[[Callable[[], None]], object],
-) -> Archiver | None:  # fmt: skip
+) -> Archiver | None:
     """Create the node's archiver and register its log retention hold. Return None if archiving is disabled."""
     if settings.archive_dir is None:
         return None
@@ -394,9 +419,14 @@ def make_archiver(
         str(settings.archive_dir), settings.archive_file_bytes, settings.archive_file_s, settings.archive_base_s
     )
     archiver = Archiver(
-        _ReplicaSource(raft), options, cluster_id=settings.cluster_id, node_id=settings.node_id, clock=clock, report=report,
+        _ReplicaSource(raft),
+        options,
+        cluster_id=settings.cluster_id,
+        node_id=settings.node_id,
+        clock=clock,
+        report=report,
         call_soon_threadsafe=call_soon_threadsafe,
-    )  # fmt: skip
+    )
     raft.replica.retention.hold("archive", archiver.first_needed, settings.archive_retain_bytes)
     return archiver
 
@@ -430,6 +460,12 @@ def _view_of(writer: ArchiveWriter | None) -> _WriterView | None:
     if writer is None:
         return None
     return _WriterView(
-        writer.run, writer.archived, writer.added, writer.timestamp_ms, writer.buffered_bytes, writer.base_index,
-        writer.base_taken_ms, writer.unusable,
-    )  # fmt: skip
+        writer.run,
+        writer.archived,
+        writer.added,
+        writer.timestamp_ms,
+        writer.buffered_bytes,
+        writer.base_index,
+        writer.base_taken_ms,
+        writer.unusable,
+    )

@@ -60,9 +60,12 @@ class DiskMonitor:
         )
         loop = asyncio.get_running_loop()
         self.poller = SpacePoller(
-            path, reserve, OsFiles(), lambda: self.settings.disk_low_bytes,
+            path,
+            reserve,
+            OsFiles(),
+            lambda: self.settings.disk_low_bytes,
             lambda space: loop.call_soon_threadsafe(self._on_space, space),
-        )  # fmt: skip
+        )
         machine.on_alarms = self._on_alarms
         raft.on_log_failed = self._on_log_failed
         raft.on_snapshot.append(self._on_snapshot_failed)
@@ -113,21 +116,31 @@ class DiskMonitor:
         if stall.stalled != self._stalled:
             self._stalled = stall.stalled
             if stall.stalled:
-                self._log.error("the disk is not responding: the log has been waiting for longer than disk_stall_ms",
-                               waits_ms=round(1000 * stall.waits_s), leads=self._raft.is_leader)  # fmt: skip
+                self._log.error(
+                    "the disk is not responding: the log has been waiting for longer than disk_stall_ms",
+                    waits_ms=round(1000 * stall.waits_s),
+                    leads=self._raft.is_leader,
+                )
             else:
                 self._log.warning("the disk is responding again")
         self.state.slow_syncs = self._metrics.slow_syncs.total
         news = self._metrics.slow_syncs.take_report(now)
         if news is not None:
             count, slowest_s = news
-            self._log.warning("slow disk: syncs of the log took longer than disk_slow_ms", syncs=count,
-                             slowest_ms=round(1000 * slowest_s), disk_slow_ms=self.settings.disk_slow_ms)  # fmt: skip
+            self._log.warning(
+                "slow disk: syncs of the log took longer than disk_slow_ms",
+                syncs=count,
+                slowest_ms=round(1000 * slowest_s),
+                disk_slow_ms=self.settings.disk_slow_ms,
+            )
 
     def _on_log_failed(self, error: Exception) -> None:
         schedule_exit()
-        self._log.error("the disk failed: this process will exit, and recovers from the disk when it is restarted",
-                       reason=str(error), exit_code=EXIT_DISK)  # fmt: skip
+        self._log.error(
+            "the disk failed: this process will exit, and recovers from the disk when it is restarted",
+            reason=str(error),
+            exit_code=EXIT_DISK,
+        )
         self.failed.set()
 
 

@@ -42,6 +42,9 @@ class ReplayTracker:
             self._recovery.end()
             seconds = {f"{phase}_s": round(taken, 3) for phase, taken in self._recovery.seconds.items()}
             self._log.info(
-                "recovered", snapshot=self._start, applied=self._raft.replica.core.applied,
-                keys=sum(database.size for database in self._machine.keyspace.databases), **seconds,
-            )  # fmt: skip
+                "recovered",
+                snapshot=self._start,
+                applied=self._raft.replica.core.applied,
+                keys=sum(database.size for database in self._machine.keyspace.databases),
+                **seconds,
+            )

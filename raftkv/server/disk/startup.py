@@ -68,8 +68,11 @@ def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) 
     path = set_aside(directory, diagnosis, secrets.token_hex(8))
     report.error(
         "this node has lost some of its data: it waits for its peers to readmit it, and then resynchronizes from them",
-        former_disk=diagnosis.disk_id, disk=directory.disk_id, damaged_content=path, others=",".join(diagnosis.addresses),
-    )  # fmt: skip
+        former_disk=diagnosis.disk_id,
+        disk=directory.disk_id,
+        damaged_content=path,
+        others=",".join(diagnosis.addresses),
+    )
 
 
 def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:

@@ -89,9 +89,18 @@ class EventualDatabases:
     consistency = LOCAL
 
     def __init__(
-        self, settings: Settings, storage: EventualStorage, raft: RaftNode, machine: StateMachine, clock: Clock, account: Accounting,
-        submit: Callable[[PendingRequest], None], log: Logger, budget: MemoryBudget, replayed: Callable[[], bool],
-    ) -> None:  # fmt: skip
+        self,
+        settings: Settings,
+        storage: EventualStorage,
+        raft: RaftNode,
+        machine: StateMachine,
+        clock: Clock,
+        account: Accounting,
+        submit: Callable[[PendingRequest], None],
+        log: Logger,
+        budget: MemoryBudget,
+        replayed: Callable[[], bool],
+    ) -> None:
         """``submit`` sends a write to the Raft leader. ``replayed`` returns whether startup log replay has finished."""
         self._settings = settings
         self._storage = storage
@@ -373,9 +382,16 @@ class EventualDatabases:
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         return Context(
-            keyspace, database, 0, self._rng, self.runner, publish=self.publish, on_denied=self._machine.refused,
-            out_of_memory=self.runner.full, monitor=self._machine.monitor,
-        )  # fmt: skip
+            keyspace,
+            database,
+            0,
+            self._rng,
+            self.runner,
+            publish=self.publish,
+            on_denied=self._machine.refused,
+            out_of_memory=self.runner.full,
+            monitor=self._machine.monitor,
+        )
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
         """Run commands and capture their changes. Raises RaftKVError when their replies must not be sent."""
@@ -416,9 +432,13 @@ class EventualDatabases:
             send_reply(None)
 
     def _reply_unpipelined(
-        self, batch: UnpipelinedBatch, replies: list[bytes], slow_replies: list[tuple[int, EncodedReplies]], started: float,
+        self,
+        batch: UnpipelinedBatch,
+        replies: list[bytes],
+        slow_replies: list[tuple[int, EncodedReplies]],
+        started: float,
         error: RaftKVError | None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         if error is None:
             batch.send_replies(replies)
             for position, answered in slow_replies:

@@ -80,9 +80,14 @@ def report(error: Exception, database: int, key: bytes | None) -> None:
 
 
 def open_storage(
-    settings: Settings, path: str, wall_ms: Callable[[], int], *, files: Files | None = None,
-    draw: Callable[[int], bytes] = secrets.token_bytes, make_writer: type[ForkedWriter] = ForkedWriter,
-) -> EventualStorage:  # fmt: skip
+    settings: Settings,
+    path: str,
+    wall_ms: Callable[[], int],
+    *,
+    files: Files | None = None,
+    draw: Callable[[int], bytes] = secrets.token_bytes,
+    make_writer: type[ForkedWriter] = ForkedWriter,
+) -> EventualStorage:
     """Recover the eventual databases from ``path``, or create empty storage there.
 
     ``draw`` returns random bytes. Raises RaftKVError if the files are corrupt.

@@ -17,13 +17,18 @@ JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
 _SCHEMA: Final = "#/components/schemas/{name}"
 _KEY: Final = {
-    "name": "key", "in": "path", "required": True, "description": "Any bytes, percent-encoded.",
+    "name": "key",
+    "in": "path",
+    "required": True,
+    "description": "Any bytes, percent-encoded.",
     "schema": {"type": "string", "minLength": 1},
-}  # fmt: skip
+}
 _IDEMPOTENCY_KEY: Final = {
-    "name": IDEMPOTENCY_KEY, "in": "header", "description": "Retries with the same key get the response of the first attempt.",
+    "name": IDEMPOTENCY_KEY,
+    "in": "header",
+    "description": "Retries with the same key get the response of the first attempt.",
     "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
-}  # fmt: skip
+}
 _INDEX: Final = {INDEX: {"description": "A log index that covers this response.", "schema": {"type": "integer"}}}
 _REPLAYED: Final = {
     REPLAYED: {"description": "The response is replayed from an earlier attempt.", "schema": {"type": "boolean"}}

@@ -16,22 +16,32 @@ PROBLEM_JSON: Final = "application/problem+json"
 DETAIL_CHARACTERS_MAX: Final = 1000
 """The length limit of an error's detail, which may quote the request."""
 STATUSES: Final = {
-    "ERR": 400, "INVALID": 400,
-    "NOAUTH": 401, "WRONGPASS": 401,
-    "NOPERM": 403, "ORIGIN": 403,
-    "NOKEY": 404, "NOROUTE": 404,
+    "ERR": 400,
+    "INVALID": 400,
+    "NOAUTH": 401,
+    "WRONGPASS": 401,
+    "NOPERM": 403,
+    "ORIGIN": 403,
+    "NOKEY": 404,
+    "NOROUTE": 404,
     "METHOD": 405,
     "SLOW": 408,
-    "WRONGTYPE": 409, "CONFLICT": 409,
+    "WRONGTYPE": 409,
+    "CONFLICT": 409,
     "TOOLARGE": 413,
     "ENCODING": 415,
     "HOST": 421,
     "REUSED": 422,
     "INTERNAL": 500,
-    "CLUSTERDOWN": 503, "TRYAGAIN": 503, "LOADING": 503, "MISCONF": 503, "CLOSED": 503,
+    "CLUSTERDOWN": 503,
+    "TRYAGAIN": 503,
+    "LOADING": 503,
+    "MISCONF": 503,
+    "CLOSED": 503,
     "UNKNOWN": 504,
-    "NOSPACE": 507, "OOM": 507,
-}  # fmt: skip
+    "NOSPACE": 507,
+    "OOM": 507,
+}
 """The HTTP status for each error code. Command errors with any other code map to 400."""
 _HEADERS: Final = {401: {"WWW-Authenticate": 'Basic realm="raftkv", charset="UTF-8"'}, 503: {"Retry-After": "1"}}
 _DISCARDED: Final = "Transaction discarded because of: "
@@ -64,9 +74,11 @@ class ProblemError(RaftKVError):
         detail = self.message[:DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
         problem = Problem(HTTPStatus(self.status).phrase, self.status, self.code, detail, self.definite)
         return web.Response(
-            status=self.status, body=msgspec.json.encode(problem) + b"\n", content_type=PROBLEM_JSON,
+            status=self.status,
+            body=msgspec.json.encode(problem) + b"\n",
+            content_type=PROBLEM_JSON,
             headers={**_HEADERS.get(self.status, {}), **self._headers},
-        )  # fmt: skip
+        )
 
 
 def to_problem(reply: RaftKVError) -> ProblemError:

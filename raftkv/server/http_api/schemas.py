@@ -61,10 +61,16 @@ class QueryParams(Strict):
 class ReadParams(QueryParams):
     """Query parameters common to read-only routes."""
 
-    consistency: Annotated[str, Meta(
-        pattern="^(linearizable|local|bounded-(0|[1-9][0-9]{0,8})|at-least-(0|[1-9][0-9]{0,17}))$",
-        description=f"linearizable (the default), local, bounded-MILLISECONDS, or at-least-INDEX with a {INDEX}.",
-    )] | None = None  # fmt: skip
+    consistency: (
+        Annotated[
+            str,
+            Meta(
+                pattern="^(linearizable|local|bounded-(0|[1-9][0-9]{0,8})|at-least-(0|[1-9][0-9]{0,17}))$",
+                description=f"linearizable (the default), local, bounded-MILLISECONDS, or at-least-INDEX with a {INDEX}.",
+            ),
+        ]
+        | None
+    ) = None
 
 
 class TtlParams(QueryParams):

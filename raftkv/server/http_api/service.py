@@ -41,10 +41,12 @@ class Api(web.Server):
 
     def __call__(self) -> web.RequestHandler:
         return _Protocol(
-            self, loop=asyncio.get_running_loop(), keepalive_timeout=KEEPALIVE_TIMEOUT_S,
+            self,
+            loop=asyncio.get_running_loop(),
+            keepalive_timeout=KEEPALIVE_TIMEOUT_S,
             auto_decompress=False,
             access_log=None,  # type: ignore[arg-type]  # as aiohttp documents it
-        )  # fmt: skip
+        )
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         headers = dict(browsers.SECURITY_HEADERS)

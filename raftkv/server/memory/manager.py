@@ -47,9 +47,15 @@ class MemoryManager:
     """Implements :class:`raftkv.server.writes.Governor`."""
 
     def __init__(
-        self, budget: MemoryBudget, memory: MemoryState, raft: RaftNode, proposer: Proposer, ticker: Ticker,
-        monotonic: Callable[[], float], log: Logger,
-    ) -> None:  # fmt: skip
+        self,
+        budget: MemoryBudget,
+        memory: MemoryState,
+        raft: RaftNode,
+        proposer: Proposer,
+        ticker: Ticker,
+        monotonic: Callable[[], float],
+        log: Logger,
+    ) -> None:
         self._budget = budget
         self._memory = memory
         self._raft = raft
@@ -166,8 +172,9 @@ class MemoryManager:
             if limit and 2 * limit + PROCESS_BYTES > budget.available:
                 self._log.warning(
                     "maxmemory leaves too little for a snapshot under heavy writes, which may double the data",
-                    maxmemory=limit, available=budget.available,
-                )  # fmt: skip
+                    maxmemory=limit,
+                    available=budget.available,
+                )
         severity = 2 if self._memory.full else int(budget.above_warning)
         if severity > self._severity:
             self._log.warning(_WARNINGS[severity], used_memory=budget.used, maxmemory=limit, policy=policy)

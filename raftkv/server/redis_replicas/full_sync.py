@@ -37,9 +37,15 @@ class RedisReplicas:
     """Manages the Redis replicas of one node. Any member can have them, not only the leader."""
 
     def __init__(
-        self, run_id: str, replicator: Replicator, machine: StateMachine, clock: Clock, log: Logger,
-        eventual: Callable[[], Mapping[int, Database]], json_as: str,
-    ) -> None:  # fmt: skip
+        self,
+        run_id: str,
+        replicator: Replicator,
+        machine: StateMachine,
+        clock: Clock,
+        log: Logger,
+        eventual: Callable[[], Mapping[int, Database]],
+        json_as: str,
+    ) -> None:
         """``eventual`` returns the eventual databases, which are outside the state machine.
 
         They are included only in RDB-only dumps, because their changes are not streamed to replicas.
@@ -139,8 +145,12 @@ class RedisReplicas:
             self._children.append(child)
             self._drop(stream)
             raise
-        self._log.info("a copy for Redis was sent", client=client.address, bytes=size,
-                       seconds=round(self._clock.monotonic() - began, 3))  # fmt: skip
+        self._log.info(
+            "a copy for Redis was sent",
+            client=client.address,
+            bytes=size,
+            seconds=round(self._clock.monotonic() - began, 3),
+        )
         if options.rdb_only:
             client.close()
             return

@@ -20,8 +20,23 @@ from raftkv.commands.registry import Command
 from raftkv.server.telemetry.timing import SlowSyncs
 
 LATENCY_BOUNDS_S: Final = (
-    50e-6, 100e-6, 200e-6, 500e-6, 1e-3, 2e-3, 5e-3, 10e-3, 20e-3, 50e-3, 100e-3, 200e-3, 500e-3, 1.0, 2.0, 5.0,
-)  # fmt: skip
+    50e-6,
+    100e-6,
+    200e-6,
+    500e-6,
+    1e-3,
+    2e-3,
+    5e-3,
+    10e-3,
+    20e-3,
+    50e-3,
+    100e-3,
+    200e-3,
+    500e-3,
+    1.0,
+    2.0,
+    5.0,
+)
 """Bucket bounds in seconds. A histogram has one more bucket for larger values."""
 SNAPSHOT_BOUNDS_S: Final = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0)
 BATCH_COMMANDS_BOUNDS: Final = tuple(float(2**power) for power in range(15))
@@ -177,7 +192,7 @@ class Metrics:
         "snapshot_bytes_last",
         "snapshot_seconds",
         "snapshots_failed",
-    )  # fmt: skip
+    )
 
     def __init__(self) -> None:
         self._stats: dict[int, CommandStat] = {}

@@ -47,7 +47,14 @@ class RecoveryStatus:
     def as_dict(self) -> dict[str, Any]:
         """Return the status in a JSON-serializable form."""
         eta_s = None if self.eta_s is None else round(self.eta_s, 1)
-        return {"phase": self.phase, "done": self.done, "total": self.total, "unit": self.unit, "rate": round(self.rate), "eta_s": eta_s}  # fmt: skip
+        return {
+            "phase": self.phase,
+            "done": self.done,
+            "total": self.total,
+            "unit": self.unit,
+            "rate": round(self.rate),
+            "eta_s": eta_s,
+        }
 
     def __str__(self) -> str:
         if not self.total:

@@ -53,9 +53,13 @@ class WatchService:
     """Serves RAFT.WATCH for the clients of this node."""
 
     def __init__(
-        self, raft: RaftNode, machine: StateMachine, replayer: LogReplayer, settings: Callable[[], Settings],
+        self,
+        raft: RaftNode,
+        machine: StateMachine,
+        replayer: LogReplayer,
+        settings: Callable[[], Settings],
         monotonic: Callable[[], float],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._raft = raft
         self._machine = machine
         self._replayer = replayer
@@ -146,10 +150,13 @@ class WatchService:
     def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
         settings, unread, size = self._settings(), watcher.client.buffers()[1], _size(changes)
         if size > settings.client_output_buffer_limit:
-            self._end([watcher], CommandError(
-                f"the changes of entry {index} take {size} bytes, client_output_buffer_limit is "
-                f"{settings.client_output_buffer_limit}; raise it, or watch from now on and read the keys again"
-            ))  # fmt: skip
+            self._end(
+                [watcher],
+                CommandError(
+                    f"the changes of entry {index} take {size} bytes, client_output_buffer_limit is "
+                    f"{settings.client_output_buffer_limit}; raise it, or watch from now on and read the keys again"
+                ),
+            )
         elif watcher.is_live and unread > settings.pubsub_output_buffer_limit:
             self._end([watcher], BusyError("unread changes are above pubsub_output_buffer_limit; resume with FROM"))
         else:

@@ -108,10 +108,18 @@ class Tab:
 async def tab(browser, directory):
     """Start a headless browser and connect to it with the Chrome DevTools Protocol on a free loopback port."""
     process = await asyncio.create_subprocess_exec(
-        browser, "--headless", "--no-sandbox", "--disable-gpu", "--remote-debugging-port=0", "--window-size=1200,900",
-        f"--user-data-dir={directory}", "about:blank", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
+        browser,
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--remote-debugging-port=0",
+        "--window-size=1200,900",
+        f"--user-data-dir={directory}",
+        "about:blank",
+        stdout=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
         process_group=0,
-    )  # fmt: skip
+    )
     try:
         async with asyncio.timeout(DEADLINE_S):
             while not (listening := re.search(rb"listening on ws://([\d.:]+)/", await process.stderr.readline())):

@@ -35,9 +35,19 @@ def results(runs):
 @pytest.mark.integration
 def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     done = chaos(
-        "run", "--workload", "all", "--nemesis", "partition,kill-leader,clock,pause-leader", "--time", "14", "--concurrency", "26",
-        "--seed", "7", cwd=tmp_path,
-    )  # fmt: skip
+        "run",
+        "--workload",
+        "all",
+        "--nemesis",
+        "partition,kill-leader,clock,pause-leader",
+        "--time",
+        "14",
+        "--concurrency",
+        "26",
+        "--seed",
+        "7",
+        cwd=tmp_path,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     directory, found = results(tmp_path / "runs")
     assert found["verdict"] == "ok"
@@ -55,8 +65,10 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     assert chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
     lines = (directory / "history.jsonl").read_text().splitlines()
     index = next(
-        number for number, line in enumerate(lines) if (event := json.loads(line))["type"] == "ok" and event["action"] == "transfer"
-    )  # fmt: skip
+        number
+        for number, line in enumerate(lines)
+        if (event := json.loads(line))["type"] == "ok" and event["action"] == "transfer"
+    )
     forged = json.loads(lines[index]) | {"action": "read", "value": [1, 2, 3]}
     begun = next(
         number
@@ -104,9 +116,25 @@ def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, t
         connection.request("ACL", "SETUSER", "default", "off")
     hook = 'echo "$CHAOS_PHASE $CHAOS_FAULT" >> faults.txt'
     done = chaos(
-        "run", "--cluster", ",".join(cluster.addresses), "--nemesis", "transfer,snapshots", "--workload", "append,bank,lock",
-        "--time", "6", "--concurrency", "9", "--on-fault", hook, "--user", "ops", "--password", "chosen", cwd=tmp_path,
-    )  # fmt: skip
+        "run",
+        "--cluster",
+        ",".join(cluster.addresses),
+        "--nemesis",
+        "transfer,snapshots",
+        "--workload",
+        "append,bank,lock",
+        "--time",
+        "6",
+        "--concurrency",
+        "9",
+        "--on-fault",
+        hook,
+        "--user",
+        "ops",
+        "--password",
+        "chosen",
+        cwd=tmp_path,
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     _, found = results(tmp_path / "runs")
     assert found["cluster"]["kind"] == "attached"

@@ -18,7 +18,7 @@ from tests.forks import FORKS
 def raftkv(*words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     return subprocess.run(
         [sys.executable, "-m", "raftkv", *words], input=stdin, capture_output=True, timeout=60, check=False
-    )  # fmt: skip
+    )
 
 
 def test_a_command_from_arguments_a_file_and_a_pipe(shared_cluster, tmp_path):

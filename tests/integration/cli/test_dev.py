@@ -27,8 +27,11 @@ class Dev:
         self._wait_until = wait_until
         self.process = subprocess.Popen(
             [sys.executable, "-m", "raftkv", "dev", "--port", str(port), "--data", str(data), *words],
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, process_group=0,
-        )  # fmt: skip
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            process_group=0,
+        )
         self.lines: list[str] = []
         self._reader = threading.Thread(target=self._read)
         self._reader.start()

@@ -55,8 +55,12 @@ class Writers:
 def recover(cluster: Any, place: int, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "raftkv", "recover", "--data", str(cluster.members[place].data), *args],
-        cwd=ROOT, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 def start_as(cluster: Any, place: int, *args: str, peers: bool = True) -> None:

@@ -68,8 +68,12 @@ def why_not_ready(cluster: Any, place: int) -> str:
 def repair(cluster: Any, place: int, *args: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "raftkv", "repair", str(cluster.members[place].data), *args],
-        cwd=ROOT, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 def disk_of(member: Any) -> str:

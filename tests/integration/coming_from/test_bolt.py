@@ -36,10 +36,21 @@ def nodes(tmp_path_factory):
     """A cluster started with the command line's environment variables also set."""
     members = free_layout(3, tmp_path_factory.mktemp("bolt"))
     cluster = Cluster(
-        members, admin_password=ADMIN["password"], databases="sessions=1,shared=2", eventual=2, persist="true",
-        high_perf="true", max_memory="50%", eviction_policy="allkeys-lru", memory_warning_threshold=80,
-        max_connections=1000, host="127.0.0.1", port=members[0].client_port, user="admin", password=ADMIN["password"],
-    )  # fmt: skip
+        members,
+        admin_password=ADMIN["password"],
+        databases="sessions=1,shared=2",
+        eventual=2,
+        persist="true",
+        high_perf="true",
+        max_memory="50%",
+        eviction_policy="allkeys-lru",
+        memory_warning_threshold=80,
+        max_connections=1000,
+        host="127.0.0.1",
+        port=members[0].client_port,
+        user="admin",
+        password=ADMIN["password"],
+    )
     cluster.start_all()
     try:
         wait_until(lambda: cluster.assert_alive() or all(map(accepts_admin, cluster.ports)), "every node serves admin")

@@ -31,15 +31,30 @@ def nc(shared_cluster):
 
 def test_the_quick_start_and_the_operations_on_keys(nc):
     for line, reply in [
-        ('SET greeting "Hello, World!"', "OK"), ("GET greeting", b"Hello, World!"),
-        ("SET name Alice", "OK"), ("GET name", b"Alice"), ("EXISTS name", 1), ("EXPIRE name 60", 1),
-        ("DELETE name", 1), ("EXISTS name", 0), ("GET name", None), ("DELETE name", 0),
-        ("SET user:1 x", "OK"), ("KEYS user:*", [b"user:1"]),
-        ("SETEX session 3600 data", "OK"), ("TTL session", pytest.approx(3600, abs=60)),
-        ("PERSIST session", 1), ("TTL session", -1),
-        ("MSET a 1 b 2 c 3", "OK"), ("MGET a b c", [b"1", b"2", b"3"]), ("MDEL a b c", 3),
-        ("INCR counter", 1), ("DECR counter", 0), ('APPEND msg " world"', 6), ("STRLEN msg", 6),
-    ]:  # fmt: skip
+        ('SET greeting "Hello, World!"', "OK"),
+        ("GET greeting", b"Hello, World!"),
+        ("SET name Alice", "OK"),
+        ("GET name", b"Alice"),
+        ("EXISTS name", 1),
+        ("EXPIRE name 60", 1),
+        ("DELETE name", 1),
+        ("EXISTS name", 0),
+        ("GET name", None),
+        ("DELETE name", 0),
+        ("SET user:1 x", "OK"),
+        ("KEYS user:*", [b"user:1"]),
+        ("SETEX session 3600 data", "OK"),
+        ("TTL session", pytest.approx(3600, abs=60)),
+        ("PERSIST session", 1),
+        ("TTL session", -1),
+        ("MSET a 1 b 2 c 3", "OK"),
+        ("MGET a b c", [b"1", b"2", b"3"]),
+        ("MDEL a b c", 3),
+        ("INCR counter", 1),
+        ("DECR counter", 0),
+        ('APPEND msg " world"', 6),
+        ("STRLEN msg", 6),
+    ]:
         assert nc(line) == reply, line
 
 
@@ -141,8 +156,10 @@ def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(m
         for connection in (here, there):
             connection.request("SELECT", 1)
         for lines, keys in (
-            (["MSET a 1 b 2"], [b"a", b"b"]), (["DELETE a"], [b"b"]), (["MULTI", "SET c 1", "CLEAR", "SET d 1", "EXEC"], [b"d"]),
-        ):  # fmt: skip
+            (["MSET a 1 b 2"], [b"a", b"b"]),
+            (["DELETE a"], [b"b"]),
+            (["MULTI", "SET c 1", "CLEAR", "SET d 1", "EXEC"], [b"d"]),
+        ):
             for line in lines:
                 send_inline(here, line)
             wait_until(lambda keys=keys: sorted(there.ask("KEYS", "*")) == keys, str(lines))

@@ -166,10 +166,19 @@ def fill_all_types(connection: Any) -> None:
 def read_all_types(connection: Any) -> list[Any]:
     ask = connection.request
     reads = [
-        ("GET", "string"), ("GET", "counter"), ("PEXPIRETIME", "expires"), ("EXISTS", "gone"), ("LRANGE", "list", 0, -1),
-        ("SMISMEMBER", "set", 0, 299, "word", "no"), ("SCARD", "set"), ("HGETALL", "hash"),
-        ("ZRANGE", "zset", 0, -1, "WITHSCORES"), ("PEXPIRETIME", "zset"), ("TYPE", "zset"), ("DBSIZE",),
-    ]  # fmt: skip
+        ("GET", "string"),
+        ("GET", "counter"),
+        ("PEXPIRETIME", "expires"),
+        ("EXISTS", "gone"),
+        ("LRANGE", "list", 0, -1),
+        ("SMISMEMBER", "set", 0, 299, "word", "no"),
+        ("SCARD", "set"),
+        ("HGETALL", "hash"),
+        ("ZRANGE", "zset", 0, -1, "WITHSCORES"),
+        ("PEXPIRETIME", "zset"),
+        ("TYPE", "zset"),
+        ("DBSIZE",),
+    ]
     replies = [ask(*words) for words in reads]
     ask("SELECT", 7)
     replies.append(ask("GET", "elsewhere"))

@@ -18,9 +18,13 @@ from tests.integration.load_checks import check_load, describe
 
 MIB = 1 << 20
 SIZES = {
-    "segment_bytes": MIB, "snapshot_log_bytes": MIB, "log_retain_bytes": 0, "disk_reserve_bytes": MIB,
-    "disk_low_bytes": MIB // 4, "disk_high_bytes": MIB // 2,
-}  # fmt: skip
+    "segment_bytes": MIB,
+    "snapshot_log_bytes": MIB,
+    "log_retain_bytes": 0,
+    "disk_reserve_bytes": MIB,
+    "disk_low_bytes": MIB // 4,
+    "disk_high_bytes": MIB // 2,
+}
 SNAPSHOT_BYTES = 8 * MIB
 """The minimum snapshot size. The data is random, so it does not compress."""
 FREE_BYTES = 3 * MIB

@@ -44,8 +44,12 @@ def eventual(make_cluster):
 def shared(tmp_path_factory):
     """One cluster for the tests that leave all nodes up and connected. Each test begins with an empty database."""
     cluster = Cluster(
-        free_layout(3, tmp_path_factory.mktemp("eventual")), eventual="1", databases="carts=1", faults="yes", request_timeout_ms=1500,
-    )  # fmt: skip
+        free_layout(3, tmp_path_factory.mktemp("eventual")),
+        eventual="1",
+        databases="carts=1",
+        faults="yes",
+        request_timeout_ms=1500,
+    )
     try:
         cluster.start_all()
         cluster.wait_ready()
@@ -137,8 +141,17 @@ def test_isolated_nodes_accept_writes_and_converge(shared):
             pipe.set(f"own-{number}", "x").incrby("visits", 10).execute()
     for node in nodes:
         node.execute_command("FAULT", "HEAL")
-    found = converged_value(shared, lambda node: (node.get("visits"), node.scard("members"), node.hgetall("cart"), node.llen("log"),
-                                          node.zscore("scores", "ada"), node.mget("own-0", "own-1", "own-2")))  # fmt: skip
+    found = converged_value(
+        shared,
+        lambda node: (
+            node.get("visits"),
+            node.scard("members"),
+            node.hgetall("cart"),
+            node.llen("log"),
+            node.zscore("scores", "ada"),
+            node.mget("own-0", "own-1", "own-2"),
+        ),
+    )
     assert found == ("330", 150, {"item-0": "0", "item-1": "1", "item-2": "2"}, 9, 3.0, ["x", "x", "x"])
     assert converged_value(shared, lambda node: node.lrange("log", 0, -1))
 
@@ -369,13 +382,17 @@ def test_named_database_and_its_mode_are_visible_to_clients(shared):
     assert plain.execute_command("SELECT", "carts") is True
     shown = subprocess.run(
         [sys.executable, "-m", "raftkv", "cli", "-p", str(shared.ports[0]), "-n", "carts", "GET", "k"],
-        capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
     assert shown == "v\n"
     status = subprocess.run(
         [sys.executable, "-m", "raftkv", "cluster", "status", "-p", str(shared.ports[0])],
-        capture_output=True, text=True, check=True,
-    ).stdout  # fmt: skip
+        capture_output=True,
+        text=True,
+        check=True,
+    ).stdout
     assert "eventual databases: 1" in status
 
 

@@ -57,8 +57,10 @@ def test_cluster_imports_what_redis_saved(shared_cluster, saved):
     assert found["last_index"] >= report["acknowledged"] // 512
     # Importing again replaces the keys instead of duplicating them, also from an append-only file.
     for words, stdin in (
-        ([folder / "dump.rdb"], None), (["-"], (folder / "dump.rdb").read_bytes()), ([folder / "appendonlydir"], None)
-    ):  # fmt: skip
+        ([folder / "dump.rdb"], None),
+        (["-"], (folder / "dump.rdb").read_bytes()),
+        ([folder / "appendonlydir"], None),
+    ):
         done = run(shared_cluster, *words, stdin=stdin)
         assert done.returncode == 0, done.stderr
         assert f"imported {len(expected):,} keys".encode() in done.stdout

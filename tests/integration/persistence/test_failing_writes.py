@@ -56,12 +56,14 @@ def test_members_exit_one_after_another_and_the_cluster_stays_available(powered,
     cluster.start_all()
     cluster.wait_ready()
     load = load_on(cluster)
-    for number, (leads, what) in enumerate([
-        (True, f"3 EIO {WRITE}"),
-        (False, f"5 torn {WRITE}"),
-        (True, f"4 unsynced {WRITE}"),
-        (False, f"1 EIO {SYNC}"),
-    ]):  # fmt: skip
+    for number, (leads, what) in enumerate(
+        [
+            (True, f"3 EIO {WRITE}"),
+            (False, f"5 torn {WRITE}"),
+            (True, f"4 unsynced {WRITE}"),
+            (False, f"1 EIO {SYNC}"),
+        ]
+    ):
         place = cluster.leader() if leads else cluster.follower()
         fail_and_await_exit(cluster, powers[place], place, what)
         load.wait_acknowledged(50)

@@ -161,8 +161,11 @@ def test_client_list_shows_the_last_command_for_every_execution_path(shared_clus
     with wire(shared_cluster, 0) as client, wire(shared_cluster, 0) as watcher:
         me = client.do("CLIENT", "ID")[1]
         for words, shown in (
-            (("GET", "a"), "get"), (("SET", "a", 1), "set"), (("Type", "a"), "type"), (("OBJECT", "ENCODING", "a"), "object|encoding"),
+            (("GET", "a"), "get"),
+            (("SET", "a", 1), "set"),
+            (("Type", "a"), "type"),
+            (("OBJECT", "ENCODING", "a"), "object|encoding"),
             (("CONFIG", "GET", "maxclients"), "config|get"),
-        ):  # fmt: skip
+        ):
             assert client.do(*words)[0] != "error"
             assert f" cmd={shown} " in watcher.do("CLIENT", "LIST", "ID", me)[1].decode(), words

@@ -30,10 +30,17 @@ MIB = 1 << 20
 def guarded(tmp_path_factory):
     """A three-node cluster with a password and small limits, shared by all tests in this file."""
     cluster = Cluster(
-        free_layout(3, tmp_path_factory.mktemp("guarded")), requirepass=PASSWORD, client_query_buffer_limit=4 * MIB,
-        client_output_buffer_limit=4 * MIB, proto_max_bulk_len=3 * MIB, maxclients=40, timeout=0,
-        request_timeout_ms=60_000, election_timeout_ms=3000, heartbeat_ms=100,  # 256 MiB replies are slow on a busy machine
-    )  # fmt: skip
+        free_layout(3, tmp_path_factory.mktemp("guarded")),
+        requirepass=PASSWORD,
+        client_query_buffer_limit=4 * MIB,
+        client_output_buffer_limit=4 * MIB,
+        proto_max_bulk_len=3 * MIB,
+        maxclients=40,
+        timeout=0,
+        request_timeout_ms=60_000,
+        election_timeout_ms=3000,
+        heartbeat_ms=100,  # 256 MiB replies are slow on a busy machine
+    )
     try:
         cluster.start_all()
         cluster.wait_ready()
@@ -76,10 +83,24 @@ class TestPassword:
     def test_only_auth_works_without_the_password(self, guarded, port):
         with Wire(port) as wire:
             for words in (
-                ("GET", "k"), ("SET", "k", 1), ("PING",), ("MULTI",), ("EXEC",), ("INFO",), ("CLIENT", "ID"), ("SELECT", 0),
-                ("CONFIG", "GET", "requirepass"), ("RAFT.STATUS",), ("RAFT.TRANSFER",), ("CLUSTER", "SLOTS"), ("COMMAND",),
-                ("SENTINEL", "masters"), ("WATCH", "k"), ("RAFT.SESSION", "OPEN"), ("EVALSHA", "x", 0),
-            ):  # fmt: skip
+                ("GET", "k"),
+                ("SET", "k", 1),
+                ("PING",),
+                ("MULTI",),
+                ("EXEC",),
+                ("INFO",),
+                ("CLIENT", "ID"),
+                ("SELECT", 0),
+                ("CONFIG", "GET", "requirepass"),
+                ("RAFT.STATUS",),
+                ("RAFT.TRANSFER",),
+                ("CLUSTER", "SLOTS"),
+                ("COMMAND",),
+                ("SENTINEL", "masters"),
+                ("WATCH", "k"),
+                ("RAFT.SESSION", "OPEN"),
+                ("EVALSHA", "x", 0),
+            ):
                 assert wire.do(*words) == NOAUTH, words
             assert wire.do("NOSUCH")[1].startswith("ERR unknown command")
             assert wire.do("HELLO", 3) == (
@@ -173,9 +194,15 @@ class TestLimits:
         files = 450
         with member.log.open("wb") as log:
             cluster.processes[0] = subprocess.Popen(
-                ["prlimit", f"--nofile={files}:{files}", *server_command(member, cluster.members, ["--segment-bytes", "1mib"])],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=log,
-            )  # fmt: skip
+                [
+                    "prlimit",
+                    f"--nofile={files}:{files}",
+                    *server_command(member, cluster.members, ["--segment-bytes", "1mib"]),
+                ],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
         try:
             cluster.wait_ready()
             assert "raise the limit of open files" in cluster.log(0)

@@ -105,9 +105,13 @@ def test_reads_and_writes_of_one_pipeline_keep_their_order_in_every_mode(shared_
         modes = (("LOCAL",), ("BOUNDED", 60_000), ("AT", "LEAST", 1), ("LINEARIZABLE",))
         for number, mode in enumerate(modes * 5):
             wire.send(
-                resp("READ", *mode) + resp("SET", "k", number) + resp("GET", "k") + resp("RAFT.TOKEN")
-                + resp("READ") + resp("INCR", "k")
-            )  # fmt: skip
+                resp("READ", *mode)
+                + resp("SET", "k", number)
+                + resp("GET", "k")
+                + resp("RAFT.TOKEN")
+                + resp("READ")
+                + resp("INCR", "k")
+            )
             assert [wire.read(), wire.read()] == [OK, OK]
             found = wire.read()
             if mode == ("LINEARIZABLE",):

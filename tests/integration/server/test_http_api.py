@@ -29,9 +29,16 @@ HEAD = f" HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {PASSWORD}\r\n".e
 @pytest.fixture(scope="module")
 def served(tmp_path_factory):
     with serving(
-        tmp_path_factory.mktemp("api"), 1, requirepass=PASSWORD, eventual=1, databases="carts=1,jobs=2", fsync="no",
-        api_origins=PAGE, api_hosts="KV.example", api_max_body_bytes="2mb",
-    ) as found:  # fmt: skip
+        tmp_path_factory.mktemp("api"),
+        1,
+        requirepass=PASSWORD,
+        eventual=1,
+        databases="carts=1,jobs=2",
+        fsync="no",
+        api_origins=PAGE,
+        api_hosts="KV.example",
+        api_max_body_bytes="2mb",
+    ) as found:
         yield found
 
 
@@ -153,9 +160,11 @@ def test_eventual_database_rejects_features_that_need_consensus(web):
     written = web("POST /counters/n?db=carts")
     assert (written.ok, written.headers["Raft-Index"]) == ({"value": 1}, None)
     for answer in (
-        web("POST /counters/n?db=1", idempotency_key="a"), web("POST /counters/n?db=1", {"ttl": 1}),
-        web("GET /kv/n?db=1&consistency=linearizable"), web("POST /json/n?db=1", {"value": 1}),
-    ):  # fmt: skip
+        web("POST /counters/n?db=1", idempotency_key="a"),
+        web("POST /counters/n?db=1", {"ttl": 1}),
+        web("GET /kv/n?db=1&consistency=linearizable"),
+        web("POST /json/n?db=1", {"value": 1}),
+    ):
         assert answer.refused == (409, "CONFLICT")
     assert web("POST /batch/set?db=1", {"items": [{"key": key, "value": key} for key in "ab"]}).ok == DONE
     assert web("POST /batch/get?db=1", {"keys": ["n", "b"]}).ok == {"values": ["1", "b"]}
@@ -165,10 +174,13 @@ def test_eventual_database_rejects_features_that_need_consensus(web):
 @pytest.mark.parametrize(
     ("encoding", "content_type"),
     [
-        ("utf-8", None), ("utf-8", "application/x-www-form-urlencoded"), ("utf-8-sig", "application/json"),
-        ("utf-16", "application/json"), ("latin-1", "application/json; charset=ISO-8859-1"),
+        ("utf-8", None),
+        ("utf-8", "application/x-www-form-urlencoded"),
+        ("utf-8-sig", "application/json"),
+        ("utf-16", "application/json"),
+        ("latin-1", "application/json; charset=ISO-8859-1"),
     ],
-)  # fmt: skip
+)
 def test_bodies_in_encodings_used_by_shells_and_editors(node, web, encoding, content_type):
     body = '{\r\n    "value":  "é+%41"\r\n}\r\n'.encode(encoding)
     assert web("POST /kv/k", iter([body[:5], body[5:]]), content_type=content_type).ok == DONE
@@ -283,17 +295,28 @@ def test_no_state_persists_between_requests_on_a_connection(web):
 
 
 REQUESTS = {
-    "GET /kv/{key}": None, "POST /kv/{key}": {"value": "v"}, "DELETE /kv/{key}": None,
-    "GET /raw/{key}": None, "POST /raw/{key}": b"v",
-    "GET /json/{key}": None, "POST /json/{key}": {"value": 1, "ttl": 99}, "PATCH /json/{key}": {"value": 1},
+    "GET /kv/{key}": None,
+    "POST /kv/{key}": {"value": "v"},
+    "DELETE /kv/{key}": None,
+    "GET /raw/{key}": None,
+    "POST /raw/{key}": b"v",
+    "GET /json/{key}": None,
+    "POST /json/{key}": {"value": 1, "ttl": 99},
+    "PATCH /json/{key}": {"value": 1},
     "DELETE /json/{key}": None,
-    "GET /counters/{key}": None, "POST /counters/{key}": {"ttl": 99},
-    "GET /lists/{key}": None, "POST /lists/{key}": {"values": ["v"]}, "POST /pop/{key}": None,
-    "GET /ttl/{key}": None, "POST /ttl/{key}": {"ttl": 99}, "DELETE /ttl/{key}": None,
-    "POST /batch/get": {"keys": ["own:1", "k"]}, "POST /batch/delete": {"keys": ["own:1", "k"]},
+    "GET /counters/{key}": None,
+    "POST /counters/{key}": {"ttl": 99},
+    "GET /lists/{key}": None,
+    "POST /lists/{key}": {"values": ["v"]},
+    "POST /pop/{key}": None,
+    "GET /ttl/{key}": None,
+    "POST /ttl/{key}": {"ttl": 99},
+    "DELETE /ttl/{key}": None,
+    "POST /batch/get": {"keys": ["own:1", "k"]},
+    "POST /batch/delete": {"keys": ["own:1", "k"]},
     "POST /batch/set": {"items": [{"key": "own:1", "value": "v"}, {"key": "k", "value": "v"}]},
     "GET /keys": None,
-}  # fmt: skip
+}
 READS = {line for line in REQUESTS if line.startswith("GET")} | {"POST /batch/get"}
 
 

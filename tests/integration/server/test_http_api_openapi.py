@@ -45,10 +45,24 @@ def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
         assert web("POST /json/a-document?db=2", {"value": {"name": [1]}}).ok
         assert web("POST /counters/a-number?db=2").ok
         words = [
-            sys.executable, "-c", "from schemathesis.cli import schemathesis; schemathesis()", "run",
-            f"{web.url}/openapi.json", "--header", "Authorization: Bearer sesame", "--seed", "1", "--phases", phases,
-            "--max-examples", str(examples), "--suppress-health-check", "all", "--no-color", "--no-shrink",
-        ]  # fmt: skip
+            sys.executable,
+            "-c",
+            "from schemathesis.cli import schemathesis; schemathesis()",
+            "run",
+            f"{web.url}/openapi.json",
+            "--header",
+            "Authorization: Bearer sesame",
+            "--seed",
+            "1",
+            "--phases",
+            phases,
+            "--max-examples",
+            str(examples),
+            "--suppress-health-check",
+            "all",
+            "--no-color",
+            "--no-shrink",
+        ]
         done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=1800)
         print(done.stdout, done.stderr)
         assert done.returncode == 0

@@ -112,8 +112,12 @@ def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(m
 
 def test_writes_beyond_the_pending_limit_are_rejected_and_not_applied(make_cluster):
     cluster = make_cluster(
-        election_timeout_ms=3000, heartbeat_ms=100, request_timeout_ms=60_000, max_batch_bytes="64kb", max_pending_bytes="1mb"
-    )  # fmt: skip
+        election_timeout_ms=3000,
+        heartbeat_ms=100,
+        request_timeout_ms=60_000,
+        max_batch_bytes="64kb",
+        max_pending_bytes="1mb",
+    )
     leader = cluster.leader()
     value, replies = blob(MIB)[: MIB // 2], {}
 

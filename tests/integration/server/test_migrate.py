@@ -13,10 +13,21 @@ from tests.integration.wire import OK, Wire, resp
 from tests.ports import free_ports
 
 CASES = (
-    "a 0 9000", "a 3 9000 COPY", "missing 0 9000", "taken 0 9000", "taken 0 9000 REPLACE", "- 0 9000 KEYS a l missing",
-    "- 0 9000 KEYS a taken l", "- 0 9000 KEYS", "a 0 9000 KEYS l", "a x 9000", "a 0 x", "a 0 9000 AUTH", "a 0 9000 FOO",
+    "a 0 9000",
+    "a 3 9000 COPY",
+    "missing 0 9000",
+    "taken 0 9000",
+    "taken 0 9000 REPLACE",
+    "- 0 9000 KEYS a l missing",
+    "- 0 9000 KEYS a taken l",
+    "- 0 9000 KEYS",
+    "a 0 9000 KEYS l",
+    "a x 9000",
+    "a 0 x",
+    "a 0 9000 AUTH",
+    "a 0 9000 FOO",
     "a 0 9000 AUTH2 default any",
-)  # fmt: skip
+)
 
 
 def test_migrate_matches_redis(shared_cluster, tmp_path):

@@ -13,9 +13,26 @@ from tests.integration.wire import Wire
 pytestmark = pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason="redis-benchmark is not installed")
 
 TESTS = (
-    "ping_inline", "ping_mbulk", "set", "get", "incr", "lpush", "rpush", "lpop", "rpop", "sadd", "hset", "spop", "zadd", "zpopmin",
-    "lrange_100", "lrange_300", "lrange_500", "lrange_600", "mset",
-)  # fmt: skip
+    "ping_inline",
+    "ping_mbulk",
+    "set",
+    "get",
+    "incr",
+    "lpush",
+    "rpush",
+    "lpop",
+    "rpop",
+    "sadd",
+    "hset",
+    "spop",
+    "zadd",
+    "zpopmin",
+    "lrange_100",
+    "lrange_300",
+    "lrange_500",
+    "lrange_600",
+    "mset",
+)
 REPORTED = 20
 """Number of result rows. LPUSH runs one extra time to fill the list for LRANGE."""
 WITHIN_S = 120

@@ -46,10 +46,25 @@ def _install_old(config: pytest.Config) -> Path:
     if not (target / "redis" / "lock.py").exists():
         try:
             subprocess.run(
-                [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--disable-pip-version-check", "--retries", "1",
-                 "--target", str(target), f"redis=={OLD}"],
-                check=True, capture_output=True, text=True, timeout=INSTALL_WITHIN_S,
-            )  # fmt: skip
+                [
+                    sys.executable,
+                    "-m",
+                    "pip",
+                    "install",
+                    "--quiet",
+                    "--no-deps",
+                    "--disable-pip-version-check",
+                    "--retries",
+                    "1",
+                    "--target",
+                    str(target),
+                    f"redis=={OLD}",
+                ],
+                check=True,
+                capture_output=True,
+                text=True,
+                timeout=INSTALL_WITHIN_S,
+            )
         except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
             pytest.skip(f"redis-py {OLD} cannot be installed: {getattr(error, 'stderr', None) or error}")
     return target

@@ -57,9 +57,18 @@ def test_redis_replica_syncs_and_streams_from_a_node(shared_cluster, tmp_path, w
         # Cover every kind of change: values of all types, expiry times and whole databases.
         fill(node, random_commands(rng, now_ms))
         for command in (
-            "RENAME counter other", "SET counter 1 EX 500", "PERSIST counter", "SPOP set 2", "SWAPDB 0 3", "COPY list copied",
-            "LPOP list", "EXPIRE list 300", "DEL hash", "GETEX counter PX 90000", "MOVE counter 9",
-        ):  # fmt: skip
+            "RENAME counter other",
+            "SET counter 1 EX 500",
+            "PERSIST counter",
+            "SPOP set 2",
+            "SWAPDB 0 3",
+            "COPY list copied",
+            "LPOP list",
+            "EXPIRE list 300",
+            "DEL hash",
+            "GETEX counter PX 90000",
+            "MOVE counter 9",
+        ):
             node.rpush("list", *range(100))
             node.sadd("set", *range(100))
             node.hset("hash", "field", command)
@@ -128,8 +137,10 @@ def test_redis_cli_saves_a_file_that_redis_loads(shared_cluster, tmp_path, way):
         assert not differences(contents_of_redis(node), contents_of_redis(copy))
     done = subprocess.run(
         ["redis-cli", "-p", str(port), "--functions-rdb", str(tmp_path / "none.rdb")],
-        capture_output=True, timeout=WITHIN_S, check=False,
-    )  # fmt: skip
+        capture_output=True,
+        timeout=WITHIN_S,
+        check=False,
+    )
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "none.rdb").stat().st_size < 200
     node.close()

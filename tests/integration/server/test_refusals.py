@@ -29,8 +29,12 @@ VALUE = Random(7).randbytes(1 << 16)
 
 def _start(args: list[str], env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        args, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env={**os.environ, **RELAXED_TIMEOUTS, **(env or {})}
-    )  # fmt: skip
+        args,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        env={**os.environ, **RELAXED_TIMEOUTS, **(env or {})},
+    )
 
 
 def _refusal(process: subprocess.Popen[bytes], code: int = REFUSED) -> str:
@@ -76,12 +80,20 @@ class TestSettings:
             ([*base, "--fsnyc", "always"], {}, ("--fsnyc",)),
             ([*base, "--id", "Node 1"], {}, ("node_id", "a-z")),
             ([*base, "--id", "n9", "--peers", "n1=127.0.0.1:1"], {}, ("n9", "peers")),
-            ([*base, "--listen", "0.0.0.0:7379", "--advertise", "127.0.0.1:7379"], {}, ("listen", "requirepass", "peer_secret", "insecure")),
-            ([*base, "--listen", "0.0.0.0:7379", "--advertise", "127.0.0.1:7379"], {"RAFTKV_REQUIREPASS": "hush"}, ("peer_secret", "insecure")),
+            (
+                [*base, "--listen", "0.0.0.0:7379", "--advertise", "127.0.0.1:7379"],
+                {},
+                ("listen", "requirepass", "peer_secret", "insecure"),
+            ),
+            (
+                [*base, "--listen", "0.0.0.0:7379", "--advertise", "127.0.0.1:7379"],
+                {"RAFTKV_REQUIREPASS": "hush"},
+                ("peer_secret", "insecure"),
+            ),
             ([*base, "--http-listen", "0.0.0.0:8379"], {}, ("http_listen", "insecure")),
             ([*base, "--requirepass-file", str(secret)], {}, ("requirepass_file", "empty")),
             ([*base, "--heartbeat-ms", "300"], {}, ("heartbeat_ms", "election_timeout_ms")),
-        ]  # fmt: skip
+        ]
         started = [(_start(args, env), expected) for args, env, expected in cases]
         for process, expected in started:
             text = _refusal(process)
@@ -248,8 +260,10 @@ class TestPeers:
         double = Cluster(free_layout(3, tmp_path / "double"))
         args = server_command(cluster.members[2], cluster.members)
         for flag, port in (
-            ("--listen", double.ports[2]), ("--peer-listen", double.members[2].peer_port), ("--http-listen", double.http_ports[2]),
-        ):  # fmt: skip
+            ("--listen", double.ports[2]),
+            ("--peer-listen", double.members[2].peer_port),
+            ("--http-listen", double.http_ports[2]),
+        ):
             args[args.index(flag) + 1] = f"127.0.0.1:{port}"
         peers = args.index("--peers") + 1
         args[peers] = args[peers].replace(str(cluster.members[2].peer_port), str(double.members[2].peer_port))

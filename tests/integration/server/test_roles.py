@@ -160,7 +160,11 @@ def behind_a_read(connection, rows):
 
 def in_transactions(connection, rows):
     replies = pipelined(connection, [item for words in rows for item in (["MULTI"], words, ["EXEC"])])
-    assert all(is_refused(last) or last.startswith("EXECABORT") for item, last in zip(replies[1::3], replies[2::3], strict=True) if is_refused(item))  # fmt: skip
+    assert all(
+        is_refused(last) or last.startswith("EXECABORT")
+        for item, last in zip(replies[1::3], replies[2::3], strict=True)
+        if is_refused(item)
+    )
     return replies[1::3]
 
 
@@ -176,7 +180,11 @@ def test_the_table_has_every_command_once():
 
 
 def check(role, commands, replies):
-    assert {item.wire_name: reply for item, reply in zip(commands, replies, strict=True) if is_refused(reply) == may(role, item)} == {}  # fmt: skip
+    assert {
+        item.wire_name: reply
+        for item, reply in zip(commands, replies, strict=True)
+        if is_refused(reply) == may(role, item)
+    } == {}
 
 
 def harmless(role, commands):
@@ -225,7 +233,14 @@ def test_readonly_user_cannot_change_the_state(cluster):
     """The check uses the state digest, which is independent of command flags and categories."""
     rows = [argv for group in GROUPS for argv in group.generate(Random(1), 60) if argv[0].upper() != b"SELECT"]
     with cluster.connect(cluster.leader()) as root:
-        pipelined(root, [["MULTI"], *[row for row in rows if not isinstance(root.call("ACL", "DRYRUN", "default", *row), ErrorText)], ["EXEC"]])  # fmt: skip
+        pipelined(
+            root,
+            [
+                ["MULTI"],
+                *[row for row in rows if not isinstance(root.call("ACL", "DRYRUN", "default", *row), ErrorText)],
+                ["EXEC"],
+            ],
+        )
         assert pipelined(root, [["PERSIST", key] for key in root.request("KEYS", "*")])
         root.request("SET", "last", "1")
     before = cluster.wait_converged()

@@ -58,10 +58,15 @@ def variables(authority, place, **more):
 @pytest.fixture(scope="module")
 def module_cluster(authority, tmp_path_factory):
     made = Cluster(
-        free_layout(3, tmp_path_factory.mktemp("nodes")), tls_auth_clients="yes", segment_bytes="1mb",
-        snapshot_log_bytes="1mb", log_retain_bytes=0, client_output_buffer_limit="8mb", disk_reserve_bytes=0,
+        free_layout(3, tmp_path_factory.mktemp("nodes")),
+        tls_auth_clients="yes",
+        segment_bytes="1mb",
+        snapshot_log_bytes="1mb",
+        log_retain_bytes=0,
+        client_output_buffer_limit="8mb",
+        disk_reserve_bytes=0,
         tls_auth_clients_user="CN",
-    )  # fmt: skip
+    )
     made.extra_env = {place: variables(authority, place) for place in range(3)}
     made.extra_args[0] = ["--api-listen", f"{HOST}:{free_ports(1)[0]}"]
     yield made

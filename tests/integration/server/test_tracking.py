@@ -78,8 +78,9 @@ def test_resp2_invalidations_are_redirected_to_another_connection(shared_cluster
         reader.do("GET", "k")
         writer.do("SET", "k", "1")
         assert target.read() == (
-            "array", [("bulk", b"message"), ("bulk", b"__redis__:invalidate"), ("array", [("bulk", b"k")])]
-        )  # fmt: skip
+            "array",
+            [("bulk", b"message"), ("bulk", b"__redis__:invalidate"), ("array", [("bulk", b"k")])],
+        )
 
 
 def test_losing_the_leader_invalidates_all_keys(cluster):

@@ -163,9 +163,16 @@ class TestConnectionState:
             with Wire(port) as wire:
                 hgetall = resp("HGETALL", "h")
                 wire.send(
-                    resp("HSET", "h", "f", "v") + hgetall + resp("HELLO", 3, "SETNAME", "me") + hgetall
-                    + resp("SET", "s", 1) + resp("GET", "missing") + resp("HELLO", 2) + hgetall + resp("GET", "missing")
-                )  # fmt: skip
+                    resp("HSET", "h", "f", "v")
+                    + hgetall
+                    + resp("HELLO", 3, "SETNAME", "me")
+                    + hgetall
+                    + resp("SET", "s", 1)
+                    + resp("GET", "missing")
+                    + resp("HELLO", 2)
+                    + hgetall
+                    + resp("GET", "missing")
+                )
                 assert wire.read()[0] == "integer"
                 assert wire.read() == ("array", [("bulk", b"f"), ("bulk", b"v")])
                 kind, fields = wire.read()

@@ -96,17 +96,27 @@ def test_concurrent_changes_on_several_nodes_all_apply(three, root, at):
 @pytest.mark.parametrize(
     ("line", "rule"),
     [
-        ("SUBSCRIBE news", "resetchannels"), ("PSUBSCRIBE n*", "resetchannels"), ("MONITOR", "-monitor"), ("PING", "off"),
-        ("RAFT.WATCH PREFIX a", "resetkeys"), ("CLIENT TRACKING ON BCAST", "-client"), ("BLPOP absent 0", "resetkeys"),
+        ("SUBSCRIBE news", "resetchannels"),
+        ("PSUBSCRIBE n*", "resetchannels"),
+        ("MONITOR", "-monitor"),
+        ("PING", "off"),
+        ("RAFT.WATCH PREFIX a", "resetkeys"),
+        ("CLIENT TRACKING ON BCAST", "-client"),
+        ("BLPOP absent 0", "resetkeys"),
     ],
-)  # fmt: skip
+)
 def test_ongoing_command_is_disconnected_when_its_permission_is_revoked(three, root, at, line, rule):
     add(root, "bob", "+@all ~a* &n*")
     his, there = at(three, 0, "bob"), at(three, 0, "default", "root")
     his.request("HELLO", 3)
     his.send(encode(line.split()))
     name = line.split()[0].lower().encode()
-    wait_until(lambda: any(b"cmd=" + name in line and b"user=bob" in line for line in there.request("CLIENT", "LIST").splitlines()), "it runs")  # fmt: skip
+    wait_until(
+        lambda: any(
+            b"cmd=" + name in line and b"user=bob" in line for line in there.request("CLIENT", "LIST").splitlines()
+        ),
+        "it runs",
+    )
     root.request("ACL", "SETUSER", "bob", "-get")
     assert b"user=bob" in there.request("CLIENT", "LIST")
     root.request("ACL", "SETUSER", "bob", rule)
@@ -202,7 +212,9 @@ def test_error_does_not_show_a_password_inside_a_rule(root, rules):
 
 def test_redis_py_and_our_client(three):
     with redis.Redis(port=three.ports[three.leader()], password="root", decode_responses=True) as theirs:
-        theirs.acl_setuser("app", enabled=True, passwords=[f"+{TOKEN}"], categories=["+read", "+write", "+scripting"], keys=["app:*"])  # fmt: skip
+        theirs.acl_setuser(
+            "app", enabled=True, passwords=[f"+{TOKEN}"], categories=["+read", "+write", "+scripting"], keys=["app:*"]
+        )
         assert theirs.acl_getuser("app")["keys"] == ["~app:*"]
         theirs.acl_log_reset()
         with RaftKV(three.addresses[:1], username="app", password=TOKEN) as ours:
@@ -254,7 +266,12 @@ def test_user_cli_and_audit_log(three, at):
     words = [sys.executable, "-m", "raftkv", "user", "passwd", "zoë", "-p", str(three.ports[2]), "-a", "root"]
     subprocess.run(words, input="\ufeffhunter 2\r\n".encode(), check=True, timeout=60)
     assert at(three, 0, "zoë", "hunter 2").call("AUTH", "\x1b[2J", token).startswith("WRONGPASS")
-    assert json.loads(raftkv("user", "ls", "--json").stdout)[-1] == {"name": "zoë", "state": "on", "passwords": "1", "role": "admin"}  # fmt: skip
+    assert json.loads(raftkv("user", "ls", "--json").stdout)[-1] == {
+        "name": "zoë",
+        "state": "on",
+        "passwords": "1",
+        "role": "admin",
+    }
     assert raftkv("user", "del", "zoë").returncode == 0
     found = map(json.loads, raftkv("audit", "--json", "-n", "4", place=1).stdout.splitlines())
     assert [(item["node"], item["user"], item["command"], item["outcome"]) for item in found] == [
@@ -275,7 +292,10 @@ def test_partitioned_node_is_reported_and_forwards_nothing_for_a_deleted_user(th
     there.request("FAULT", "CUT", "*")
     try:
         wait_until(lambda: not three.status(away, "leader")["leader"], "it has lost its leader")
-        with RaftKV([three.addresses[leader]], password="root") as ours, pytest.raises(PartialError, match=f"by n{away + 1};"):  # fmt: skip
+        with (
+            RaftKV([three.addresses[leader]], password="root") as ours,
+            pytest.raises(PartialError, match=f"by n{away + 1};"),
+        ):
             ours.acl_deluser("gone")
         local = at(three, away, "gone")
         local.request("SELECT", 1)

@@ -35,9 +35,13 @@ def test_every_node_pushes_the_same_changes_and_rejects_invalid_arguments(shared
     for wire in wires:
         wire.do("HELLO", 3)
     for words, reason in {
-        "FROM 1": "syntax", "KEY k PREFIX": "syntax", "KEY k FROM 1 FROM 2": "syntax", "KEY k SINCE 1": "syntax",
-        "KEY k FROM 0": "1 or more", "KEY k FROM 99999999999": "not an index of this cluster",
-    }.items():  # fmt: skip
+        "FROM 1": "syntax",
+        "KEY k PREFIX": "syntax",
+        "KEY k FROM 1 FROM 2": "syntax",
+        "KEY k SINCE 1": "syntax",
+        "KEY k FROM 0": "1 or more",
+        "KEY k FROM 99999999999": "not an index of this cluster",
+    }.items():
         assert reason in wires[0].do("RAFT.WATCH", *words.split())[1]
     began = [wire.do("RAFT.WATCH", "KEY", "k", "prefix", "k", "KEY", "k")[1] for wire in wires]
     with Wire(shared_cluster.ports[0]) as writer:

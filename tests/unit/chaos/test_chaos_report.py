@@ -64,16 +64,28 @@ def test_user_data_is_escaped_everywhere(tmp_path):
     found = Reader(
         write_run(
             tmp_path,
-            [{"time": 0.1, "type": "invoke", "value": HOSTILE} | fields, {"time": 0.2, "type": "info", "value": HOSTILE} | fields],
-            verdict="refuted", id=HOSTILE, started=HOSTILE, seed=HOSTILE, command=HOSTILE, versions={HOSTILE: HOSTILE},
-            cluster={"kind": HOSTILE, "nodes": [HOSTILE], "settings": {HOSTILE: [HOSTILE]}}, workloads=[HOSTILE],
-            nemeses=[HOSTILE], findings=[HOSTILE], logs={HOSTILE: "javascript:alert(1)", "n2": HOSTILE},
+            [
+                {"time": 0.1, "type": "invoke", "value": HOSTILE} | fields,
+                {"time": 0.2, "type": "info", "value": HOSTILE} | fields,
+            ],
+            verdict="refuted",
+            id=HOSTILE,
+            started=HOSTILE,
+            seed=HOSTILE,
+            command=HOSTILE,
+            versions={HOSTILE: HOSTILE},
+            cluster={"kind": HOSTILE, "nodes": [HOSTILE], "settings": {HOSTILE: [HOSTILE]}},
+            workloads=[HOSTILE],
+            nemeses=[HOSTILE],
+            findings=[HOSTILE],
+            logs={HOSTILE: "javascript:alert(1)", "n2": HOSTILE},
             checks=[{"name": HOSTILE, "verdict": "refuted", "about": HOSTILE, "note": HOSTILE}],
             violations=[{"key": HOSTILE, "reason": HOSTILE, "witnesses": [deed], "context": [deed]}],
-            faults=[{"name": HOSTILE, "what": HOSTILE, "begin": 0.1}], availability=[{"name": HOSTILE}],
+            faults=[{"name": HOSTILE, "what": HOSTILE, "begin": 0.1}],
+            availability=[{"name": HOSTILE}],
             roles={HOSTILE: [[0, HOSTILE, 1], [0.1, "leader", 2]]},
         )
-    )  # fmt: skip
+    )
     assert "img" not in found.tags
     assert found.scripts == [SCRIPT]
     assert not [name for name, _ in found.attributes if name.startswith("on")]
@@ -103,9 +115,17 @@ def test_long_values_are_truncated(value, at, text):
 
 @pytest.mark.parametrize(
     ("seconds", "text"),
-    [(0, "0 s"), (0.0000014, "1.40 µs"), (0.0123, "12.3 ms"), (1, "1 s"), (61.24, "61.2 s"), (3725, "1 h 2 min"),
-     (math.inf, "unbounded"), (None, "not measured")],
-)  # fmt: skip
+    [
+        (0, "0 s"),
+        (0.0000014, "1.40 µs"),
+        (0.0123, "12.3 ms"),
+        (1, "1 s"),
+        (61.24, "61.2 s"),
+        (3725, "1 h 2 min"),
+        (math.inf, "unbounded"),
+        (None, "not measured"),
+    ],
+)
 def test_durations_are_formatted_with_significant_digits(seconds, text):
     assert format_duration(seconds) == text
 
@@ -125,11 +145,17 @@ ROLES = {"n1": ((0.0, "leader", 1), (3.0, "down", 1)), "n2": ((0.0, "follower", 
         (Results("ok", faults=(*KILLS, Fault("flood", 1.0))), "killed twice and the fault “flood” was injected once."),
         (Results("ok", faults=tuple(Fault(name, 1.0) for name in "abcd")), "while 4 faults of 4 kinds were injected."),
         (Results("ok", checks=(Check("converged", "ok"),)), "All checked properties held in 2 operations."),
-        (Results("refuted", checks=(Check("linearizable", "ok"), Check("total", "refuted"))), "a property was violated once"),
+        (
+            Results("refuted", checks=(Check("linearizable", "ok"), Check("total", "refuted"))),
+            "a property was violated once",
+        ),
         (Results("refuted"), "INVALID: data was lost, repeated or seen out of order once in 2 operations."),
-        (Results("unknown", checks=(Check("linearizable", "unknown", workload="set"),)), "UNKNOWN: set could not be checked in time."),
+        (
+            Results("unknown", checks=(Check("linearizable", "unknown", workload="set"),)),
+            "UNKNOWN: set could not be checked in time.",
+        ),
     ],
-)  # fmt: skip
+)
 def test_the_verdict_is_a_sentence(results, text):
     assert text in sentence(results, SERIES)
 

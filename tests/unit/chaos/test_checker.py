@@ -401,14 +401,24 @@ def test_recorded_history_matches_the_saved_file(tmp_path):
     recorder.close()
     operations = recorder.operations()
     assert [(operation.argument, operation.outcome) for operation in operations] == [
-        ("a", "ok"), (None, "ok"), ("b", "fail"), ("c", "info"), ("d", "info"),
-    ]  # fmt: skip
+        ("a", "ok"),
+        (None, "ok"),
+        ("b", "fail"),
+        ("c", "info"),
+        ("d", "info"),
+    ]
     assert (operations[0].invoked, operations[0].completed) == (1.0, 4.0)
     assert [operation.completed for operation in operations[3:]] == [NEVER, NEVER]
     assert load(path) == operations
     assert json.loads(path.read_text().splitlines()[0]) == {
-        "time": 1.0, "type": "invoke", "process": 1, "model": "list", "action": "append", "key": "k", "value": "a",
-    }  # fmt: skip
+        "time": 1.0,
+        "type": "invoke",
+        "process": 1,
+        "model": "list",
+        "action": "append",
+        "key": "k",
+        "value": "a",
+    }
 
 
 def test_operation_completes_only_once():

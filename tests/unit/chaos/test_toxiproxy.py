@@ -394,8 +394,10 @@ def test_mesh_faults_accumulate_until_healed(mesh, server, behind):
     mesh.flaky("n1", "n2", 10)
     mesh.reset("clients", "n1")
     assert {name: toxic.attributes for name, toxic in link.toxics().items()} == {
-        "latency": {"latency": 100, "jitter": 10}, "bandwidth": {"rate": 500}, "limit_data": {"bytes": 10},
-    }  # fmt: skip
+        "latency": {"latency": 100, "jitter": 10},
+        "bandwidth": {"rate": 500},
+        "limit_data": {"bytes": 10},
+    }
     with pair(link, behind) as (client, accepted):
         client.sendall(bytes(20))
         assert len(read(accepted)) == 10

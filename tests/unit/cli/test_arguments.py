@@ -35,10 +35,15 @@ def test_nothing_is_split_unless_all_parts_are_whole(line):
 @pytest.mark.parametrize(
     ("line", "arguments", "database"),
     [
-        ("lpop q 2", "q", "2"), ("GET k --db x", "k", "x"), ("mdel a b", "a b", "0"), ("mdel a b --db=x", "a b", "x"),
-        ("put k --db", "k --db", "0"), ("lrange q 0 -1", "q 0 -1", "0"), ("passwd u --db=x", "u --db=x", "0"),
+        ("lpop q 2", "q", "2"),
+        ("GET k --db x", "k", "x"),
+        ("mdel a b", "a b", "0"),
+        ("mdel a b --db=x", "a b", "x"),
+        ("put k --db", "k --db", "0"),
+        ("lrange q 0 -1", "q 0 -1", "0"),
+        ("passwd u --db=x", "u --db=x", "0"),
     ],
-)  # fmt: skip
+)
 def test_the_database_of_a_verb(line, arguments, database):
     assert verbs.parse(line.split(), "0")[1:] == (arguments.split(), database)
 

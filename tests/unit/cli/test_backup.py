@@ -49,8 +49,15 @@ class FakeConnection:
         node = self.node
         if args[1] == "BEGIN":
             fields = {
-                "id": 7, "index": 9, "term": 2, "size": len(node.raw), "cluster": "c1", "node": "n1", "program": "p", "piece": PIECE,
-            }  # fmt: skip
+                "id": 7,
+                "index": 9,
+                "term": 2,
+                "size": len(node.raw),
+                "cluster": "c1",
+                "node": "n1",
+                "program": "p",
+                "piece": PIECE,
+            }
             return [part for name, value in fields.items() for part in (name.encode(), str(value).encode())]
         assert args[:3] == ("RAFT.BACKUP", "READ", "7")
         if node.gone:

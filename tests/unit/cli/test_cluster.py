@@ -20,17 +20,32 @@ from raftkv.errors import NoLeaderError, RaftKVError, UnknownOutcomeError
 
 def member(node: str, role: str = "follower", **fields: Any) -> dict[str, Any]:
     return {
-        "node": node, "role": role, "voter": int(role not in ("learner", "none")), "connected": 1, "match_index": 100,
-        "lag": 0, "last_contact_ms": 40, "peer_address": f"db{node[1:]}:17379", "client_address": f"db{node[1:]}:7379",
-        "disk": f"disk-{node}", "promote": 0, "replaces": "", **fields,
-    }  # fmt: skip
+        "node": node,
+        "role": role,
+        "voter": int(role not in ("learner", "none")),
+        "connected": 1,
+        "match_index": 100,
+        "lag": 0,
+        "last_contact_ms": 40,
+        "peer_address": f"db{node[1:]}:17379",
+        "client_address": f"db{node[1:]}:7379",
+        "disk": f"disk-{node}",
+        "promote": 0,
+        "replaces": "",
+        **fields,
+    }
 
 
 def group(*found: dict[str, Any], **fields: Any) -> dict[str, Any]:
     return {
-        "cluster": "c1", "leader_id": "n1", "term": 7, "configuration_index": 42, "changing": 0,
-        "members": [member("n1", "leader"), member("n2"), member("n3"), *found], **fields,
-    }  # fmt: skip
+        "cluster": "c1",
+        "leader_id": "n1",
+        "term": 7,
+        "configuration_index": 42,
+        "changing": 0,
+        "members": [member("n1", "leader"), member("n2"), member("n3"), *found],
+        **fields,
+    }
 
 
 class FakeClient:
@@ -119,9 +134,12 @@ class TestStatus:
 
     @pytest.mark.parametrize(
         ("voters", "leader", "told"),
-        [(3, "n0", "3 voters, 1 not connected, none more may fail"), (5, "n0", "5 voters, 1 not connected, 1 more may fail"),
-         (3, "", "3 voters, 1 not connected")],
-    )  # fmt: skip
+        [
+            (3, "n0", "3 voters, 1 not connected, none more may fail"),
+            (5, "n0", "5 voters, 1 not connected, 1 more may fail"),
+            (3, "", "3 voters, 1 not connected"),
+        ],
+    )
     def test_failed_voters_reduce_fault_tolerance(self, voters, leader, told):
         found = [member("n0"), member("n1", connected=0), *(member(f"n{number}") for number in range(2, voters))]
         learner = member("n9", "learner", connected=0)
@@ -152,13 +170,23 @@ class TestChanges:
 
     def test_commands_sent_by_the_other_subcommands(self, run):
         client = FakeClient(group(LEARNER))
-        for words in (["replace", "n2", "n4", "db4:1"], ["add", "n4", "db4:1", "--learner"], ["remove", "n9"], ["promote", "n2"],
-                      ["transfer"], ["transfer", "n2"]):  # fmt: skip
+        for words in (
+            ["replace", "n2", "n4", "db4:1"],
+            ["add", "n4", "db4:1", "--learner"],
+            ["remove", "n9"],
+            ["promote", "n2"],
+            ["transfer"],
+            ["transfer", "n2"],
+        ):
             assert run(client, *words).exit_code == 0
         assert [sent for sent in client.sent if sent != "closed"] == [
-            "RAFT.ADD n4 db4:1 REPLACES n2", "RAFT.ADD n4 db4:1 LEARNER", "RAFT.REMOVE n9", "RAFT.PROMOTE n2", "RAFT.TRANSFER",
+            "RAFT.ADD n4 db4:1 REPLACES n2",
+            "RAFT.ADD n4 db4:1 LEARNER",
+            "RAFT.REMOVE n9",
+            "RAFT.PROMOTE n2",
+            "RAFT.TRANSFER",
             "RAFT.TRANSFER n2",
-        ]  # fmt: skip
+        ]
 
     def test_a_refusal_is_shown_as_it_came(self, run):
         done = run(

@@ -33,8 +33,12 @@ def test_sub_commands_and_options_complete():
 
 @pytest.mark.parametrize(
     ("text", "parts"),
-    [("key value [NX | XX] [GET]", ["key", "value", "[NX | XX]", "[GET]"]), ("[a [b ...]] c", ["[a [b ...]]", "c"]), ("", [])],
-)  # fmt: skip
+    [
+        ("key value [NX | XX] [GET]", ["key", "value", "[NX | XX]", "[GET]"]),
+        ("[a [b ...]] c", ["[a [b ...]]", "c"]),
+        ("", []),
+    ],
+)
 def test_syntax_is_split_at_the_top(text: str, parts: list[str]):
     assert split_syntax(text) == parts
 

@@ -72,9 +72,21 @@ def data(tmp_path) -> Path:
         machine = StateMachine()
         for index, payload in enumerate(entries()[2:5], 3):
             machine.apply(index, payload)
-        machine.apply(6, header(STAMP_MS) + b"".join(plain(0, 3, [
-            words("PEXPIRE", "user:1", "1"), words("PEXPIRE", "user:2", "60000"), words("ZADD", "z", "inf", "m", "0.5", "n"),
-        ])))  # fmt: skip
+        machine.apply(
+            6,
+            header(STAMP_MS)
+            + b"".join(
+                plain(
+                    0,
+                    3,
+                    [
+                        words("PEXPIRE", "user:1", "1"),
+                        words("PEXPIRE", "user:2", "60000"),
+                        words("ZADD", "z", "inf", "m", "0.5", "n"),
+                    ],
+                )
+            ),
+        )
         machine.apply(7, header(STAMP_MS + 10))
         binary = encode_command([b"HSET", b"h", b"f", b"\xff\x00"])
         machine.apply(8, header(STAMP_MS + 10) + b"".join(plain(5, 1, [binary])))
@@ -198,7 +210,15 @@ def test_an_empty_log_is_not_intact(data):
 
 def test_an_os_error_for_a_path_is_reported_in_one_line():
     long = Path("x" * 300)
-    for words in (("wal", "ls"), ("wal", "verify"), ("snapshot", "ls"), ("snapshot", "info"), ("snapshot", "verify"), ("snapshot", "dump"), ("restore", "--data", "new")):  # fmt: skip
+    for words in (
+        ("wal", "ls"),
+        ("wal", "verify"),
+        ("snapshot", "ls"),
+        ("snapshot", "info"),
+        ("snapshot", "verify"),
+        ("snapshot", "dump"),
+        ("restore", "--data", "new"),
+    ):
         code, shown = run(*words, long)
         assert code == 2, words
         assert "File name too long" in shown

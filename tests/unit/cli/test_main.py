@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from persistence.wal import Log, LogOptions
-from raftkv.admin.topology import (  # fmt: skip
+from raftkv.admin.topology import (
     FREE_PORTS,
     LOOPBACK,
     fixed_layout,
@@ -31,9 +31,14 @@ ROOT = Path(__file__).resolve().parents[3]
 def raftkv(*words: str, **env: str) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
     return subprocess.run(
-        [sys.executable, "-m", "raftkv", *words], cwd=ROOT, env={**clean, "COLUMNS": "400", **env},
-        capture_output=True, text=True, timeout=30, check=False,
-    )  # fmt: skip
+        [sys.executable, "-m", "raftkv", *words],
+        cwd=ROOT,
+        env={**clean, "COLUMNS": "400", **env},
+        capture_output=True,
+        text=True,
+        timeout=30,
+        check=False,
+    )
 
 
 def test_every_setting_is_a_flag_of_server():
@@ -56,9 +61,13 @@ def test_unencodable_characters_do_not_crash_the_output(encoding, tmp_path):
         f"sys.argv = ['raftkv', {name!a}]; main.main()"
     )
     ended = subprocess.run(
-        [sys.executable, "-c", code], cwd=ROOT, env={**os.environ, "PYTHONIOENCODING": encoding, "PYTHONUTF8": "1"},
-        capture_output=True, timeout=30, check=False,
-    )  # fmt: skip
+        [sys.executable, "-c", code],
+        cwd=ROOT,
+        env={**os.environ, "PYTHONIOENCODING": encoding, "PYTHONUTF8": "1"},
+        capture_output=True,
+        timeout=30,
+        check=False,
+    )
     assert (ended.stderr, ended.returncode) == (b"", 0)
     assert ended.stdout == {"ascii": b"d\xff??\n", "iso-8859-1": b"d\xff\xe9?\n"}[encoding]
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.admin.resp import (  # fmt: skip
+from raftkv.admin.resp import (
     DEPTH_MAX,
     LINE_MAX,
     ErrorText,

@@ -46,11 +46,20 @@ def test_every_setting_is_read_as_typer_reads_it(typed):
 @pytest.mark.parametrize(
     "words",
     [
-        ["--help"], ["--id", "n1", "--help"], ["--ids", "n1"], ["--id"], ["n1"], ["--id", "n1", "n2"], ["--id", "--fsync"],
-        ["--", "--id", "n1"], ["--insecure=yes"], ["-h"], [""],
+        ["--help"],
+        ["--id", "n1", "--help"],
+        ["--ids", "n1"],
+        ["--id"],
+        ["n1"],
+        ["--id", "n1", "n2"],
+        ["--id", "--fsync"],
+        ["--", "--id", "n1"],
+        ["--insecure=yes"],
+        ["-h"],
+        [""],
     ],
     ids=" ".join,
-)  # fmt: skip
+)
 def test_arguments_other_than_settings_are_left_to_typer(words: list[str]):
     assert server.parse_flags(words) is None
 

@@ -169,9 +169,17 @@ def test_probe_finds_the_leader_and_unreachable_nodes(port: int, closed: int):
 
 def plan(port: int, password: str = "", **changes: object) -> bench.Plan:
     values = {
-        "endpoint": Endpoint("127.0.0.1", port, password=password), "run": "r", "workload": "set", "clients": 3, "pipeline": 4, "requests": 50, "seconds": 0.0,
-        "value_bytes": 8, "keyspace": 10, "seed": 1,
-    }  # fmt: skip
+        "endpoint": Endpoint("127.0.0.1", port, password=password),
+        "run": "r",
+        "workload": "set",
+        "clients": 3,
+        "pipeline": 4,
+        "requests": 50,
+        "seconds": 0.0,
+        "value_bytes": 8,
+        "keyspace": 10,
+        "seed": 1,
+    }
     return bench.Plan(**(values | changes))
 
 

@@ -57,8 +57,10 @@ class Recorder(Commands[bytes]):
         (lambda c: c.zrange("k", 0, -1, rev=True), "ZRANGE k 0 -1 REV"),
         (lambda c: c.zrangestore("d", "s", "(1", "+inf", by="SCORE"), "ZRANGESTORE d s (1 +inf BYSCORE"),
         (lambda c: c.zrangebyscore("k", "-inf", 5, offset=1, count=2), "ZRANGEBYSCORE k -inf 5 LIMIT 1 2"),
-        (lambda c: c.zunionstore("d", "a", "b", weights=(1, 2.5), aggregate="MAX"),
-         "ZUNIONSTORE d 2 a b WEIGHTS 1 2.5 AGGREGATE MAX"),
+        (
+            lambda c: c.zunionstore("d", "a", "b", weights=(1, 2.5), aggregate="MAX"),
+            "ZUNIONSTORE d 2 a b WEIGHTS 1 2.5 AGGREGATE MAX",
+        ),
         (lambda c: c.zmpop("a", "b", highest=True, count=3), "ZMPOP 2 a b MAX COUNT 3"),
         (lambda c: c.bitcount("k", 1, -1, "BIT"), "BITCOUNT k 1 -1 BIT"),
         (lambda c: c.bitpos("k", 0, 2), "BITPOS k 0 2"),
@@ -67,11 +69,18 @@ class Recorder(Commands[bytes]):
         (lambda c: c.pfadd("k", "a", "b"), "PFADD k a b"),
         (lambda c: c.pfmerge("d", "a", "b"), "PFMERGE d a b"),
         (lambda c: c.geoadd("k", (1, 2, "a"), ch=True), "GEOADD k CH 1 2 a"),
-        (lambda c: c.geosearch("k", "a", radius=5, unit="km", sort="asc", count=3, any=True, withdist=True),
-         "GEOSEARCH k FROMMEMBER a BYRADIUS 5 km ASC COUNT 3 ANY WITHDIST"),
-        (lambda c: c.geosearchstore("d", "k", longitude=1, latitude=2, width=3, height=4, storedist=True),
-         "GEOSEARCHSTORE d k FROMLONLAT 1 2 BYBOX 3 4 m STOREDIST"),
-        (lambda c: c.sort("k", 0, 5, by="w_*", get=["#", "v_*"], store="d"), "SORT k BY w_* LIMIT 0 5 GET # GET v_* STORE d"),
+        (
+            lambda c: c.geosearch("k", "a", radius=5, unit="km", sort="asc", count=3, any=True, withdist=True),
+            "GEOSEARCH k FROMMEMBER a BYRADIUS 5 km ASC COUNT 3 ANY WITHDIST",
+        ),
+        (
+            lambda c: c.geosearchstore("d", "k", longitude=1, latitude=2, width=3, height=4, storedist=True),
+            "GEOSEARCHSTORE d k FROMLONLAT 1 2 BYBOX 3 4 m STOREDIST",
+        ),
+        (
+            lambda c: c.sort("k", 0, 5, by="w_*", get=["#", "v_*"], store="d"),
+            "SORT k BY w_* LIMIT 0 5 GET # GET v_* STORE d",
+        ),
         (lambda c: c.transfer_leadership(), "RAFT.TRANSFER"),
         (lambda c: c.cluster_nodes(), "RAFT.NODES"),
         (lambda c: c.add_member("n4", "db4:17379", replaces="n2"), "RAFT.ADD n4 db4:17379 REPLACES n2"),
@@ -79,7 +88,7 @@ class Recorder(Commands[bytes]):
         (lambda c: c.promote_member("n4"), "RAFT.PROMOTE n4"),
         (lambda c: c.remove_member("n4"), "RAFT.REMOVE n4"),
     ],
-)  # fmt: skip
+)
 def test_words(call, sent):
     recorder = Recorder()
     with contextlib.suppress(TypeError):  # from converting the missing reply

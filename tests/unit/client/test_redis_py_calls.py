@@ -45,20 +45,56 @@ OVERRIDES = {
 }
 """Per-method overrides of the argument values, where an argument name has a different meaning."""
 SKIPPED_METHODS = {
-    "execute_command", "pipeline", "transaction", "watch", "close", "lock", "register_script", "scan_iter", "sscan_iter", "hscan_iter",
-    "zscan_iter", "bitfield", "json", "geosearch", "geosearchstore",
-}  # fmt: skip
+    "execute_command",
+    "pipeline",
+    "transaction",
+    "watch",
+    "close",
+    "lock",
+    "register_script",
+    "scan_iter",
+    "sscan_iter",
+    "hscan_iter",
+    "zscan_iter",
+    "bitfield",
+    "json",
+    "geosearch",
+    "geosearchstore",
+}
 """Methods that are not compared: they send several commands, or have options that are only valid together."""
 SKIPPED_ARGUMENTS = {
-    "groups", "score_cast_func", "shard_hint", "ifeq", "ifne", "ifdeq", "ifdne", "no_values", "idx", "minmatchlen", "withmatchlen", "use_rev", "withscore",
-    "ref_policy", "idmpauto", "idmp", "max_count", "max_size", "claim_min_idle_time",
-}  # fmt: skip
+    "groups",
+    "score_cast_func",
+    "shard_hint",
+    "ifeq",
+    "ifne",
+    "ifdeq",
+    "ifdne",
+    "no_values",
+    "idx",
+    "minmatchlen",
+    "withmatchlen",
+    "use_rev",
+    "withscore",
+    "ref_policy",
+    "idmpauto",
+    "idmp",
+    "max_count",
+    "max_size",
+    "claim_min_idle_time",
+}
 """Arguments that are not compared: they need a later Redis version, or only affect the reply."""
 EQUIVALENTS = (
     (rb"^SORT_RO", b"SORT"),
-    (rb"^SUBSTR", b"GETRANGE"), (rb"^(INCR|DECR) k$", rb"\1BY k 1"), (rb" COUNT 1$", b""), (rb" LIMIT 0$", b""), (rb"^(ZPOP\w+ k) 1$", rb"\1"),
-    (rb" GET -1$", b" GET"), (rb" LIMIT 0 -1$", b""), (rb"^ZREVRANGE (.*)", rb"ZRANGE \1 REV"),
-)  # fmt: skip
+    (rb"^SUBSTR", b"GETRANGE"),
+    (rb"^(INCR|DECR) k$", rb"\1BY k 1"),
+    (rb" COUNT 1$", b""),
+    (rb" LIMIT 0$", b""),
+    (rb"^(ZPOP\w+ k) 1$", rb"\1"),
+    (rb" GET -1$", b" GET"),
+    (rb" LIMIT 0 -1$", b""),
+    (rb"^ZREVRANGE (.*)", rb"ZRANGE \1 REV"),
+)
 """Rewrites that normalize equivalent spellings of a command."""
 
 
@@ -87,9 +123,11 @@ def methods():
 def calls(name):
     """Yield (args, kwargs) for a method: all positional, all by keyword, and with each optional argument alone."""
     parameters = [
-        parameter for parameter in inspect.signature(getattr(redis.Redis, name)).parameters.values()
-        if parameter.name not in SKIPPED_ARGUMENTS | {"self", "kwargs"} and (name, parameter.name) != ("config_set", "args")
-    ]  # fmt: skip
+        parameter
+        for parameter in inspect.signature(getattr(redis.Redis, name)).parameters.values()
+        if parameter.name not in SKIPPED_ARGUMENTS | {"self", "kwargs"}
+        and (name, parameter.name) != ("config_set", "args")
+    ]
 
     def value(one):
         given = OVERRIDES.get((name, one.name), VALUES.get(one.name))

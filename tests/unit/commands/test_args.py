@@ -28,8 +28,24 @@ def test_every_64_bit_integer_is_read(value: int) -> None:
 
 @pytest.mark.parametrize(
     "raw",
-    [b"", b"-", b"+1", b" 1", b"1 ", b"01", b"-0", b"1.0", b"1e3", b"0x1", b"1_000", b"9223372036854775808", b"9" * 5000, b"1\n", b"\xd9\xa1"],
-)  # fmt: skip
+    [
+        b"",
+        b"-",
+        b"+1",
+        b" 1",
+        b"1 ",
+        b"01",
+        b"-0",
+        b"1.0",
+        b"1e3",
+        b"0x1",
+        b"1_000",
+        b"9223372036854775808",
+        b"9" * 5000,
+        b"1\n",
+        b"\xd9\xa1",
+    ],
+)
 def test_integers_that_redis_rejects_are_rejected(raw: bytes) -> None:
     assert not is_canonical_int(raw)
     with pytest.raises(CommandError, match="value is not an integer or out of range"):
@@ -45,10 +61,20 @@ def test_parse_int_takes_a_range_and_a_message() -> None:
 @pytest.mark.parametrize(
     ("raw", "value"),
     [
-        (b"1", 1.0), (b"-1.5", -1.5), (b".5", 0.5), (b"5.", 5.0), (b"+3", 3.0), (b"1e3", 1000.0), (b"inf", math.inf),
-        (b"-Infinity", -math.inf), (b"0x10", 16.0), (b"0x1p-2", 0.25), (b"0e-999", 0.0), (b"5e-324", 5e-324),
+        (b"1", 1.0),
+        (b"-1.5", -1.5),
+        (b".5", 0.5),
+        (b"5.", 5.0),
+        (b"+3", 3.0),
+        (b"1e3", 1000.0),
+        (b"inf", math.inf),
+        (b"-Infinity", -math.inf),
+        (b"0x10", 16.0),
+        (b"0x1p-2", 0.25),
+        (b"0e-999", 0.0),
+        (b"5e-324", 5e-324),
     ],
-)  # fmt: skip
+)
 def test_floats_parse_as_in_c(raw: bytes, value: float) -> None:
     assert parse_float(raw) == value
 
@@ -86,10 +112,16 @@ def test_formatted_floats_round_trip(value: float) -> None:
 @pytest.mark.parametrize(
     ("value", "text"),
     [
-        (3.0, b"3"), (-0.0, b"-0"), (0.1, b"0.10000000000000001"), (1e16, b"10000000000000000"), (1e17, b"1e+17"), (1e-7, b"9.9999999999999995e-08"),
-        (math.inf, b"inf"), (-math.inf, b"-inf"),
+        (3.0, b"3"),
+        (-0.0, b"-0"),
+        (0.1, b"0.10000000000000001"),
+        (1e16, b"10000000000000000"),
+        (1e17, b"1e+17"),
+        (1e-7, b"9.9999999999999995e-08"),
+        (math.inf, b"inf"),
+        (-math.inf, b"-inf"),
     ],
-)  # fmt: skip
+)
 def test_floats_are_printed_with_17_digits(value: float, text: bytes) -> None:
     assert format_float(value) == text
 
@@ -105,10 +137,15 @@ def test_expiries_become_absolute(word: bytes, raw: bytes, at_ms: int) -> None:
 @pytest.mark.parametrize(
     ("word", "raw"),
     [
-        (b"EX", b"0"), (b"PX", b"-1"), (b"EXAT", b"0"), (b"EX", b"9223372036854775"), (b"EX", b"9223372036854776"),
-        (b"PX", b"9223372036854775807"), (b"EXAT", b"9223372036854776"),
+        (b"EX", b"0"),
+        (b"PX", b"-1"),
+        (b"EXAT", b"0"),
+        (b"EX", b"9223372036854775"),
+        (b"EX", b"9223372036854776"),
+        (b"PX", b"9223372036854775807"),
+        (b"EXAT", b"9223372036854776"),
     ],
-)  # fmt: skip
+)
 def test_expiries_that_do_not_fit_are_refused(word: bytes, raw: bytes) -> None:
     with pytest.raises(CommandError, match="invalid expire time in 'getex' command"):
         parse_expiry(raw, word, 5_000, "getex")
@@ -122,11 +159,20 @@ def sum_of(a: bytes, b: bytes) -> bytes:
 @pytest.mark.parametrize(
     ("a", "b", "total"),
     [
-        (b"0.1", b"0.2", b"0.3"), (b"10.50", b"0.1", b"10.6"), (b"5.0e3", b"2.0e2", b"5200"), (b"1", b"-1", b"0"), (b"-0.1", b"0", b"-0.1"),
-        (b"1e17", b".5", b"100000000000000000.5"), (b"1", b"1e-18", b"1"), (b"0x10", b"0x1p-1", b"16.5"), (b"18446744073709551615", b"1", b"18446744073709551616"),
-        (b"18446744073709551616", b"1", b"18446744073709551616"), (b"-1e-30", b"0", b"0"), (b"3.", b".25", b"3.25"),
+        (b"0.1", b"0.2", b"0.3"),
+        (b"10.50", b"0.1", b"10.6"),
+        (b"5.0e3", b"2.0e2", b"5200"),
+        (b"1", b"-1", b"0"),
+        (b"-0.1", b"0", b"-0.1"),
+        (b"1e17", b".5", b"100000000000000000.5"),
+        (b"1", b"1e-18", b"1"),
+        (b"0x10", b"0x1p-1", b"16.5"),
+        (b"18446744073709551615", b"1", b"18446744073709551616"),
+        (b"18446744073709551616", b"1", b"18446744073709551616"),
+        (b"-1e-30", b"0", b"0"),
+        (b"3.", b".25", b"3.25"),
     ],
-)  # fmt: skip
+)
 def test_sums_match_80_bit_floats(a: bytes, b: bytes, total: bytes) -> None:
     assert sum_of(a, b) == total
 

@@ -38,29 +38,49 @@ def node():
 @pytest.mark.parametrize(
     ("line", "reply", "changes"),
     [
-        ("GET k $..n", b"[1,0.5]", {}), ("GET k o.n", b"0.5", {}), ("GET k $.x", b"[]", {}), ("GET none", None, {}),
-        ("GET k n .t", b'{"n":1,".t":true}', {}), ("GET k n $.x", b'{"n":[1],"$.x":[]}', {}),
+        ("GET k $..n", b"[1,0.5]", {}),
+        ("GET k o.n", b"0.5", {}),
+        ("GET k $.x", b"[]", {}),
+        ("GET none", None, {}),
+        ("GET k n .t", b'{"n":1,".t":true}', {}),
+        ("GET k n $.x", b'{"n":[1],"$.x":[]}', {}),
         ("GET k INDENT _ NEWLINE / SPACE + $.o", b'[/_{/__"n":+0.5,/__"a":+[]/_}/]', {}),
-        ("MGET k none $.n", [b"[1]", None], {}), ("MGET k .x", [None], {}),
+        ("MGET k none $.n", [b"[1]", None], {}),
+        ("MGET k .x", [None], {}),
         ("TYPE k $.o.*", ByProtocol([b"number", b"array"], [[b"number", b"array"]]), {}),
-        ("TYPE k .x", ByProtocol(None, [None]), {}), ("STRLEN k s", 2, {}), ("ARRLEN k $.o.*", [None, 0], {}),
-        ("OBJKEYS k o", [b"n", b"a"], {}), ("OBJLEN k", 5, {}), ("OBJLEN k x", None, {}),
+        ("TYPE k .x", ByProtocol(None, [None]), {}),
+        ("STRLEN k s", 2, {}),
+        ("ARRLEN k $.o.*", [None, 0], {}),
+        ("OBJKEYS k o", [b"n", b"a"], {}),
+        ("OBJLEN k", 5, {}),
+        ("OBJLEN k x", None, {}),
         ("RESP k a", ["[", 1, ByProtocol(b"1", 1.0), "true"], {}),
-        ("ARRINDEX k $..a true", [2, -1], {}), ("ARRINDEX k a 1.0", 1, {}), ("ARRINDEX k a true 0 -1", -1, {}),
-        ("SET k $.x null", "OK", {"x": None}), ("SET k $.x.y 1", None, {}), ("SET k $.n 2 NX", None, {}),
-        ("SET k $.x 2 XX", None, {}), ("SET k $..* 0", "OK", dict.fromkeys(START, 0)),
+        ("ARRINDEX k $..a true", [2, -1], {}),
+        ("ARRINDEX k a 1.0", 1, {}),
+        ("ARRINDEX k a true 0 -1", -1, {}),
+        ("SET k $.x null", "OK", {"x": None}),
+        ("SET k $.x.y 1", None, {}),
+        ("SET k $.n 2 NX", None, {}),
+        ("SET k $.x 2 XX", None, {}),
+        ("SET k $..* 0", "OK", dict.fromkeys(START, 0)),
         ("SET k n 18446744073709551616", "OK", {"n": 2.0**64}),
         ("MSET k x {} k x.y 1 k n 2", "OK", {"n": 2, "x": {"y": 1}}),
-        ("MERGE k $.n null", "OK", {"n": ABSENT}), ("DEL k $.a[0,2,0]", 2, {"a": [1.0]}), ("FORGET k x", 0, {}),
-        ("DEL k $..*", 5, dict.fromkeys(START, ABSENT)), ("CLEAR k $.*", 3, {"n": 0, "a": [], "o": {}}),
+        ("MERGE k $.n null", "OK", {"n": ABSENT}),
+        ("DEL k $.a[0,2,0]", 2, {"a": [1.0]}),
+        ("FORGET k x", 0, {}),
+        ("DEL k $..*", 5, dict.fromkeys(START, ABSENT)),
+        ("CLEAR k $.*", 3, {"n": 0, "a": [], "o": {}}),
         ("NUMINCRBY k $.a[*] 1", ByProtocol(b"[2,2.0,null]", [2, 2.0, None]), {"a": [2, 2.0, True]}),
         ("NUMMULTBY k ..n 4", ByProtocol(b"2.0", [2.0]), {"n": 4, "o": {"n": 2.0, "a": []}}),
-        ("STRAPPEND k $.s '\"x\"'", [3], {"s": "éx"}), ("TOGGLE k t", b"false", {"t": False}),
-        ("ARRAPPEND k a [] 2", 5, {"a": [1, 1.0, True, [], 2]}), ("ARRINSERT k $.a -1 7", [4], {"a": [1, 1.0, 7, True]}),
-        ("ARRPOP k $..a 99", [b"true", None], {"a": [1, 1.0]}), ("ARRTRIM k a 1 -2", 1, {"a": [1.0]}),
+        ("STRAPPEND k $.s '\"x\"'", [3], {"s": "éx"}),
+        ("TOGGLE k t", b"false", {"t": False}),
+        ("ARRAPPEND k a [] 2", 5, {"a": [1, 1.0, True, [], 2]}),
+        ("ARRINSERT k $.a -1 7", [4], {"a": [1, 1.0, 7, True]}),
+        ("ARRPOP k $..a 99", [b"true", None], {"a": [1, 1.0]}),
+        ("ARRTRIM k a 1 -2", 1, {"a": [1.0]}),
         ("ARRTRIM k a 9 9", 0, {"a": []}),
     ],
-)  # fmt: skip
+)
 def test_replies_and_changes(node, tree, line, reply, changes):
     node.store("k", START, tree=tree)
     assert node(f"JSON.{line}") == reply
@@ -73,18 +93,31 @@ def test_replies_and_changes(node, tree, line, reply, changes):
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("GET k x", "Path '$.x' does not exist"), ("GET string", "WRONGTYPE"), ("SET string $ 1", "WRONGTYPE"),
-        ("SET none $.a 1", "created at the root"), ("SET k $..x 1", "wrong static path"), ("SET k a[3] 1", "out of range"),
-        ("SET k $ NaN", "not valid JSON"), ("SET k $ 1e999", "not valid JSON"), ("SET k $ '\"\\ud800\"'", "not valid JSON"),
-        ("SET k '$[\"\\ud800\"]' 1", "invalid JSONPath"), ("SET k $ 1 NX XX", "syntax"),
-        (f"SET k n {'[' * 128}{']' * 128}", "nests at most 128"), (f"ARRAPPEND k a {'[' * 127}{']' * 127}", "nests at most"),
-        (f"SET k $ {'[' * 5000}", "nests at most"), ("ARRINSERT k $..a 1 0", "index out of bounds"),
-        ("NUMINCRBY k $.a[1,0] 18446744073709551615", "overflow"), ("NUMINCRBY k n true", "bad input number"),
-        ("TOGGLE none $", "key that doesn't exist"), ("TOGGLE k n", "not a bool"), ("STRLEN k n", "expected string but"),
-        ("MSET k x {} k x.y 1 k a 0 none $ 1 k a[0] 1", "out of range"), ("MSET k $ 1 string $ 1", "WRONGTYPE"),
+        ("GET k x", "Path '$.x' does not exist"),
+        ("GET string", "WRONGTYPE"),
+        ("SET string $ 1", "WRONGTYPE"),
+        ("SET none $.a 1", "created at the root"),
+        ("SET k $..x 1", "wrong static path"),
+        ("SET k a[3] 1", "out of range"),
+        ("SET k $ NaN", "not valid JSON"),
+        ("SET k $ 1e999", "not valid JSON"),
+        ("SET k $ '\"\\ud800\"'", "not valid JSON"),
+        ("SET k '$[\"\\ud800\"]' 1", "invalid JSONPath"),
+        ("SET k $ 1 NX XX", "syntax"),
+        (f"SET k n {'[' * 128}{']' * 128}", "nests at most 128"),
+        (f"ARRAPPEND k a {'[' * 127}{']' * 127}", "nests at most"),
+        (f"SET k $ {'[' * 5000}", "nests at most"),
+        ("ARRINSERT k $..a 1 0", "index out of bounds"),
+        ("NUMINCRBY k $.a[1,0] 18446744073709551615", "overflow"),
+        ("NUMINCRBY k n true", "bad input number"),
+        ("TOGGLE none $", "key that doesn't exist"),
+        ("TOGGLE k n", "not a bool"),
+        ("STRLEN k n", "expected string but"),
+        ("MSET k x {} k x.y 1 k a 0 none $ 1 k a[0] 1", "out of range"),
+        ("MSET k $ 1 string $ 1", "WRONGTYPE"),
     ],
     ids=lambda item: item[:30],
-)  # fmt: skip
+)
 def test_a_command_that_fails_changes_nothing(node, tree, line, said):
     node.store("k", START, tree=tree)
     node("SET string 1")
@@ -96,10 +129,19 @@ PATHS = st.lists(
     st.sampled_from([".a", ".b", ".cd", "[0]", "[-1,0]", ".*", "..*", "..a", "[::-1]"]), min_size=1, max_size=2
 )
 WRITES = (
-    "SET K {0} '{1}'", "MERGE K {0} '{1}'", "MSET K {0} '{1}' K {2} '{1}'", "DEL K {0}", "CLEAR K {0}", "NUMMULTBY K {0} 300",
-    "TOGGLE K {0}", "STRAPPEND K {0} '\"€\"'", "ARRAPPEND K {0} '{1}'", "ARRINSERT K {0} 1 '{1}'", "ARRPOP K {0} 0",
+    "SET K {0} '{1}'",
+    "MERGE K {0} '{1}'",
+    "MSET K {0} '{1}' K {2} '{1}'",
+    "DEL K {0}",
+    "CLEAR K {0}",
+    "NUMMULTBY K {0} 300",
+    "TOGGLE K {0}",
+    "STRAPPEND K {0} '\"€\"'",
+    "ARRAPPEND K {0} '{1}'",
+    "ARRINSERT K {0} 1 '{1}'",
+    "ARRPOP K {0} 0",
     "ARRTRIM K {0} 1 1",
-)  # fmt: skip
+)
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)
@@ -151,8 +193,14 @@ def test_a_long_document_is_changed_without_a_copy(node):
 
 @pytest.mark.parametrize(
     "value",
-    [RECORDS[0], RECORDS[:40], {f"user:{at}": at for at in range(400)}, [at / 3 for at in range(500)], ["naïve €😀"[:at] * 99 for at in range(9)]],
-)  # fmt: skip
+    [
+        RECORDS[0],
+        RECORDS[:40],
+        {f"user:{at}": at for at in range(400)},
+        [at / 3 for at in range(500)],
+        ["naïve €😀"[:at] * 99 for at in range(9)],
+    ],
+)
 def test_memory_estimate_is_within_ten_percent(value):
     raw = json.dumps(value).encode()
     Document.of(text.parse(raw))  # the first call may import a codec, which is not part of the documents
@@ -218,9 +266,12 @@ def test_eventual_database_rejects_documents_and_streams(node):
     node.apply("JSON.SET k $ 1", "XADD stream * f v")
     other = eventual_nodes.Node(eventual_nodes.WallClock(), 1)
     for words in (
-        ["JSON.SET", "k", "$", "1"], ["JSON.INDEX", "ADD", "k", "$"], ["EVAL", "return redis.call('json.set','k','$',1)", 0],
-        ["RESTORE", "k", 0, node("DUMP k")], ["RESTORE", "k", 0, node("DUMP stream")],
-    ):  # fmt: skip
+        ["JSON.SET", "k", "$", "1"],
+        ["JSON.INDEX", "ADD", "k", "$"],
+        ["EVAL", "return redis.call('json.set','k','$',1)", 0],
+        ["RESTORE", "k", 0, node("DUMP k")],
+        ["RESTORE", "k", 0, node("DUMP stream")],
+    ):
         assert "is eventual and has no" in str(other.run(*words))
 
 

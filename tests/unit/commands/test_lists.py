@@ -210,8 +210,10 @@ def test_lmpop_takes_from_the_first_list_that_exists() -> None:
         (b"LPOP k -1", "value is out of range, must be positive"),
         (b"RPOP k x", "value is out of range, must be positive"),
         (b"LPOP k 1 2", "wrong number of arguments for 'lpop' command"),
-        (b"LPOS k a RANK -9223372036854775808",
-         "value is out of range, value must between -9223372036854775807 and 9223372036854775807"),
+        (
+            b"LPOS k a RANK -9223372036854775808",
+            "value is out of range, value must between -9223372036854775807 and 9223372036854775807",
+        ),
         (b"LPOS k a COUNT -1", "COUNT can't be negative"),
         (b"LPOS k a MAXLEN x", "MAXLEN can't be negative"),
         (b"LPOS k a RANK", "syntax error"),
@@ -226,7 +228,7 @@ def test_lmpop_takes_from_the_first_list_that_exists() -> None:
         (b"LTRIM k 0 x", "value is not an integer or out of range"),
         (b"LREM k 1.0 a", "value is not an integer or out of range"),
     ],
-)  # fmt: skip
+)
 def test_a_refused_command_changes_nothing(line: bytes, text: str) -> None:
     ctx = fresh(b"a", b"b")
     with pytest.raises(CommandError) as caught:
@@ -243,11 +245,26 @@ def test_rank_zero_is_explained() -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        b"LPUSH s a", b"RPUSH s a", b"LPUSHX s a", b"RPUSHX s a", b"LPOP s", b"RPOP s 1", b"LLEN s", b"LRANGE s 0 1",
-        b"LINDEX s 0", b"LSET s 0 a", b"LTRIM s 0 1", b"LREM s 0 a", b"LINSERT s BEFORE a b", b"LPOS s a",
-        b"LMOVE s k LEFT LEFT", b"LMOVE k s LEFT LEFT", b"RPOPLPUSH k s", b"LMPOP 1 s LEFT",
+        b"LPUSH s a",
+        b"RPUSH s a",
+        b"LPUSHX s a",
+        b"RPUSHX s a",
+        b"LPOP s",
+        b"RPOP s 1",
+        b"LLEN s",
+        b"LRANGE s 0 1",
+        b"LINDEX s 0",
+        b"LSET s 0 a",
+        b"LTRIM s 0 1",
+        b"LREM s 0 a",
+        b"LINSERT s BEFORE a b",
+        b"LPOS s a",
+        b"LMOVE s k LEFT LEFT",
+        b"LMOVE k s LEFT LEFT",
+        b"RPOPLPUSH k s",
+        b"LMPOP 1 s LEFT",
     ],
-)  # fmt: skip
+)
 def test_wrong_type_is_rejected_and_changes_nothing(line: bytes) -> None:
     ctx = fresh(b"a", b"b")
     ctx.db.set(b"s", IndexedSet.from_members([b"a"]))
@@ -283,13 +300,25 @@ def test_an_expired_list_is_missing() -> None:
 @pytest.mark.parametrize(
     ("line", "changed"),
     [
-        (b"RPUSH k c", {b"k"}), (b"LPUSH k c", {b"k"}), (b"LPOP k", {b"k"}), (b"RPOP k 2", {b"k"}),
-        (b"LPOP k 0", set()), (b"LSET k 0 z", {b"k"}), (b"LTRIM k 0 0", {b"k"}), (b"LTRIM k 5 9", {b"k"}),
-        (b"LREM k 0 a", {b"k"}), (b"LREM k 0 z", set()), (b"LINSERT k BEFORE a z", {b"k"}),
-        (b"LINSERT k BEFORE z z", set()), (b"LMOVE k j LEFT LEFT", {b"k", b"j"}), (b"RPOPLPUSH k k", {b"k"}),
-        (b"LMPOP 2 j k LEFT", {b"k"}), (b"LPUSHX j a", set()), (b"LRANGE k 0 -1", set()),
+        (b"RPUSH k c", {b"k"}),
+        (b"LPUSH k c", {b"k"}),
+        (b"LPOP k", {b"k"}),
+        (b"RPOP k 2", {b"k"}),
+        (b"LPOP k 0", set()),
+        (b"LSET k 0 z", {b"k"}),
+        (b"LTRIM k 0 0", {b"k"}),
+        (b"LTRIM k 5 9", {b"k"}),
+        (b"LREM k 0 a", {b"k"}),
+        (b"LREM k 0 z", set()),
+        (b"LINSERT k BEFORE a z", {b"k"}),
+        (b"LINSERT k BEFORE z z", set()),
+        (b"LMOVE k j LEFT LEFT", {b"k", b"j"}),
+        (b"RPOPLPUSH k k", {b"k"}),
+        (b"LMPOP 2 j k LEFT", {b"k"}),
+        (b"LPUSHX j a", set()),
+        (b"LRANGE k 0 -1", set()),
     ],
-)  # fmt: skip
+)
 def test_watch_fires_exactly_for_changed_keys(line: bytes, changed: set[bytes]) -> None:
     ctx = fresh(b"a", b"b")
     notified: set[bytes] = set()

@@ -37,9 +37,22 @@ FAR_MS: Final = 4_000_000_000_000
 KEYS: Final = [b"l1", b"l2", b"l3", b"s1", b"s2", b"s3", b"text", b"none"]
 WORDS: Final = [b"a", b"b", b"c", b"1", b"2", b"", b"a\r\nb"]
 NUMBERS: Final = [
-    b"0", b"1", b"2", b"3", b"-1", b"-2", b"-3", b"7", b"x", b"+1", b"01", b"",
-    b"9223372036854775807", b"-9223372036854775807", b"9223372036854775808",
-]  # fmt: skip
+    b"0",
+    b"1",
+    b"2",
+    b"3",
+    b"-1",
+    b"-2",
+    b"-3",
+    b"7",
+    b"x",
+    b"+1",
+    b"01",
+    b"",
+    b"9223372036854775807",
+    b"-9223372036854775807",
+    b"9223372036854775808",
+]
 SMALL: Final = [b"1", b"2", b"3", b"0", b"-1", b"x"]
 UNORDERED: Final = frozenset((b"SMEMBERS", b"SINTER", b"SUNION", b"SDIFF", b"SPOP", b"SRANDMEMBER", b"SSCAN"))
 
@@ -58,15 +71,24 @@ GRAMMAR: Final[dict[str, list[str]]] = {
     "LREM": ["key number word", "key number"],
     "LINSERT": ["key =before word word", "key =AFTER word word", "key word word word"],
     "LPOS": [
-        "key word", "key word =RANK number", "key word =count number", "key word =RANK number =COUNT number",
-        "key word =MAXLEN number =COUNT =0", "key word =RANK number =COUNT number =MAXLEN number", "key word =RANK",
+        "key word",
+        "key word =RANK number",
+        "key word =count number",
+        "key word =RANK number =COUNT number",
+        "key word =MAXLEN number =COUNT =0",
+        "key word =RANK number =COUNT number =MAXLEN number",
+        "key word =RANK",
         "key word word number",
     ],
     "LMOVE": ["key key =LEFT =right", "key key =RIGHT =LEFT", "key key =LEFT =LEFT", "key key =UP =LEFT"],
     "RPOPLPUSH": ["key key"],
     "LMPOP": [
-        "=1 key =LEFT", "=2 key key =RIGHT =COUNT number", "small key key =left", "=1 key =LEFT =COUNT",
-        "=1 key =LEFT =COUNT =1 =COUNT =1", "=1 key word",
+        "=1 key =LEFT",
+        "=2 key key =RIGHT =COUNT number",
+        "small key key =left",
+        "=1 key =LEFT =COUNT",
+        "=1 key =LEFT =COUNT =1 =COUNT =1",
+        "=1 key word",
     ],
     "SADD": ["key word", "key word word word word", "key"],
     "SREM": ["key word", "key word word"],
@@ -85,14 +107,25 @@ GRAMMAR: Final[dict[str, list[str]]] = {
     "SUNIONSTORE": ["key key", "key key key"],
     "SDIFFSTORE": ["key key", "key key key"],
     "SINTERCARD": [
-        "=1 key", "=2 key key", "small key key", "=2 key key =LIMIT number", "=1 key =LIMIT", "=1 key word number",
+        "=1 key",
+        "=2 key key",
+        "small key key",
+        "=2 key key =LIMIT number",
+        "=1 key =LIMIT",
+        "=1 key word number",
         "=2 key key =limit number =LIMIT number",
     ],
     "SSCAN": [
-        "key =0 =COUNT =1000", "key =0 =MATCH =[ab] =COUNT =1000", "key =0 =MATCH =* =COUNT =1000", "key =0 =COUNT number =COUNT =1000",
-        "key =x", "key =0 =MATCH", "key =0 =TYPE =set", "key =18446744073709551616",
+        "key =0 =COUNT =1000",
+        "key =0 =MATCH =[ab] =COUNT =1000",
+        "key =0 =MATCH =* =COUNT =1000",
+        "key =0 =COUNT number =COUNT =1000",
+        "key =x",
+        "key =0 =MATCH",
+        "key =0 =TYPE =set",
+        "key =18446744073709551616",
     ],
-}  # fmt: skip
+}
 
 Form = tuple[str, Any]
 """A reply as its RESP type and content. A container's content is a list of such replies."""

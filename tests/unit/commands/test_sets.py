@@ -54,8 +54,10 @@ def test_set_operations_match_python_sets(lists: list[list[bytes]], limit: int) 
         ctx.db.store(key, IndexedSet.from_members(members))
     first, *others = [set(members) for members in lists]
     expected = {
-        b"INTER": first.intersection(*others), b"UNION": first.union(*others), b"DIFF": first.difference(*others),
-    }  # fmt: skip
+        b"INTER": first.intersection(*others),
+        b"UNION": first.union(*others),
+        b"DIFF": first.difference(*others),
+    }
     for name, members in expected.items():
         reply = run(ctx, b"S%b %b" % (name, b" ".join(keys)))
         assert isinstance(reply, SetReply)
@@ -151,10 +153,15 @@ def test_a_count_draws_distinct_members(index: int, count: int) -> None:
 @pytest.mark.parametrize(
     ("line", "each"),
     [
-        (b"SPOP s", 1), (b"SPOP s 3", 3), (b"SPOP s 7", 7), (b"SRANDMEMBER s", 1), (b"SRANDMEMBER s 3", 3),
-        (b"SRANDMEMBER s 7", 7), (b"SRANDMEMBER s -20", 20),
+        (b"SPOP s", 1),
+        (b"SPOP s 3", 3),
+        (b"SPOP s 7", 7),
+        (b"SRANDMEMBER s", 1),
+        (b"SRANDMEMBER s 3", 3),
+        (b"SRANDMEMBER s 7", 7),
+        (b"SRANDMEMBER s -20", 20),
     ],
-)  # fmt: skip
+)
 def test_sampling_is_unbiased(line: bytes, each: int) -> None:
     """Each log index is a fixed seed, so this statistical test is deterministic."""
     rounds = 2000
@@ -212,8 +219,10 @@ def test_sscan_options() -> None:
         (b"SPOP s -1", "value is out of range, must be positive"),
         (b"SPOP s 1 2", "syntax error"),
         (b"SRANDMEMBER s x", "value is not an integer or out of range"),
-        (b"SRANDMEMBER s -9223372036854775808",
-         "value is out of range, value must between -9223372036854775807 and 9223372036854775807"),
+        (
+            b"SRANDMEMBER s -9223372036854775808",
+            "value is out of range, value must between -9223372036854775807 and 9223372036854775807",
+        ),
         (b"SRANDMEMBER s 1 2", "syntax error"),
         (b"SINTERCARD 0 s", "numkeys should be greater than 0"),
         (b"SINTERCARD 2 s", "Number of keys can't be greater than number of args"),
@@ -228,7 +237,7 @@ def test_sscan_options() -> None:
         (b"SSCAN s 0 MATCH", "syntax error"),
         (b"SSCAN s 0 TYPE set", "syntax error"),
     ],
-)  # fmt: skip
+)
 def test_error_messages(line: bytes, text: str) -> None:
     ctx = fresh(b"a", b"b")
     with pytest.raises(CommandError) as caught:
@@ -240,12 +249,29 @@ def test_error_messages(line: bytes, text: str) -> None:
 @pytest.mark.parametrize(
     "line",
     [
-        b"SADD t a", b"SREM t a", b"SISMEMBER t a", b"SMISMEMBER t a", b"SMEMBERS t", b"SCARD t", b"SPOP t",
-        b"SPOP t 1", b"SRANDMEMBER t", b"SRANDMEMBER t 1", b"SMOVE t s a", b"SMOVE s t a", b"SMOVE s t z",
-        b"SINTER none t", b"SUNION s t", b"SDIFF s t", b"SINTERSTORE s none t", b"SUNIONSTORE s t",
-        b"SDIFFSTORE s s t", b"SINTERCARD 2 none t", b"SSCAN t 0",
+        b"SADD t a",
+        b"SREM t a",
+        b"SISMEMBER t a",
+        b"SMISMEMBER t a",
+        b"SMEMBERS t",
+        b"SCARD t",
+        b"SPOP t",
+        b"SPOP t 1",
+        b"SRANDMEMBER t",
+        b"SRANDMEMBER t 1",
+        b"SMOVE t s a",
+        b"SMOVE s t a",
+        b"SMOVE s t z",
+        b"SINTER none t",
+        b"SUNION s t",
+        b"SDIFF s t",
+        b"SINTERSTORE s none t",
+        b"SUNIONSTORE s t",
+        b"SDIFFSTORE s s t",
+        b"SINTERCARD 2 none t",
+        b"SSCAN t 0",
     ],
-)  # fmt: skip
+)
 def test_wrong_type_is_rejected_and_changes_nothing(line: bytes) -> None:
     ctx = fresh(b"a", b"b")
     ctx.db.set(b"t", b"text")
@@ -273,13 +299,26 @@ def test_a_change_in_place_keeps_the_expiry() -> None:
 @pytest.mark.parametrize(
     ("line", "changed"),
     [
-        (b"SADD s c", {b"s"}), (b"SADD s a", set()), (b"SADD new a", {b"new"}), (b"SREM s a", {b"s"}),
-        (b"SREM s a b", {b"s"}), (b"SREM s z", set()), (b"SPOP s", {b"s"}), (b"SPOP s 9", {b"s"}),
-        (b"SPOP s 1", {b"s"}), (b"SPOP s 0", set()), (b"SMOVE s t a", {b"s", b"t"}), (b"SMOVE s s a", set()),
-        (b"SMOVE s t z", set()), (b"SUNIONSTORE t s", {b"t"}), (b"SINTERSTORE t s none", set()),
-        (b"SINTERSTORE s s none", {b"s"}), (b"SMEMBERS s", set()), (b"SRANDMEMBER s", set()),
+        (b"SADD s c", {b"s"}),
+        (b"SADD s a", set()),
+        (b"SADD new a", {b"new"}),
+        (b"SREM s a", {b"s"}),
+        (b"SREM s a b", {b"s"}),
+        (b"SREM s z", set()),
+        (b"SPOP s", {b"s"}),
+        (b"SPOP s 9", {b"s"}),
+        (b"SPOP s 1", {b"s"}),
+        (b"SPOP s 0", set()),
+        (b"SMOVE s t a", {b"s", b"t"}),
+        (b"SMOVE s s a", set()),
+        (b"SMOVE s t z", set()),
+        (b"SUNIONSTORE t s", {b"t"}),
+        (b"SINTERSTORE t s none", set()),
+        (b"SINTERSTORE s s none", {b"s"}),
+        (b"SMEMBERS s", set()),
+        (b"SRANDMEMBER s", set()),
     ],
-)  # fmt: skip
+)
 def test_watch_fires_exactly_for_changed_keys(line: bytes, changed: set[bytes]) -> None:
     ctx = fresh(b"a", b"b")
     notified: set[bytes] = set()

@@ -31,11 +31,13 @@ words = st.lists(st.sampled_from((b"f", b"g", b"", b"7", b"v" * 200)), min_size=
 ids = st.integers(0, 400).map(lambda number: id_of(number // 3, number % 3))
 steps = st.lists(
     st.one_of(
-        st.tuples(st.just("append"), st.integers(1, 150), words), st.tuples(st.just("delete"), ids, st.none()),
-        st.tuples(st.just("trim"), st.integers(0, 300), st.none()), st.tuples(st.just("below"), ids, st.none()),
+        st.tuples(st.just("append"), st.integers(1, 150), words),
+        st.tuples(st.just("delete"), ids, st.none()),
+        st.tuples(st.just("trim"), st.integers(0, 300), st.none()),
+        st.tuples(st.just("below"), ids, st.none()),
     ),
     max_size=12,
-)  # fmt: skip
+)
 
 
 # ------------------------------------------------------------------ entries

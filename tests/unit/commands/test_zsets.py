@@ -150,9 +150,17 @@ def test_pairs_where_resp3_nests(line: str, kind: type, reply: Reply) -> None:
 
 @pytest.mark.parametrize(
     "line",
-    ["ZREM z a b c c", "ZPOPMIN z 3", "ZMPOP 1 z MAX COUNT 9", "ZREMRANGEBYRANK z 0 -1", "ZREMRANGEBYSCORE z -inf inf",
-     "ZREMRANGEBYLEX z - +", "ZDIFFSTORE z 2 z z", "ZRANGESTORE z none 0 -1"],
-)  # fmt: skip
+    [
+        "ZREM z a b c c",
+        "ZPOPMIN z 3",
+        "ZMPOP 1 z MAX COUNT 9",
+        "ZREMRANGEBYRANK z 0 -1",
+        "ZREMRANGEBYSCORE z -inf inf",
+        "ZREMRANGEBYLEX z - +",
+        "ZDIFFSTORE z 2 z z",
+        "ZRANGESTORE z none 0 -1",
+    ],
+)
 def test_emptying_the_set_deletes_the_key(line: str) -> None:
     ctx = fresh(ABC)
     ctx.db.set_expiry(b"z", 9_000)
@@ -326,17 +334,33 @@ def large_set_commands(rng: Random) -> list[list[bytes]]:
     rng.shuffle(lines)
     for _ in range(400):
         limit = f"LIMIT {rng.randint(-1, 30)} {rng.randint(-1, 30)}"
-        lines += rng.sample([
-            f"ZRANGE z {score()} {score()} BYSCORE WITHSCORES", f"ZRANGE z {score()} {score()} BYSCORE REV {limit}",
-            f"ZRANGE l {lex()} {lex()} BYLEX {limit}", f"ZRANGE l {lex()} {lex()} BYLEX REV {limit}",
-            f"ZRANGE z {rank()} {rank()} WITHSCORES", f"ZREVRANGE l {rank()} {rank()}", f"ZRANK z m{rng.randint(0, LARGE)}",
-            f"ZREVRANK l m{rng.randint(0, LARGE)}", f"ZCOUNT z {score()} {score()}", f"ZLEXCOUNT l {lex()} {lex()}",
-            f"ZINCRBY z {rng.randint(-50, 50)} m{rng.randint(0, LARGE)}", f"ZREM l m{rng.randint(0, LARGE)}",
-            f"ZADD z GT CH {rng.randint(0, 300)} m{rng.randint(0, LARGE)}", f"ZPOPMIN z {rng.randint(0, 3)}", "ZPOPMAX l",
-            f"ZREMRANGEBYRANK z {(start := rng.randint(0, LARGE))} {start + 3}", f"ZREMRANGEBYLEX l [m{start} (m{start}5",
-            f"ZREMRANGEBYSCORE z {start} ({start + 2}", f"ZRANGESTORE y z {score()} {score()} BYSCORE {limit}",
-            "ZINTERCARD 2 z l LIMIT 700", "ZUNIONSTORE y 3 z l y WEIGHTS 0.1 0.7 0.3", "ZDIFF 2 z y",
-        ], 2)  # fmt: skip
+        lines += rng.sample(
+            [
+                f"ZRANGE z {score()} {score()} BYSCORE WITHSCORES",
+                f"ZRANGE z {score()} {score()} BYSCORE REV {limit}",
+                f"ZRANGE l {lex()} {lex()} BYLEX {limit}",
+                f"ZRANGE l {lex()} {lex()} BYLEX REV {limit}",
+                f"ZRANGE z {rank()} {rank()} WITHSCORES",
+                f"ZREVRANGE l {rank()} {rank()}",
+                f"ZRANK z m{rng.randint(0, LARGE)}",
+                f"ZREVRANK l m{rng.randint(0, LARGE)}",
+                f"ZCOUNT z {score()} {score()}",
+                f"ZLEXCOUNT l {lex()} {lex()}",
+                f"ZINCRBY z {rng.randint(-50, 50)} m{rng.randint(0, LARGE)}",
+                f"ZREM l m{rng.randint(0, LARGE)}",
+                f"ZADD z GT CH {rng.randint(0, 300)} m{rng.randint(0, LARGE)}",
+                f"ZPOPMIN z {rng.randint(0, 3)}",
+                "ZPOPMAX l",
+                f"ZREMRANGEBYRANK z {(start := rng.randint(0, LARGE))} {start + 3}",
+                f"ZREMRANGEBYLEX l [m{start} (m{start}5",
+                f"ZREMRANGEBYSCORE z {start} ({start + 2}",
+                f"ZRANGESTORE y z {score()} {score()} BYSCORE {limit}",
+                "ZINTERCARD 2 z l LIMIT 700",
+                "ZUNIONSTORE y 3 z l y WEIGHTS 0.1 0.7 0.3",
+                "ZDIFF 2 z y",
+            ],
+            2,
+        )
     return [line.encode().split() for line in lines]
 
 

@@ -110,11 +110,18 @@ def test_every_setting_can_come_from_every_source(write):
 
 def test_variables_that_are_not_settings_are_ignored():
     env = {
-        "RAFTKV_CONFIG": "/etc/raftkv.toml", "RAFTKV_SERVICE_HOST": "10.0.0.1", "RAFTKV_SERVICE_PORT": "7379",
-        "RAFTKV_SERVICE_PORT_REDIS": "7379", "RAFTKV_PORT": "tcp://10.0.0.1:7379", "RAFTKV_PORT_7379_TCP_ADDR": "10.0.0.1",
-        "RAFTKV_CLIENT_SERVICE_HOST": "10.0.0.1", "RAFTKV_CLIENT_SERVICE_PORT": "7379", "RAFTKV_CLIENT_PORT": "tcp://10.0.0.1:7379",
-        "RAFTKV_CLIENT_PORT_7379_TCP": "tcp://10.0.0.1:7379", "RAFTKV_CLIENT_PORT_7379_TCP_PROTO": "tcp",
-    }  # fmt: skip
+        "RAFTKV_CONFIG": "/etc/raftkv.toml",
+        "RAFTKV_SERVICE_HOST": "10.0.0.1",
+        "RAFTKV_SERVICE_PORT": "7379",
+        "RAFTKV_SERVICE_PORT_REDIS": "7379",
+        "RAFTKV_PORT": "tcp://10.0.0.1:7379",
+        "RAFTKV_PORT_7379_TCP_ADDR": "10.0.0.1",
+        "RAFTKV_CLIENT_SERVICE_HOST": "10.0.0.1",
+        "RAFTKV_CLIENT_SERVICE_PORT": "7379",
+        "RAFTKV_CLIENT_PORT": "tcp://10.0.0.1:7379",
+        "RAFTKV_CLIENT_PORT_7379_TCP": "tcp://10.0.0.1:7379",
+        "RAFTKV_CLIENT_PORT_7379_TCP_PROTO": "tcp",
+    }
     assert load(None, env, {}) == Settings()
 
 
@@ -144,16 +151,42 @@ def test_an_unknown_setting_is_refused_with_a_suggestion(write):
 @pytest.mark.parametrize(
     ("name", "value"),
     [
-        ("node_id", "N1"), ("node_id", ""), ("node_id", "x" * 33), ("listen", "7379"), ("listen", "127.0.0.1:0"),
-        ("listen", "127.0.0.1:65536"), ("listen", "300.0.0.1:1"), ("listen", "::1:7379"), ("listen", "[zz]:1"),
-        ("listen", "127.0.0.1:+1"), ("listen", "127.0.0.1:0007379"), ("listen", ""), ("listen", 7379), ("peers", "n1"),
-        ("peers", "n1=127.0.0.1:1,n1=127.0.0.1:2"), ("peers", {"n1": 5}), ("peers", 5), ("data_dir", ""),
-        ("fsync", "maybe"), ("insecure", "perhaps"), ("insecure", 1), ("maxclients", True), ("maxclients", 1.5),
-        ("maxclients", "1_000"), ("maxclients", "\uff11"), ("max_batch_bytes", "8 MiB"), ("max_batch_bytes", "8tb"),
-        ("max_batch_bytes", "1"), ("requirepass", "two\nlines"), ("requirepass", 5), ("snapshot_level", 20),
-        ("cluster_id", "a b"), ("timeout", -1), ("slowlog_log_slower_than", -2),
+        ("node_id", "N1"),
+        ("node_id", ""),
+        ("node_id", "x" * 33),
+        ("listen", "7379"),
+        ("listen", "127.0.0.1:0"),
+        ("listen", "127.0.0.1:65536"),
+        ("listen", "300.0.0.1:1"),
+        ("listen", "::1:7379"),
+        ("listen", "[zz]:1"),
+        ("listen", "127.0.0.1:+1"),
+        ("listen", "127.0.0.1:0007379"),
+        ("listen", ""),
+        ("listen", 7379),
+        ("peers", "n1"),
+        ("peers", "n1=127.0.0.1:1,n1=127.0.0.1:2"),
+        ("peers", {"n1": 5}),
+        ("peers", 5),
+        ("data_dir", ""),
+        ("fsync", "maybe"),
+        ("insecure", "perhaps"),
+        ("insecure", 1),
+        ("maxclients", True),
+        ("maxclients", 1.5),
+        ("maxclients", "1_000"),
+        ("maxclients", "\uff11"),
+        ("max_batch_bytes", "8 MiB"),
+        ("max_batch_bytes", "8tb"),
+        ("max_batch_bytes", "1"),
+        ("requirepass", "two\nlines"),
+        ("requirepass", 5),
+        ("snapshot_level", 20),
+        ("cluster_id", "a b"),
+        ("timeout", -1),
+        ("slowlog_log_slower_than", -2),
     ],
-)  # fmt: skip
+)
 def test_values_that_are_not_allowed(name, value):
     message = refused(flags={name: value})
     assert message.startswith(f"setting {name} = ")
@@ -228,9 +261,18 @@ def test_a_wildcard_listens_everywhere_and_advertises_the_member_address():
 
 @pytest.mark.parametrize(
     ("host", "expected"),
-    [("127.0.0.1", True), ("127.9.9.9", True), ("::1", True), ("localhost", True), ("0.0.0.0", False), ("::", False),
-     ("db1", False), ("192.0.2.1", False), ("localhost.example", False)],
-)  # fmt: skip
+    [
+        ("127.0.0.1", True),
+        ("127.9.9.9", True),
+        ("::1", True),
+        ("localhost", True),
+        ("0.0.0.0", False),
+        ("::", False),
+        ("db1", False),
+        ("192.0.2.1", False),
+        ("localhost.example", False),
+    ],
+)
 def test_loopback(host, expected):
     assert is_loopback(host) is expected
 
@@ -294,14 +336,32 @@ def test_change_returns_new_settings_and_leaves_the_old():
     ("pairs", "expected"),
     [
         ([("foo", "1")], "Unknown option or number of arguments for CONFIG SET - 'foo'"),
-        ([("tcp-backlog", "1")], "CONFIG SET failed (possibly related to argument 'tcp-backlog') - can't set immutable config"),
-        ([("maxclients", "abc")], "CONFIG SET failed (possibly related to argument 'maxclients') - argument couldn't be parsed into an integer"),
-        ([("maxclients", "0")], "CONFIG SET failed (possibly related to argument 'maxclients') - argument must be between 1 and 1000000 inclusive"),
-        ([("proto-max-bulk-len", "1zz")], "CONFIG SET failed (possibly related to argument 'proto-max-bulk-len') - argument must be a memory value"),
-        ([("loglevel", "x")], "CONFIG SET failed (possibly related to argument 'loglevel') - argument(s) must be one of the following: debug, info, warning, error"),
-        ([("timeout", "1"), ("TIMEOUT", "2")], "CONFIG SET failed (possibly related to argument 'TIMEOUT') - duplicate parameter"),
+        (
+            [("tcp-backlog", "1")],
+            "CONFIG SET failed (possibly related to argument 'tcp-backlog') - can't set immutable config",
+        ),
+        (
+            [("maxclients", "abc")],
+            "CONFIG SET failed (possibly related to argument 'maxclients') - argument couldn't be parsed into an integer",
+        ),
+        (
+            [("maxclients", "0")],
+            "CONFIG SET failed (possibly related to argument 'maxclients') - argument must be between 1 and 1000000 inclusive",
+        ),
+        (
+            [("proto-max-bulk-len", "1zz")],
+            "CONFIG SET failed (possibly related to argument 'proto-max-bulk-len') - argument must be a memory value",
+        ),
+        (
+            [("loglevel", "x")],
+            "CONFIG SET failed (possibly related to argument 'loglevel') - argument(s) must be one of the following: debug, info, warning, error",
+        ),
+        (
+            [("timeout", "1"), ("TIMEOUT", "2")],
+            "CONFIG SET failed (possibly related to argument 'TIMEOUT') - duplicate parameter",
+        ),
     ],
-)  # fmt: skip
+)
 def test_change_refuses_with_the_texts_of_redis(pairs, expected):
     with pytest.raises(ConfigError) as caught:
         change_all(Settings(), pairs)
@@ -317,9 +377,7 @@ def test_changes_are_checked_together():
 
 
 def test_the_password_cannot_be_removed_from_an_open_address():
-    settings = Settings(
-        listen="192.0.2.1:7379", requirepass=Secret("a"), peer_secret=Secret("b"),
-    )  # fmt: skip
+    settings = Settings(listen="192.0.2.1:7379", requirepass=Secret("a"), peer_secret=Secret("b"))
     assert change(settings, "requirepass", "new").requirepass == "new"
     with pytest.raises(ConfigError, match="needs requirepass;"):
         change(settings, "requirepass", "")

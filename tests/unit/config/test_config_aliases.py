@@ -27,20 +27,28 @@ def read(tmp_path):
         ("timeout = 5; [storage]; fsync = 'no'", "timeout = 5; fsync = 'no'"),
         ("[server]; port = 6379; bind_address = '::1'", "listen = '[::1]:6379'"),
         ("server.port = 6379; metrics.port = 9090", "listen = '127.0.0.1:6379'; http_listen = '127.0.0.1:9090'"),
-        ("[logging]; level = 'TRACE'; format = 'pretty'; rotation = 'size'", "loglevel = 'debug'; logfile_rotation = 'size'"),
+        (
+            "[logging]; level = 'TRACE'; format = 'pretty'; rotation = 'size'",
+            "loglevel = 'debug'; logfile_rotation = 'size'",
+        ),
         ("[security]; auth_enabled = true; password = 'p'", "requirepass = 'p'"),
         ("[metrics]; listen = '127.0.0.1:1'", "http_listen = '127.0.0.1:1'"),
         ("[security]; password = 'p'", "requirepass = 'p'"),
         ("[security]; auth_enabled = false; password = 'p'", ""),
         ("[security]; auth_enabled = false; requirepass = 'p'", "requirepass = 'p'"),
-        ("[security]; tls_enabled = true; cert_file = 'c'; key_file = 'k'",
-         "tls_cert_file = 'c'; tls_key_file = 'k'; tls_peers = 'no'"),
+        (
+            "[security]; tls_enabled = true; cert_file = 'c'; key_file = 'k'",
+            "tls_cert_file = 'c'; tls_key_file = 'k'; tls_peers = 'no'",
+        ),
         ("[clustering]; enabled = true; [clustering.peers]; n1 = '127.0.0.1:5'", "peers = 'n1=127.0.0.1:5'"),
-        ("[persistence]; wal_enabled = true; compression = 'lz4'; max_log_size = '100MB'", "snapshot_log_bytes = '100mb'"),
+        (
+            "[persistence]; wal_enabled = true; compression = 'lz4'; max_log_size = '100MB'",
+            "snapshot_log_bytes = '100mb'",
+        ),
         ("[server]; optimized = true; tcp_nodelay = true; buffer_pool_enabled = true; pipeline_max_batch = 100", ""),
         ("[network]; recv_buffer_size = 4096; send_buffer_size = 4096; connection_pool_size = 10", ""),
     ],
-)  # fmt: skip
+)
 def test_aliases_are_translated(read, theirs, ours):
     assert read(theirs) == read(ours)
 

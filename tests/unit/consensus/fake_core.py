@@ -30,15 +30,18 @@ class FakeCore:
         cleared.
         """
         self.log = Log.open("data/log", OPTIONS, memory())
-        self.core = Core(
-            "n1", tuple(peers), TIMING, self.log, None, self, lambda: self.now, lambda: WALL_MS, Random(1)
-        )  # fmt: skip
+        self.core = Core("n1", tuple(peers), TIMING, self.log, None, self, lambda: self.now, lambda: WALL_MS, Random(1))
         self.core.engine = SimpleNamespace(
-            raftCurrentTerm=term, raftCommitIndex=0, raftLastApplied=0, is_leader=leads, leader_id="n1" if leads else "",
-            noop_index=0, record_contact=lambda peer, _now: self.heard.append(peer),
+            raftCurrentTerm=term,
+            raftCommitIndex=0,
+            raftLastApplied=0,
+            is_leader=leads,
+            leader_id="n1" if leads else "",
+            noop_index=0,
+            record_contact=lambda peer, _now: self.heard.append(peer),
             advance_match_index=lambda peer, index: self.counted.append((peer, index)),
             nodes={peer: peer for peer in peers},
-        )  # fmt: skip
+        )
         self.core.transport = SimpleNamespace(deliver=lambda peer, message: self.delivered.append((peer, message)))
         self.durability = DurabilityGuard(self.core)
 

@@ -140,9 +140,15 @@ class Dialler:
     def __init__(self, port, secret=SECRET, **lies):
         self.port, self.secret = port, secret
         self.hello = {
-            "version": PROTOCOL_VERSION, "cluster": "c1", "node": "n2", "to": "n1", "boot": "b2", "client": "c:1", "http": "h:1",
+            "version": PROTOCOL_VERSION,
+            "cluster": "c1",
+            "node": "n2",
+            "to": "n1",
+            "boot": "b2",
+            "client": "c:1",
+            "http": "h:1",
             "nonce": "aa" * 32,
-        } | lies  # fmt: skip
+        } | lies
 
     async def dial(self):
         self.reader, self.writer = await asyncio.open_connection(LOOPBACK, self.port)

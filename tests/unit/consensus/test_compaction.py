@@ -24,9 +24,14 @@ def retention(policy, *, entries=100, leads=True, previous=0, newest=0, failed=F
     fake.commit(entries)
     asked = []
     snapshots = SimpleNamespace(
-        index=newest, previous_index=previous, is_pending=False, is_backing_off=rests, failed=failed, request=lambda: asked.append(1),
+        index=newest,
+        previous_index=previous,
+        is_pending=False,
+        is_backing_off=rests,
+        failed=failed,
+        request=lambda: asked.append(1),
         sender=SimpleNamespace(index=lambda _peer: newest),
-    )  # fmt: skip
+    )
     progress = {
         peer: SimpleNamespace(match_index=entries, next_index=entries + 1, needs_snapshot=False)
         for peer in ("n2", "n3")
@@ -95,10 +100,15 @@ def test_holds_are_added_replaced_and_released():
     assert "archive" not in kept.holds()
 
 
-@pytest.mark.parametrize(("fields", "due"), [
-    ({"log_bytes": 30 * RECORD}, True), ({"log_bytes": 31 * RECORD}, False),
-    ({"log_bytes": 1 << 40, "entries": 30}, True), ({"log_bytes": 1 << 40, "entries": 31}, False),
-])  # fmt: skip
+@pytest.mark.parametrize(
+    ("fields", "due"),
+    [
+        ({"log_bytes": 30 * RECORD}, True),
+        ({"log_bytes": 31 * RECORD}, False),
+        ({"log_bytes": 1 << 40, "entries": 30}, True),
+        ({"log_bytes": 1 << 40, "entries": 31}, False),
+    ],
+)
 def test_a_snapshot_is_due_by_bytes_or_entries(fields, due):
     *_, kept, asked = retention(policy(**fields), newest=70)
     kept.tick()
@@ -108,8 +118,10 @@ def test_a_snapshot_is_due_by_bytes_or_entries(fields, due):
 @settings(deadline=None, max_examples=60)
 @given(
     st.lists(st.tuples(st.integers(1, 400), st.booleans()), min_size=1, max_size=60),
-    st.integers(0, 30_000), st.integers(0, 40), st.sampled_from([8192, 12_000, 1 << 20]),
-)  # fmt: skip
+    st.integers(0, 30_000),
+    st.integers(0, 40),
+    st.sampled_from([8192, 12_000, 1 << 20]),
+)
 def test_bytes_and_positions_agree_over_segments_truncation_and_compaction(sizes, limit, cut, segment_bytes):
     disk = Disk()
     disk.make_dir("data")

@@ -35,9 +35,7 @@ changes = st.one_of(
     st.builds(Promote, ids),
     st.builds(Register, st.lists(st.tuples(ids, words.filter(bool), addresses), max_size=4).map(tuple)),
 )
-members = st.builds(
-    Member, ids, address=words, disk=words, voter=st.booleans(), promote=st.booleans(), replaces=words
-)  # fmt: skip
+members = st.builds(Member, ids, address=words, disk=words, voter=st.booleans(), promote=st.booleans(), replaces=words)
 configurations = st.builds(
     Configuration,
     st.lists(members, unique_by=lambda member: member.node_id, max_size=7).map(tuple),

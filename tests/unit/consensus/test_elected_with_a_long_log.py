@@ -54,11 +54,20 @@ def replica():
     log.sync()
     now = [100.0]
     made = Replica(
-        "n1", Configuration.of([Member("n1", "x:1")]), log=log, store=SnapshotStore("data/snapshots", disk),
-        writer=types.SimpleNamespace(running=False, poll=lambda: None), machine=Machine(),
-        wire=types.SimpleNamespace(send=lambda *_: False), monotonic=lambda: now[0], wall_ms=lambda: 1, rng=Random(1),
-        timing=Timing(), compaction=CompactionPolicy(), snapshot_file=__file__,
-    )  # fmt: skip
+        "n1",
+        Configuration.of([Member("n1", "x:1")]),
+        log=log,
+        store=SnapshotStore("data/snapshots", disk),
+        writer=types.SimpleNamespace(running=False, poll=lambda: None),
+        machine=Machine(),
+        wire=types.SimpleNamespace(send=lambda *_: False),
+        monotonic=lambda: now[0],
+        wall_ms=lambda: 1,
+        rng=Random(1),
+        timing=Timing(),
+        compaction=CompactionPolicy(),
+        snapshot_file=__file__,
+    )
     log.reads = 0
     made.now = now
     return made

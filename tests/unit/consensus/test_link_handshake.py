@@ -42,7 +42,7 @@ from tests.unit.consensus.linked import (
         ({"secret": b"wrong"}, "the peer secret differs"),
     ],
     ids=str,
-)  # fmt: skip
+)
 @on_loop
 async def test_an_invalid_peer_is_refused_with_the_reason(lie, text):
     node = acceptor()
@@ -202,7 +202,7 @@ async def test_an_unreadable_forwarded_batch_closes_its_link_and_is_logged():
         (packed(NESTED), "handshake message is "),
         (struct.pack("!I", 2**32 - 1), "handshake message of 4294967295 bytes"),
     ],
-)  # fmt: skip
+)
 @on_loop
 async def test_a_dialler_rejects_an_unauthenticated_acceptor_and_retries(answer, text):
     calls = asyncio.Queue()

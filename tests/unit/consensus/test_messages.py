@@ -193,7 +193,7 @@ X4 = fragment(10, 20, 0, b"x" * 4)
         [struct.pack("!IB", 1, 4)],
         [struct.pack("!IBQI", 13, 4, 2**64 - 1, 0)],
     ],
-)  # fmt: skip
+)
 def test_fragments_that_do_not_make_a_frame_are_refused(pieces):
     reader = FrameReader()
     for piece in pieces[:-1]:

@@ -164,9 +164,7 @@ class Scripted:
 
 def test_the_backoff_grows_to_a_limit_and_resets_on_success(store):
     fake, writer = FakeCore(), Scripted()
-    snapshots = Snapshots(
-        fake.core, SimpleNamespace(progress={}), None, store, writer, SimpleNamespace(stage=None)
-    )  # fmt: skip
+    snapshots = Snapshots(fake.core, SimpleNamespace(progress={}), None, store, writer, SimpleNamespace(stage=None))
     pauses = []
     assert not snapshots.is_backing_off
     for _ in range(9):

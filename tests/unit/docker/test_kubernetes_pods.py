@@ -77,8 +77,11 @@ class Pods:
         with (self.folder / f"log-{number}").open("ab") as log:
             self.processes[number] = subprocess.Popen(
                 [self.local(number, word) for word in self.container["command"]],
-                env=self.environment(number) | {"PATH": path}, stdout=log, stderr=log, stdin=subprocess.DEVNULL,
-            )  # fmt: skip
+                env=self.environment(number) | {"PATH": path},
+                stdout=log,
+                stderr=log,
+                stdin=subprocess.DEVNULL,
+            )
 
     def stop(self, number: int) -> int:
         self.processes[number].terminate()
@@ -117,8 +120,11 @@ class Pods:
         """Run ``raftkv cluster ...`` as kubectl exec would in the first pod."""
         done = subprocess.run(
             [sys.executable, "-m", "raftkv", "cluster", *words, "-h", self.host(0)],
-            env=os.environ | {"REDISCLI_AUTH": PASSWORD}, capture_output=True, text=True, check=False,
-        )  # fmt: skip
+            env=os.environ | {"REDISCLI_AUTH": PASSWORD},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -31,9 +31,12 @@ FORMS = (
 )  # fmt: skip
 COMMANDS = st.builds(str.format, st.sampled_from(FORMS), st.sampled_from(KEYS), st.sampled_from(KEYS), LITERALS)
 COMPARISONS = st.builds(
-    str.format, st.sampled_from(["{0} {1} {2}", "{2} {1} {0}", "{0} in [{2}, 2]"]), st.sampled_from(["$.a", "@.a", "$.b[*]", "$.b[0]"]),
-    st.sampled_from(["==", "<", "<=", ">", ">=", "!="]), LITERALS,
-)  # fmt: skip
+    str.format,
+    st.sampled_from(["{0} {1} {2}", "{2} {1} {0}", "{0} in [{2}, 2]"]),
+    st.sampled_from(["$.a", "@.a", "$.b[*]", "$.b[0]"]),
+    st.sampled_from(["==", "<", "<=", ">", ">=", "!="]),
+    LITERALS,
+)
 QUERIES = st.recursive(
     COMPARISONS,
     lambda inner: st.builds(str.format, st.sampled_from(["({} && {})", "({} || {})"]), inner, inner),
@@ -90,11 +93,14 @@ def filled():
 @pytest.mark.parametrize(
     ("query", "indexes", "examined", "found"),
     [
-        ("$.a == 7", [b"$.a"], 1, 1), ("$['a'] >= 10 && $.c == 1 && 20 > $.a", [b"$.a"], 10, 5),
-        ("$.a > 5 && $.b[*] == 3", [b"$.b[*]"], 40, 39), ("$.a < 2 || $.b[*] == 1", [b"$.a", b"$.b[*]"], 41, 41),
-        ("$.b[*] < 1 && $.b[*] > 99", [b"$.b[*]"], 40, 40), ("$.a == 0 || $.c == 1", [], 400, 201),
+        ("$.a == 7", [b"$.a"], 1, 1),
+        ("$['a'] >= 10 && $.c == 1 && 20 > $.a", [b"$.a"], 10, 5),
+        ("$.a > 5 && $.b[*] == 3", [b"$.b[*]"], 40, 39),
+        ("$.a < 2 || $.b[*] == 1", [b"$.a", b"$.b[*]"], 41, 41),
+        ("$.b[*] < 1 && $.b[*] > 99", [b"$.b[*]"], 40, 40),
+        ("$.a == 0 || $.c == 1", [], 400, 201),
     ],
-)  # fmt: skip
+)
 def test_the_narrowest_index_is_used(filled, query, indexes, examined, found):
     assert list(filled("JSON.FIND", "u", query, "EXPLAIN").values()) == [indexes, 400, examined, found]
 
@@ -135,9 +141,13 @@ def test_index_definitions_are_replicated_state():
     ]
     assert empty != node.machine.digest()[0] == node.restarted().machine.digest()[0]
     for line, message in {
-        "JSON.INDEX ADD c $.x PREFIX q": "has the prefix 'p'", "JSON.INDEX ADD d $..x": "only names", "JSON.FIND d $.a": "no collection",
-        "JSON.FIND c 'age > 1'": "paths begin with $", "JSON.FIND c $.a][0": "one condition", "JSON.FIND c $.a LIMIT 0": "above 0",
-    }.items():  # fmt: skip
+        "JSON.INDEX ADD c $.x PREFIX q": "has the prefix 'p'",
+        "JSON.INDEX ADD d $..x": "only names",
+        "JSON.FIND d $.a": "no collection",
+        "JSON.FIND c 'age > 1'": "paths begin with $",
+        "JSON.FIND c $.a][0": "one condition",
+        "JSON.FIND c $.a LIMIT 0": "above 0",
+    }.items():
         assert message in str(node(line))
     assert node.apply("JSON.INDEX DEL c", "JSON.INDEX LIST") == [2, []]
     assert node.machine.digest()[0] == empty

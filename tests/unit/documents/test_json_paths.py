@@ -61,12 +61,22 @@ ODD = {
 @pytest.mark.parametrize(
     ("path", "values"),
     [
-        ("$.@id", [1]), ("$..2fa..or", [2]), ("größe", [3]), ('["a.b"]', [4]), ("$.l.[0].n[0:1]", []),
-        ('$.l[?(@.n =~ "(?i)^B")].n', ["bob"]), ("$.l[?(@.n =~ @.p)].n", ["Ada"]), ("$.l[?match(@.n, 'o')]", []),
-        ("$.l[?@.t[*] > 4.5].n", ["Ada"]), ("$.l[?@.n in ['bob', 1] and not @.t].n", ["bob"]), ("$.l[?@.n < 'a'].n", ["Ada"]),
-        ("$.l[?@.i == 9007199254740993].n", ["bob"]), ("$.l[?@.t[?@ == $.@id]].n", ["Ada"]), ("$.l[?@.t == [true, 5]]", []),
+        ("$.@id", [1]),
+        ("$..2fa..or", [2]),
+        ("größe", [3]),
+        ('["a.b"]', [4]),
+        ("$.l.[0].n[0:1]", []),
+        ('$.l[?(@.n =~ "(?i)^B")].n', ["bob"]),
+        ("$.l[?(@.n =~ @.p)].n", ["Ada"]),
+        ("$.l[?match(@.n, 'o')]", []),
+        ("$.l[?@.t[*] > 4.5].n", ["Ada"]),
+        ("$.l[?@.n in ['bob', 1] and not @.t].n", ["bob"]),
+        ("$.l[?@.n < 'a'].n", ["Ada"]),
+        ("$.l[?@.i == 9007199254740993].n", ["bob"]),
+        ("$.l[?@.t[?@ == $.@id]].n", ["Ada"]),
+        ("$.l[?@.t == [true, 5]]", []),
     ],
-)  # fmt: skip
+)
 def test_names_and_filters_beyond_the_rfc(path, values):
     assert found(path, ODD) == values
 
@@ -107,11 +117,16 @@ def test_maximum_nesting_fits_on_the_stack():
         "length(" * 99 + "@" + ")" * 99 + ">1",
     ]
     commands = [
-        ["JSON.MSET", "k", "$", objects, "k", "$", deep], ["JSON.RESP", "k"], ["JSON.GET", "k", "SPACE", " "],
-        ["EVAL", "return #redis.call('JSON.RESP', 'k')", 0], ["JSON.INDEX", "ADD", "c", "$", "PREFIX", "k"],
-        *(["JSON.FIND", "c", test] for test in tests), *(["JSON.GET", "k", "$" + "[?@" * 7 + f"[?{test}" + "]" * 8] for test in tests),
-        *[["JSON.MERGE", "k", "$", objects.replace('"a"', '"a long name"')]] * 2, ["JSON.DEL", "k", "$.*"],
-    ]  # fmt: skip
+        ["JSON.MSET", "k", "$", objects, "k", "$", deep],
+        ["JSON.RESP", "k"],
+        ["JSON.GET", "k", "SPACE", " "],
+        ["EVAL", "return #redis.call('JSON.RESP', 'k')", 0],
+        ["JSON.INDEX", "ADD", "c", "$", "PREFIX", "k"],
+        *(["JSON.FIND", "c", test] for test in tests),
+        *(["JSON.GET", "k", "$" + "[?@" * 7 + f"[?{test}" + "]" * 8] for test in tests),
+        *[["JSON.MERGE", "k", "$", objects.replace('"a"', '"a long name"')]] * 2,
+        ["JSON.DEL", "k", "$.*"],
+    ]
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(len(inspect.stack(0)) + 500)
     try:
@@ -124,8 +139,12 @@ def test_maximum_nesting_fits_on_the_stack():
 PIECES = [
     *r"""$ @ . .. * [ ] [? ( ) , : ! && || == != < >= =~ <> in contains not ~ ~? # _ ^ | & / /a/ ' " \ 0 -1 01 1e2 1e999 1.5
     :1.0 1.0e999 99999999999999999999 true null undefined a é 'a' "(" "\C" "\ud800" "\u12" [1] length( count( value( match( search(
-    typeof( is( nope( @.n $.l""".split(), " ", "\0", "\n", "",  # noqa: SIM905 -- quotes would hide them
-]  # fmt: skip
+    typeof( is( nope( @.n $.l""".split(),
+    " ",
+    "\0",
+    "\n",
+    "",  # noqa: SIM905 -- quotes would hide them
+]
 
 
 @pytest.mark.parametrize("count", [4000, pytest.param(200_000, marks=pytest.mark.soak)])

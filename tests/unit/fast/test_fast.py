@@ -29,8 +29,10 @@ anything = st.one_of(
     st.binary(max_size=60),
     st.lists(st.sampled_from(PIECES) | st.binary(max_size=3), max_size=12).map(b"".join),
     st.lists(st.lists(word, min_size=1, max_size=4), max_size=5).map(encode_commands),
-    st.tuples(st.lists(st.lists(word, min_size=1, max_size=4), max_size=4).map(encode_commands), st.binary(max_size=5)).map(b"".join),
-)  # fmt: skip
+    st.tuples(
+        st.lists(st.lists(word, min_size=1, max_size=4), max_size=4).map(encode_commands), st.binary(max_size=5)
+    ).map(b"".join),
+)
 
 
 @settings(max_examples=400)
@@ -95,8 +97,12 @@ def test_wrong_arguments_raise(call):
 def test_environment_selects_the_implementation(wanted, form):
     found = subprocess.run(
         [sys.executable, "-c", "from raftkv import fast; print(fast.FORM)"],
-        env={"RAFTKV_FAST_PATH": wanted, "PATH": ""}, capture_output=True, text=True, check=True, cwd=ROOT,
-    )  # fmt: skip
+        env={"RAFTKV_FAST_PATH": wanted, "PATH": ""},
+        capture_output=True,
+        text=True,
+        check=True,
+        cwd=ROOT,
+    )
     assert found.stdout.strip() == form
 
 

@@ -60,10 +60,16 @@ main({SECONDS}, {os.getpid()})
     played = subprocess.run(
         [sys.executable, "-c", code],
         env={
-            "LD_PRELOAD": preloaded, "ASAN_OPTIONS": "detect_leaks=0", "UBSAN_OPTIONS": "print_stacktrace=1",
-            "PYTHONMALLOC": "malloc", "PATH": os.environ["PATH"],
+            "LD_PRELOAD": preloaded,
+            "ASAN_OPTIONS": "detect_leaks=0",
+            "UBSAN_OPTIONS": "print_stacktrace=1",
+            "PYTHONMALLOC": "malloc",
+            "PATH": os.environ["PATH"],
         },
-        cwd=tmp_path, capture_output=True, text=True, check=False,
-    )  # fmt: skip
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert played.returncode == 0, played.stdout[-2000:] + played.stderr[-10_000:]
     assert "rounds" in played.stdout

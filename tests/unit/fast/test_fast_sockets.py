@@ -22,10 +22,16 @@ BULK_MAX = 1 << 20
 
 commands = st.sampled_from(
     [
-        [b"GET", b"k"], [b"get", b"k"], [b"SET", b"k", b"v" * 3000], [b"SET", b"k", b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"],
-        [b"PING"], [b"DEL", b"k", b"l"], [b"CONFIG", b"GET", b"x"], [b"MULTI"],
+        [b"GET", b"k"],
+        [b"get", b"k"],
+        [b"SET", b"k", b"v" * 3000],
+        [b"SET", b"k", b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"],
+        [b"PING"],
+        [b"DEL", b"k", b"l"],
+        [b"CONFIG", b"GET", b"x"],
+        [b"MULTI"],
     ]
-)  # fmt: skip
+)
 sent = st.lists(commands, max_size=3).map(encode_commands) | st.binary(max_size=30)
 
 

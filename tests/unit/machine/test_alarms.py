@@ -171,10 +171,19 @@ def test_the_same_entries_give_the_same_alarms(steps):
         assert (replica.machine.refusal is not None) is bool(model)
 
 
-@pytest.mark.parametrize("words", [
-    [], [b"RAISE"], [b"RAISE", b"n1", b"NOSPACE"], [b"CLEAR", b"n1", b"NOSPACE", b"x"], [b"CLEAR", b"n1", b"CORRUPT"],
-    [b"RAISE", b"n" * 33, b"NOSPACE", b"x"], [b"RAISE", b"n1", b"NOSPACE", b"x" * 201], [b"LIST", b"n1", b"NOSPACE"],
-])  # fmt: skip
+@pytest.mark.parametrize(
+    "words",
+    [
+        [],
+        [b"RAISE"],
+        [b"RAISE", b"n1", b"NOSPACE"],
+        [b"CLEAR", b"n1", b"NOSPACE", b"x"],
+        [b"CLEAR", b"n1", b"CORRUPT"],
+        [b"RAISE", b"n" * 33, b"NOSPACE", b"x"],
+        [b"RAISE", b"n1", b"NOSPACE", b"x" * 201],
+        [b"LIST", b"n1", b"NOSPACE"],
+    ],
+)
 def test_malformed_alarm_is_refused_before_the_log(words):
     with pytest.raises(InvariantError, match="alarm"):
         check(words)

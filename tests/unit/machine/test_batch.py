@@ -160,7 +160,7 @@ def test_unknown_version_is_refused(version):
         (raw_group(TXN, b"\0\2" + struct.pack("!BQI", 0, 1, 1) + b"k"), "kind 1 that ends inside its head"),
         (raw_group(TXN, b"\0\1" + struct.pack("!BQI", 0, 1, 2) + b"k"), "watched key that ends 1 bytes after"),
     ],
-)  # fmt: skip
+)
 def test_damage_is_described(entry, text):
     with pytest.raises(InvariantError, match=text):
         timestamp_of(entry), list(groups(entry))

@@ -13,10 +13,24 @@ from raftkv.store.keyspace import type_name
 
 KEYS = st.sampled_from(["p:1", "p:2", "k", "k2", "other"])
 FORMS = (
-    "SET {0} 1", "SET {0} 2 PX 3", "INCR {0}", "APPEND {0} 7", "SETRANGE {0} 0 9", "DEL {0} {1}", "MSET {0} 4 {1} 5", "RPUSH {0} x",
-    "LPOP {0}", "PEXPIRE {0} 2", "PERSIST {0}", "RENAME {0} {1}", "MOVE {0} 1", "SWAPDB 0 1", "FLUSHDB", "GET {0}",
+    "SET {0} 1",
+    "SET {0} 2 PX 3",
+    "INCR {0}",
+    "APPEND {0} 7",
+    "SETRANGE {0} 0 9",
+    "DEL {0} {1}",
+    "MSET {0} 4 {1} 5",
+    "RPUSH {0} x",
+    "LPOP {0}",
+    "PEXPIRE {0} 2",
+    "PERSIST {0}",
+    "RENAME {0} {1}",
+    "MOVE {0} 1",
+    "SWAPDB 0 1",
+    "FLUSHDB",
+    "GET {0}",
     "EVAL redis.call('INCR','p'..':1');redis.call('DEL',KEYS[1]) 1 {0}",
-)  # fmt: skip
+)
 COMMANDS = st.builds(str.format, st.sampled_from(FORMS), KEYS, KEYS)
 
 

@@ -128,6 +128,10 @@ def test_a_loaded_state_takes_its_first_digest_of_a_whole_round():
             audit.after_entry(number)
         loaded.append(taken)
     assert [[index for index, _ in taken] for taken in loaded] == [
-        [10, 20, 30, 40, 50, 60], [20, 30, 40, 50, 60], [40, 50, 60], [50, 60], [50, 60],
-    ]  # fmt: skip
+        [10, 20, 30, 40, 50, 60],
+        [20, 30, 40, 50, 60],
+        [40, 50, 60],
+        [50, 60],
+        [50, 60],
+    ]
     assert all(taken == loaded[0][-len(taken) :] for taken in loaded)

@@ -107,8 +107,9 @@ class Replica:
             for place, watch in machine.watches.by_key.items()
         }
         sessions = [
-            (name, session.ttl_ms, session.used_ms, session.acknowledged, session.replies) for name, session in machine.sessions.by_id.items()
-        ]  # fmt: skip
+            (name, session.ttl_ms, session.used_ms, session.acknowledged, session.replies)
+            for name, session in machine.sessions.by_id.items()
+        ]
         return machine.digest(), machine.stamp_ms, sessions, watched, machine.verifier.round_of(machine.index)
 
 

@@ -23,9 +23,12 @@ def machine_of(index, stamp_ms, keys, sessions):
 
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(
-    index=st.integers(1, 2**64 - 1), stamp_ms=st.integers(0, 2**62), keys=st.sets(st.binary(min_size=1, max_size=9), max_size=20),
-    sessions=st.integers(0, 20), cut=st.integers(1, 400),
-)  # fmt: skip
+    index=st.integers(1, 2**64 - 1),
+    stamp_ms=st.integers(0, 2**62),
+    keys=st.sets(st.binary(min_size=1, max_size=9), max_size=20),
+    sessions=st.integers(0, 20),
+    cut=st.integers(1, 400),
+)
 def test_timestamp_and_key_count_are_found_however_the_bytes_are_split(index, stamp_ms, keys, sessions, cut):
     data = b"".join(machine_of(index, stamp_ms, keys, sessions).dump())
     summary = StateSummary()

@@ -67,11 +67,15 @@ def test_a_change_in_the_entry_of_the_watch_is_not_later(state):
 @pytest.mark.parametrize(
     "words",
     [
-        [b"GET", b"k"], [b"SETNX", b"k", b"w"], [b"SET", b"k", b"w", b"NX", b"GET"], [b"PERSIST", b"k"], [b"DEL", b"missing"],
+        [b"GET", b"k"],
+        [b"SETNX", b"k", b"w"],
+        [b"SET", b"k", b"w", b"NX", b"GET"],
+        [b"PERSIST", b"k"],
+        [b"DEL", b"missing"],
         [b"SET", b"other", b"v"],
     ],
     ids=lambda words: b" ".join(words).decode(),
-)  # fmt: skip
+)
 def test_command_that_leaves_the_key_unchanged_keeps_the_watch(state, words):
     state.run(1, b"SET", b"k", b"v")
     state.watch(2, b"k")

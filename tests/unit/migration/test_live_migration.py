@@ -168,9 +168,16 @@ def test_switchover_is_safe_only_when_redis_is_idle_and_caught_up():
 
 @pytest.mark.parametrize(
     "url",
-    ["http://:secret@h", "redis://:secret@", "redis://:secret@h:x", "redis://:secret@h/x", "redis://u:secret/@h",
-     "redis://:secret@h?ssl_ca_certs=ca", "unix:///secret"],
-)  # fmt: skip
+    [
+        "http://:secret@h",
+        "redis://:secret@",
+        "redis://:secret@h:x",
+        "redis://:secret@h/x",
+        "redis://u:secret/@h",
+        "redis://:secret@h?ssl_ca_certs=ca",
+        "unix:///secret",
+    ],
+)
 def test_a_wrong_url_is_explained_without_its_password(url):
     with pytest.raises(ValueError, match="redis://") as raised:
         Remote(url)

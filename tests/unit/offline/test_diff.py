@@ -64,9 +64,12 @@ def model(machine):
         for key in names:
             kind, expiry = machine.read(number, [[b"TYPE", key], [b"PEXPIRETIME", key]], 0, None)
             ask = {
-                "string": [b"GET", key], "list": [b"LRANGE", key, b"0", b"-1"], "set": [b"SMEMBERS", key],
-                "hash": [b"HGETALL", key], "zset": [b"ZRANGE", key, b"0", b"-1", b"WITHSCORES"],
-            }[kind]  # fmt: skip
+                "string": [b"GET", key],
+                "list": [b"LRANGE", key, b"0", b"-1"],
+                "set": [b"SMEMBERS", key],
+                "hash": [b"HGETALL", key],
+                "zset": [b"ZRANGE", key, b"0", b"-1", b"WITHSCORES"],
+            }[kind]
             value = machine.read(number, [ask], 0, None)[0]
             if kind == "hash":
                 value = dict(value) if not isinstance(value, dict) else value
@@ -161,8 +164,11 @@ def test_all_kinds_of_sources_agree_at_the_same_point(places):
     root, snapshot = places
     at_two = [root / "b.backup", snapshot, f"{root}/archive@2", f"{root}/archive@2023-11-14T22:13:20.015Z"]
     for item in at_two:
-        assert run(at_two[0], item, code=0) == ["db0: 0 added, 0 removed, 0 changed, 3 equal", "db3: 0 added, 0 removed, 0 changed, 1 equal",
-                                              "all: 0 added, 0 removed, 0 changed, 4 equal"]  # fmt: skip
+        assert run(at_two[0], item, code=0) == [
+            "db0: 0 added, 0 removed, 0 changed, 3 equal",
+            "db3: 0 added, 0 removed, 0 changed, 1 equal",
+            "all: 0 added, 0 removed, 0 changed, 4 equal",
+        ]
     assert run(root / "archive", root / "node", code=0)[-1] == "all: 0 added, 0 removed, 0 changed, 4 equal"
 
 
@@ -180,11 +186,14 @@ def test_what_changed(places):
         "all: 1 added, 1 removed, 3 changed, 0 equal",
     ]
     assert run(root / "b.backup", root / "archive", "--keys-only", "--match", "[gt]*", code=1) == [
-        "- 0 gone", "~ 0 text", "db0: 0 added, 1 removed, 1 changed, 0 equal",
-    ]  # fmt: skip
+        "- 0 gone",
+        "~ 0 text",
+        "db0: 0 added, 1 removed, 1 changed, 0 equal",
+    ]
     assert run(root / "b.backup", root / "archive", "--keys-only", "--match", os.fsdecode(b"*\xff"), code=1) == [
-        "+ 0 user:\\xff", "db0: 1 added, 0 removed, 0 changed, 0 equal",
-    ]  # fmt: skip
+        "+ 0 user:\\xff",
+        "db0: 1 added, 0 removed, 0 changed, 0 equal",
+    ]
 
 
 def test_each_difference_is_one_line_whatever_the_key_contains():
@@ -206,8 +215,12 @@ def test_as_json(places):
     root, _ = places
     *found, counts = map(json.loads, run(root / "b.backup", root / "archive", "--json", code=1))
     assert [(item["database"], item["key"], item["change"]) for item in found] == [
-        (0, "gone", "removed"), (0, "same", "changed"), (0, "text", "changed"), (0, "user:\\xff", "added"), (3, "list", "changed"),
-    ]  # fmt: skip
+        (0, "gone", "removed"),
+        (0, "same", "changed"),
+        (0, "text", "changed"),
+        (0, "user:\\xff", "added"),
+        (3, "list", "changed"),
+    ]
     assert found[1]["after"]["expire_at_ms"] == NOW + 10**9
     assert counts == {"added": {"0": 1}, "removed": {"0": 1}, "changed": {"0": 2, "3": 1}, "equal": {}}
 

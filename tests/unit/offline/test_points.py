@@ -276,10 +276,13 @@ def test_a_backup_of_another_history_is_refused():
 @pytest.mark.parametrize(
     ("text", "ms"),
     [
-        ("1970-01-01T00:00:01Z", 1000), ("1970-01-01T01:00:01.5+01:00", 1500), ("1.25", 1250),
-        ("1763733600", 1_763_733_600_000), ("2025-11-21 14:00:00Z", 1_763_733_600_000),
+        ("1970-01-01T00:00:01Z", 1000),
+        ("1970-01-01T01:00:01.5+01:00", 1500),
+        ("1.25", 1250),
+        ("1763733600", 1_763_733_600_000),
+        ("2025-11-21 14:00:00Z", 1_763_733_600_000),
     ],
-)  # fmt: skip
+)
 def test_times(text, ms):
     assert parse_time(text) == ms
 
@@ -334,9 +337,14 @@ def test_an_existing_path_may_contain_an_at_sign(tmp_path):
 # ------------------------------------------------------------------ restoring
 def run_restore(disk, *, members=None, cluster_id="c-new", path="/data"):
     return restore(
-        from_backup("/b.backup", disk), path, node_id="n1", members=members or {"n1": ""}, cluster_id=cluster_id,
-        disk_id="d1", files=disk,
-    )  # fmt: skip
+        from_backup("/b.backup", disk),
+        path,
+        node_id="n1",
+        members=members or {"n1": ""},
+        cluster_id=cluster_id,
+        disk_id="d1",
+        files=disk,
+    )
 
 
 def found_by_node(disk):

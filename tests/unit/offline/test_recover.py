@@ -95,14 +95,20 @@ def test_a_report_says_what_the_node_holds():
     build(disk, entries=member_entries(), snapshot=meta)
     report = inspect_node(disk)
     assert (report.last_term, report.last_index, report.node_id, report.cluster_id, report.disk_id) == (
-        3, 8, "n1", OLD, "disk1",
-    )  # fmt: skip
+        3,
+        8,
+        "n1",
+        OLD,
+        "disk1",
+    )
     assert (report.log.term, report.log.voted_for, report.log.first_index) == (3, "n2", 1)
     assert (report.snapshot.index, report.snapshot.term, report.snapshot.age_s) == (5, 3, None)
     assert report.snapshot.size_bytes > 0
     assert [(member.node_id, member.address, member.disk_id, member.voter) for member in report.members] == [
-        ("n1", "h1:1", "disk1", True), ("n2", "h2:1", "disk2", True), ("n3", "h3:1", "disk3", True),
-    ]  # fmt: skip
+        ("n1", "h1:1", "disk1", True),
+        ("n2", "h2:1", "disk2", True),
+        ("n3", "h3:1", "disk3", True),
+    ]
     assert [other.node_id for other in report.others] == ["n2", "n3"]
     assert report.configuration_index == 2
     assert report.is_member
@@ -334,10 +340,22 @@ def applied_by_a_start(disk, cluster):
         store = SnapshotStore(directory.snapshot_path, disk)
         machine, now = Applied(), [100.0]
         replica = Replica(
-            "n1", Configuration.of(["n1", "n2", "n3"]), disk=directory.disk_id, address="h1:1", log=log, store=store,
-            writer=None, machine=machine, wire=NoWire(), monotonic=lambda: now[0], wall_ms=lambda: 0, rng=Random(1),
-            timing=Timing(), compaction=CompactionPolicy(), snapshot_file=__file__,
-        )  # fmt: skip
+            "n1",
+            Configuration.of(["n1", "n2", "n3"]),
+            disk=directory.disk_id,
+            address="h1:1",
+            log=log,
+            store=store,
+            writer=None,
+            machine=machine,
+            wire=NoWire(),
+            monotonic=lambda: now[0],
+            wall_ms=lambda: 0,
+            rng=Random(1),
+            timing=Timing(),
+            compaction=CompactionPolicy(),
+            snapshot_file=__file__,
+        )
         replica.snapshots._writer = type("Idle", (), {"running": False})()
         for _ in range(200):
             now[0] += 0.02
@@ -521,9 +539,14 @@ def test_every_file_operation_may_fail(name, fault):
 # ------------------------------------------------------------- command line
 def raftkv(*args, stdin=subprocess.DEVNULL):
     return subprocess.run(
-        [sys.executable, "-m", "raftkv", "recover", *args], cwd=ROOT, stdin=stdin, capture_output=True, text=True,
-        timeout=60, check=False,
-    )  # fmt: skip
+        [sys.executable, "-m", "raftkv", "recover", *args],
+        cwd=ROOT,
+        stdin=stdin,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 @pytest.fixture
@@ -569,9 +592,15 @@ def test_the_closing_text_names_the_new_settings_and_the_nodes_never_to_start(da
     done = raftkv("--data", data, "--force-new-cluster", "--cluster-id", NEW, "--yes-i-accept-data-loss")
     assert done.returncode == 0, done.stderr
     for part in (
-        "WHAT MAY BE LOST", "WHAT MAY APPEAR", "NEVER", "n2 at h2:1, disk disk2", f"cluster_id = {NEW}",
-        f"raftkv server --id n1 --cluster-id {NEW}", "raftkv cluster add", "--join",
-    ):  # fmt: skip
+        "WHAT MAY BE LOST",
+        "WHAT MAY APPEAR",
+        "NEVER",
+        "n2 at h2:1, disk disk2",
+        f"cluster_id = {NEW}",
+        f"raftkv server --id n1 --cluster-id {NEW}",
+        "raftkv cluster add",
+        "--join",
+    ):
         assert part in done.stdout
     again = raftkv("--data", data, "--force-new-cluster", "--yes-i-accept-data-loss", "--json")
     assert again.returncode == 0, again.stderr

@@ -249,8 +249,13 @@ def test_the_next_start_knows_the_peer_addresses(tmp_path):
 def repair(path: Path, *args: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "raftkv", "repair", str(path), *args],
-        cwd=ROOT, input=stdin, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
+        cwd=ROOT,
+        input=stdin,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
 
 
 def test_the_command_reports_damage_and_repairs_only_with_confirmation(tmp_path):

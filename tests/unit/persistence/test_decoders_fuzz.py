@@ -411,7 +411,20 @@ def test_replicated_eventual_operations(mutation, which):
 
 
 @FUZZ
-@given(members=st.recursive(st.none() | st.booleans() | st.integers() | st.text(max_size=4), lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.sampled_from(["node_id", "address", "disk", "voter", "promote", "replaces", "members", "removed"]), inner, max_size=6), max_leaves=12))  # fmt: skip
+@given(
+    members=st.recursive(
+        st.none() | st.booleans() | st.integers() | st.text(max_size=4),
+        lambda inner: (
+            st.lists(inner, max_size=3)
+            | st.dictionaries(
+                st.sampled_from(["node_id", "address", "disk", "voter", "promote", "replaces", "members", "removed"]),
+                inner,
+                max_size=6,
+            )
+        ),
+        max_leaves=12,
+    )
+)
 def test_configuration_of_any_json(members):
     for body in (members, {"members": members, "removed": []}, {"members": [members], "removed": members}):
         shown = explain(b"\x02" + json.dumps(body).encode(), 7)
@@ -507,7 +520,11 @@ SMALL_RDB = {
         10,
         b"\xfa" + old_rdb.string(b"redis-ver") + old_rdb.string(b"7.0") + b"\xfe\x00\xfb\x02\x00",
         old_rdb.key(b"hash", 16, old_rdb.string(old_rdb.listpack([b"f", b"-5000", b"g", b"x" * 70])), expire_ms=9),
-        old_rdb.key(b"list", 18, old_rdb.many(b"\x01" + old_rdb.string(b"w"), b"\x02" + old_rdb.string(old_rdb.listpack([b"1"])))),
+        old_rdb.key(
+            b"list",
+            18,
+            old_rdb.many(b"\x01" + old_rdb.string(b"w"), b"\x02" + old_rdb.string(old_rdb.listpack([b"1"]))),
+        ),
         old_rdb.key(b"ints", 11, old_rdb.string(old_rdb.intset([1, 2, 1 << 40]))),
         old_rdb.key(b"zset", 12, old_rdb.string(old_rdb.ziplist([b"m", b"1.5", b"n", b"x" * 100, b"o", b"300"][:2]))),
         old_rdb.key(b"map", 9, old_rdb.string(old_rdb.zipmap([(b"f", b"v"), (b"g", b"w" * 260)]))),
@@ -515,10 +532,23 @@ SMALL_RDB = {
     ),
     "stream": _with_a_stream(),
     "modules": b"REDIS0011\xfe\x00"
-     b"\xf7\x01\x02\x02\x05" + old_rdb.string(b"aux") + b"\x00"
-    + bytes([7]) + old_rdb.string(b"mod") + b"\x81" + bytes(8) + b"\x03" + bytes(4) + b"\x04" + bytes(8) + b"\x02\x07\x00"
-    + b"\xf5" + old_rdb.string(b"#!lua name=x") + b"\xff" + bytes(8),
-}  # fmt: skip
+    b"\xf7\x01\x02\x02\x05"
+    + old_rdb.string(b"aux")
+    + b"\x00"
+    + bytes([7])
+    + old_rdb.string(b"mod")
+    + b"\x81"
+    + bytes(8)
+    + b"\x03"
+    + bytes(4)
+    + b"\x04"
+    + bytes(8)
+    + b"\x02\x07\x00"
+    + b"\xf5"
+    + old_rdb.string(b"#!lua name=x")
+    + b"\xff"
+    + bytes(8),
+}
 
 
 def test_the_unmutated_inputs_are_valid():

@@ -161,8 +161,13 @@ def test_a_fault_hits_the_chosen_call_and_can_be_lasting():
     assert not disk.armed
     file.append(b"3")
     assert [str(call) for call in disk.journal] == [
-        "sync a", "write a", "create b", "write b", "write a", "write a",
-    ]  # fmt: skip
+        "sync a",
+        "write a",
+        "create b",
+        "write b",
+        "write a",
+        "write a",
+    ]
     disk.arm(1, errno.EROFS, lasting=True)
     for _ in range(2):
         with pytest.raises(OSError, match="Read-only"):

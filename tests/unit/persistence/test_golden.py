@@ -79,7 +79,9 @@ def test_an_old_log_can_be_appended_to(name, tmp_path):
 )
 def test_there_is_a_file_of_each_version(kind, version):
     for number in range(1, version + 1):
-        assert list(GOLDEN.glob(kind.format(number))), f"{kind.format(number)}: python -m tests.golden.write, before the version changes again"  # fmt: skip
+        assert list(GOLDEN.glob(kind.format(number))), (
+            f"{kind.format(number)}: python -m tests.golden.write, before the version changes again"
+        )
 
 
 def test_every_version_of_the_keyspace_has_a_snapshot():

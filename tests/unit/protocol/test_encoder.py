@@ -44,8 +44,12 @@ TABLE = [
     (ProtocolError("expected '$', got '\udcff'"), b"-ERR Protocol error: expected '$', got '\xff'\r\n") * 1
     + (b"-ERR Protocol error: expected '$', got '\xff'\r\n",),
     (Raw(b":7\r\n"), b":7\r\n", b":7\r\n"),
-    ([None, [True, {b"k": NIL_ARRAY}]], b"*2\r\n$-1\r\n*2\r\n:1\r\n*2\r\n$1\r\nk\r\n*-1\r\n", b"*2\r\n_\r\n*2\r\n#t\r\n%1\r\n$1\r\nk\r\n_\r\n"),
-]  # fmt: skip
+    (
+        [None, [True, {b"k": NIL_ARRAY}]],
+        b"*2\r\n$-1\r\n*2\r\n:1\r\n*2\r\n$1\r\nk\r\n*-1\r\n",
+        b"*2\r\n_\r\n*2\r\n#t\r\n%1\r\n$1\r\nk\r\n_\r\n",
+    ),
+]
 
 
 @pytest.mark.parametrize(("value", "resp2", "resp3"), TABLE)

@@ -453,10 +453,25 @@ def test_bytecode_is_refused(replica: Replica) -> None:
 
 def test_nothing_outlives_a_script(replica: Replica) -> None:
     attempts = [
-        "x = 1", "_G.x = 1", "rawset(_G, 'x', 1)", "string.x = 1", "getmetatable('').x = 1", "getmetatable('').__index.x = 1",
-        "table.insert(_G, 1)", "table.insert(string, 1)", "setmetatable(_G, {})", "redis.x = 1", "KEYS.x = 1", "math.pi = 3",
-        "cjson.encode_max_depth(1)", "math.randomseed(5)", "redis.setresp(3)", "string.x = nil", "table.sort(_G)", "table.remove(redis)",
-    ]  # fmt: skip
+        "x = 1",
+        "_G.x = 1",
+        "rawset(_G, 'x', 1)",
+        "string.x = 1",
+        "getmetatable('').x = 1",
+        "getmetatable('').__index.x = 1",
+        "table.insert(_G, 1)",
+        "table.insert(string, 1)",
+        "setmetatable(_G, {})",
+        "redis.x = 1",
+        "KEYS.x = 1",
+        "math.pi = 3",
+        "cjson.encode_max_depth(1)",
+        "math.randomseed(5)",
+        "redis.setresp(3)",
+        "string.x = nil",
+        "table.sort(_G)",
+        "table.remove(redis)",
+    ]
     probe = """
         local r = {}
         for _, t in ipairs({_G, string, redis, KEYS, math, table}) do r[#r + 1] = tostring(rawget(t, 'x')) .. tostring(rawget(t, 1)) end

@@ -114,9 +114,15 @@ class Harness:
         self.calls = []
         self.came = threading.Condition()
         self.archiver = Archiver(
-            self.node, options, cluster_id="c1", node_id="n1", clock=self.clock, report=self.reports,
-            call_soon_threadsafe=self.soon, files=self.disk,
-        )  # fmt: skip
+            self.node,
+            options,
+            cluster_id="c1",
+            node_id="n1",
+            clock=self.clock,
+            report=self.reports,
+            call_soon_threadsafe=self.soon,
+            files=self.disk,
+        )
 
     @property
     def state(self):
@@ -420,9 +426,15 @@ def test_another_clusters_archive_is_left_alone():
         name: bytes(inode.content) for name, inode in harness.disk.names.items() if name != join("/archive", "lock")
     }
     other = Archiver(
-        harness.node, OPTIONS, cluster_id="c2", node_id="n1", clock=harness.clock, report=harness.reports,
-        call_soon_threadsafe=harness.soon, files=harness.disk,
-    )  # fmt: skip
+        harness.node,
+        OPTIONS,
+        cluster_id="c2",
+        node_id="n1",
+        clock=harness.clock,
+        report=harness.reports,
+        call_soon_threadsafe=harness.soon,
+        files=harness.disk,
+    )
     harness.archiver = other
     harness.settle()
     assert "belongs to cluster 'c1', not 'c2'" in other.state.error

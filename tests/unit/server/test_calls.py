@@ -94,8 +94,9 @@ def test_errors_reach_the_caller(pair):
     b.syncs[0][1](BusyError("entry 1 is not applied"))
     b.deliver(a)
     assert [(str(error), error.definite) for _, error in a.got] == [
-        ("ERR Background save already in progress", True), ("TRYAGAIN entry 1 is not applied", True),
-    ]  # fmt: skip
+        ("ERR Background save already in progress", True),
+        ("TRYAGAIN entry 1 is not applied", True),
+    ]
 
 
 @pytest.mark.parametrize("lacks", ["reachable", "answers_arrive"])

@@ -10,9 +10,13 @@ from raftkv.server.client_state.registry import ClientRegistry, describe_client
 
 def make_client(client_id: int, **fields: object) -> Client:
     client = Client(
-        id=client_id, address=f"10.0.0.1:{client_id}", local_address="10.0.0.2:7379", created=100.0,
-        close=lambda: None, write=lambda _: None,
-    )  # fmt: skip
+        id=client_id,
+        address=f"10.0.0.1:{client_id}",
+        local_address="10.0.0.2:7379",
+        created=100.0,
+        close=lambda: None,
+        write=lambda _: None,
+    )
     for name, value in fields.items():
         setattr(client if hasattr(client, name) else client.seat, name, value)
     return client
@@ -65,24 +69,76 @@ def test_an_id_cannot_be_registered_twice_or_removed_by_another_client() -> None
 def test_describe_has_every_field_of_redis_7_0_in_its_order() -> None:
     line = describe_client(make_client(7), 100.0)
     names = [
-        "id", "addr", "laddr", "fd", "name", "age", "idle", "flags", "db", "sub", "psub", "ssub", "multi", "qbuf", "qbuf-free",
-        "argv-mem", "multi-mem", "rbs", "rbp", "obl", "oll", "omem", "tot-mem", "events", "cmd", "user", "redir", "resp",
-    ]  # fmt: skip
+        "id",
+        "addr",
+        "laddr",
+        "fd",
+        "name",
+        "age",
+        "idle",
+        "flags",
+        "db",
+        "sub",
+        "psub",
+        "ssub",
+        "multi",
+        "qbuf",
+        "qbuf-free",
+        "argv-mem",
+        "multi-mem",
+        "rbs",
+        "rbp",
+        "obl",
+        "oll",
+        "omem",
+        "tot-mem",
+        "events",
+        "cmd",
+        "user",
+        "redir",
+        "resp",
+    ]
     assert list(fields_of(line))[: len(names)] == names
     assert "\n" not in line
 
 
 def test_describe_shows_the_state() -> None:
     client = make_client(
-        7, name="worker", db=3, transaction=[[b"GET", b"k"], [b"DEL", b"k"]], readonly=True, last_interaction=104.5,
-        last_command="get", proto=3, buffers=lambda: (5, 9), lib_name="redis-py", lib_ver="8.1.0",
-    )  # fmt: skip
+        7,
+        name="worker",
+        db=3,
+        transaction=[[b"GET", b"k"], [b"DEL", b"k"]],
+        readonly=True,
+        last_interaction=104.5,
+        last_command="get",
+        proto=3,
+        buffers=lambda: (5, 9),
+        lib_name="redis-py",
+        lib_ver="8.1.0",
+    )
     shown = fields_of(describe_client(client, 110.0))
     expected = {
-        "id": "7", "addr": "10.0.0.1:7", "laddr": "10.0.0.2:7379", "name": "worker", "age": "10", "idle": "5", "flags": "xr",
-        "db": "3", "multi": "2", "multi-mem": "8", "qbuf": "5", "omem": "9", "oll": "1", "tot-mem": "22", "events": "rw",
-        "cmd": "get", "user": "default", "resp": "3", "lib-name": "redis-py", "lib-ver": "8.1.0",
-    }  # fmt: skip
+        "id": "7",
+        "addr": "10.0.0.1:7",
+        "laddr": "10.0.0.2:7379",
+        "name": "worker",
+        "age": "10",
+        "idle": "5",
+        "flags": "xr",
+        "db": "3",
+        "multi": "2",
+        "multi-mem": "8",
+        "qbuf": "5",
+        "omem": "9",
+        "oll": "1",
+        "tot-mem": "22",
+        "events": "rw",
+        "cmd": "get",
+        "user": "default",
+        "resp": "3",
+        "lib-name": "redis-py",
+        "lib-ver": "8.1.0",
+    }
     assert {name: shown[name] for name in expected} == expected
 
 

@@ -71,9 +71,21 @@ def test_valid_read_arguments_are_parsed(words, wanted):
 
 
 @pytest.mark.parametrize(
-    "words", ["FRESH", "LOCAL 1", "BOUNDED", "BOUNDED x", "BOUNDED -1", "BOUNDED 99999999999", "AT", "AT LEAST", "AT MOST 3",
-              "AT LEAST -1", "AT LEAST 1 2"]
-)  # fmt: skip
+    "words",
+    [
+        "FRESH",
+        "LOCAL 1",
+        "BOUNDED",
+        "BOUNDED x",
+        "BOUNDED -1",
+        "BOUNDED 99999999999",
+        "AT",
+        "AT LEAST",
+        "AT MOST 3",
+        "AT LEAST -1",
+        "AT LEAST 1 2",
+    ],
+)
 def test_invalid_read_arguments_are_rejected(words):
     with pytest.raises(CommandError):
         parse_consistency(words.encode().split())

@@ -107,9 +107,15 @@ class Node:
         machine = StateMachine()
         machine.cluster_version = V3
         self.forwarder = Forwarder(
-            self.raft, machine, self.proposals, self.clock, counters, self.soon.append, request_s=5.0,
+            self.raft,
+            machine,
+            self.proposals,
+            self.clock,
+            counters,
+            self.soon.append,
+            request_s=5.0,
             account=counters,
-        )  # fmt: skip
+        )
 
     def run_loop(self) -> None:
         soon, self.soon[:] = list(self.soon), []
@@ -368,7 +374,7 @@ MALFORMED = {
     "a session's request without a command": forwarded(group(RUN, commands=0, head=RUN_HEAD)),
     "a group that only the leader makes": forwarded(encode_group(Group(FORWARDED, 0, 0, b"", numbers=(1, 1, 0)))),
     "a good request before a bad one": forwarded(GOOD, group(PLAIN, b"*1\r\n$5\r\nhalf")),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("data", MALFORMED.values(), ids=MALFORMED)

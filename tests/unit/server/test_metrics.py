@@ -39,9 +39,16 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "metrics.md"
 
 def declare(name: str, parent: str = "") -> Command:
     return Command(
-        name=name, function=lambda *_: None, arity=1, flags=frozenset(), keys=(0, 0, 0), group="generic",
-        since="1.0.0", summary="", parent=parent,
-    )  # fmt: skip
+        name=name,
+        function=lambda *_: None,
+        arity=1,
+        flags=frozenset(),
+        keys=(0, 0, 0),
+        group="generic",
+        since="1.0.0",
+        summary="",
+        parent=parent,
+    )
 
 
 GET, SET, CONFIG_SET = declare("GET"), declare("SET"), declare("SET", "CONFIG")
@@ -51,10 +58,22 @@ class FakeReplicator:
     def __init__(self) -> None:
         peer = PeerStatus("n2", "127.0.0.1:2", "127.0.0.1:12", "", connected=True, match_index=8, last_contact_s=0.25)
         self.status = ReplicationStatus(
-            node_id="n1", cluster_id="c-1", role="leader", leader_id="n1", term=3, commit_index=9, applied_index=8,
-            last_index=10, first_index=2, durable_index=10, snapshot_index=1, pending=4, halted="", leader_changes=2,
+            node_id="n1",
+            cluster_id="c-1",
+            role="leader",
+            leader_id="n1",
+            term=3,
+            commit_index=9,
+            applied_index=8,
+            last_index=10,
+            first_index=2,
+            durable_index=10,
+            snapshot_index=1,
+            pending=4,
+            halted="",
+            leader_changes=2,
             peers={"n2": peer},
-        )  # fmt: skip
+        )
 
     def status(self) -> ReplicationStatus:
         return self.status
@@ -67,13 +86,20 @@ def node():
     keyspace[0].set_expiry(b"a", 5)
     keyspace[3].set(b"b", b"1")
     return SimpleNamespace(
-        metrics=Metrics(), replicator=FakeReplicator(), machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms(), cluster_version=3, memory=StateMachine().memory),
-        memory=MemoryBudget(Settings(), StateMachine(), dict, 1 << 30, Random(1)), disk=DiskStatus(),
-        clients=ClientRegistry(), archiver=None, eventual=None, clock=SimpleNamespace(monotonic=lambda: 12.5), started=2.0,
+        metrics=Metrics(),
+        replicator=FakeReplicator(),
+        machine=SimpleNamespace(keyspace=keyspace, alarms=Alarms(), cluster_version=3, memory=StateMachine().memory),
+        memory=MemoryBudget(Settings(), StateMachine(), dict, 1 << 30, Random(1)),
+        disk=DiskStatus(),
+        clients=ClientRegistry(),
+        archiver=None,
+        eventual=None,
+        clock=SimpleNamespace(monotonic=lambda: 12.5),
+        started=2.0,
         recovery=SimpleNamespace(seconds={"log": 0.5, "snapshot": 1.5}),
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
-    )  # fmt: skip
+    )
 
 
 def scrape(node) -> dict[tuple[str, ...], float]:
@@ -190,9 +216,16 @@ def test_reset_clears_all_counters_and_keeps_the_objects(node):
     kept.observe_many(1, 0.1)
     kept.errors = kept.rejected = 1
     for name in (
-        "bytes_in", "bytes_out", "commands_forwarded", "commands_moved", "protocol_errors", "auth_failures",
-        "slow_readers_closed", "idle_clients_closed", "snapshots_failed",
-    ):  # fmt: skip
+        "bytes_in",
+        "bytes_out",
+        "commands_forwarded",
+        "commands_moved",
+        "protocol_errors",
+        "auth_failures",
+        "slow_readers_closed",
+        "idle_clients_closed",
+        "snapshots_failed",
+    ):
         setattr(metrics, name, 1)
     metrics.error("ERR")
     metrics.observe_batch(5, 100)
@@ -252,10 +285,21 @@ def test_a_scrape_shows_replication(node):
     node.metrics.apply_seconds.observe(0.00001)
     seen = scrape(node)
     expected = {
-        "term": 3, "commit_index": 9, "applied_index": 8, "last_index": 10, "first_index": 2, "durable_index": 10,
-        "snapshot_index": 1, "pending": 4, "halted": 0, "leader_known": 1, "leader_changes_total": 2,
-        "elections_total": 3, "cluster_version": 3, "supported_version": 4,
-    }  # fmt: skip
+        "term": 3,
+        "commit_index": 9,
+        "applied_index": 8,
+        "last_index": 10,
+        "first_index": 2,
+        "durable_index": 10,
+        "snapshot_index": 1,
+        "pending": 4,
+        "halted": 0,
+        "leader_known": 1,
+        "leader_changes_total": 2,
+        "elections_total": 3,
+        "cluster_version": 3,
+        "supported_version": 4,
+    }
     assert {name: seen[f"raftkv_raft_{name}",] for name in expected} == expected
     assert [seen["raftkv_raft_role", role] for role in ("leader", "follower", "candidate")] == [1, 0, 0]
     assert seen["raftkv_raft_events_total", "sticky"] == 1
@@ -317,8 +361,13 @@ def test_a_scrape_shows_the_archive(node):
     shown = generate_latest(make_registry(node)).decode()
     applied = node.replicator.status().applied_index
     for row in (
-        "raftkv_archive_working 0.0", "raftkv_archive_index 2.0", "raftkv_archive_base_index 1.0",
-        f"raftkv_archive_lag_entries {float(applied - 2)}", "raftkv_archive_lag_seconds 2.5",
-        "raftkv_archive_failures_total 3.0", "raftkv_archive_gaps_total 1.0", "raftkv_archive_written_bytes_total 9.0",
-    ):  # fmt: skip
+        "raftkv_archive_working 0.0",
+        "raftkv_archive_index 2.0",
+        "raftkv_archive_base_index 1.0",
+        f"raftkv_archive_lag_entries {float(applied - 2)}",
+        "raftkv_archive_lag_seconds 2.5",
+        "raftkv_archive_failures_total 3.0",
+        "raftkv_archive_gaps_total 1.0",
+        "raftkv_archive_written_bytes_total 9.0",
+    ):
         assert f"\n{row}\n" in shown

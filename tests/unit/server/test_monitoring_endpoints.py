@@ -28,9 +28,20 @@ from raftkv.util.clock import SystemClock
 from tests.ports import free_ports
 
 LEADING = ReplicationStatus(
-    node_id="n1", cluster_id="c-1", role="leader", leader_id="n1", term=3, commit_index=9, applied_index=9,
-    last_index=9, first_index=1, durable_index=9, snapshot_index=0, pending=0, halted="",
-)  # fmt: skip
+    node_id="n1",
+    cluster_id="c-1",
+    role="leader",
+    leader_id="n1",
+    term=3,
+    commit_index=9,
+    applied_index=9,
+    last_index=9,
+    first_index=1,
+    durable_index=9,
+    snapshot_index=0,
+    pending=0,
+    halted="",
+)
 
 
 class ScriptedReplicator:
@@ -62,13 +73,20 @@ def node():
     recovery.end()
     return SimpleNamespace(
         settings=Settings(requirepass=Secret("hunter2"), peer_secret=Secret("swordfish")),
-        clock=clock, replicator=ScriptedReplicator(), machine=StateMachine(),
+        clock=clock,
+        replicator=ScriptedReplicator(),
+        machine=StateMachine(),
         memory=MemoryBudget(Settings(), StateMachine(), dict, 1 << 30, Random(1)),
-        clients=ClientRegistry(), metrics=Metrics(), disk=DiskStatus(), started=clock.monotonic(),
-        recovery=recovery, archiver=None, eventual=None,
+        clients=ClientRegistry(),
+        metrics=Metrics(),
+        disk=DiskStatus(),
+        started=clock.monotonic(),
+        recovery=recovery,
+        archiver=None,
+        eventual=None,
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
-    )  # fmt: skip
+    )
 
 
 def with_client(node, scenario):
@@ -127,9 +145,15 @@ def test_ready_once_a_barrier_succeeds(node):
     status, body, _ = get(node, "/ready")
     assert status == 200
     assert body == {
-        "status": "ready", "node": "n1", "role": "leader", "voter": True, "leader": "n1", "term": 3, "commit_index": 9,
+        "status": "ready",
+        "node": "n1",
+        "role": "leader",
+        "voter": True,
+        "leader": "n1",
+        "term": 3,
+        "commit_index": 9,
         "applied_index": 9,
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize(

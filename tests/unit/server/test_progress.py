@@ -33,8 +33,13 @@ def test_a_phase_reports_progress_rate_and_eta(clock):
     clock.now += 2
     progress.update(10 << 20, 40 << 20)
     assert progress.status().as_dict() == {
-        "phase": "snapshot", "done": 10 << 20, "total": 40 << 20, "unit": "bytes", "rate": 5 << 20, "eta_s": 6.0,
-    }  # fmt: skip
+        "phase": "snapshot",
+        "done": 10 << 20,
+        "total": 40 << 20,
+        "unit": "bytes",
+        "rate": 5 << 20,
+        "eta_s": 6.0,
+    }
     assert str(progress.status()) == "snapshot: 10.0 of 40.0 MiB (25%), 5.0 MiB/s, 6 s left"
 
 

@@ -61,9 +61,16 @@ class World:
         self.counted = []
         self.error_at_once = None
         self.proposer = Proposer(
-            self, self.machine, self, self, self.callbacks.append, entry_bytes_max=entry_bytes_max,
-            pending_bytes_max=pending_bytes_max, refused=self.refused.append, account=self,
-        )  # fmt: skip
+            self,
+            self.machine,
+            self,
+            self,
+            self.callbacks.append,
+            entry_bytes_max=entry_bytes_max,
+            pending_bytes_max=pending_bytes_max,
+            refused=self.refused.append,
+            account=self,
+        )
 
     # what the proposer calls
     def wall_ms(self):
@@ -170,10 +177,13 @@ def test_databases_and_groups_between_plain_requests_keep_the_order():
     transaction = group_request(Group(TXN, 0, 2, encode_commands(commands)), commands, got)
     opening = group_request(Group(OPEN, 0, 0, b"", numbers=(5,)), [], got)
     requests = [
-        RecordingRequest([[b"SET", b"k", b"1"]], outcomes=outcomes), RecordingRequest([[b"GET", b"k"]], outcomes=outcomes),
-        RecordingRequest([[b"GET", b"k"]], database=1, outcomes=outcomes), transaction, opening,
+        RecordingRequest([[b"SET", b"k", b"1"]], outcomes=outcomes),
         RecordingRequest([[b"GET", b"k"]], outcomes=outcomes),
-    ]  # fmt: skip
+        RecordingRequest([[b"GET", b"k"]], database=1, outcomes=outcomes),
+        transaction,
+        opening,
+        RecordingRequest([[b"GET", b"k"]], outcomes=outcomes),
+    ]
     world.add(*requests)
     world.run_loop()
     shape = [(group.kind, group.database, group.commands) for group in groups(world.entries[0])]

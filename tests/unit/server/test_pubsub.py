@@ -98,9 +98,15 @@ class Listener:
     def __init__(self, node):
         self.node, self._parser, self.received = node, ReplyParser(), []
         self.client = Client(
-            id=next(node.clients), address="", local_address="", created=0, close=lambda: None, write=lambda _: None,
-            push=self._start_scanned, proto=3,
-        )  # fmt: skip
+            id=next(node.clients),
+            address="",
+            local_address="",
+            created=0,
+            close=lambda: None,
+            write=lambda _: None,
+            push=self._start_scanned,
+            proto=3,
+        )
 
     def _start_scanned(self, data):
         self.received += self._parser.feed(data)
@@ -198,7 +204,11 @@ def test_after_any_faults_all_nodes_know_the_subscribers(steps, kind, channel):
         receivers = node.pubsub.publish(kind, channel, b"m")
         net.settle()
         assert receivers == sum(len(listener.received) for listener in listeners)
-        assert all((channel in listener.client.subscribed(kind)) == ([b"smessage" if kind else b"message", channel, b"m"] in listener.received) for listener in listeners)  # fmt: skip
+        assert all(
+            (channel in listener.client.subscribed(kind))
+            == ([b"smessage" if kind else b"message", channel, b"m"] in listener.received)
+            for listener in listeners
+        )
 
 
 @pytest.mark.parametrize("meanwhile", ["a new link", "another one leaves"])

@@ -271,8 +271,20 @@ def test_reads_that_meet_no_deadline_wait_for_no_entry():
 
 def test_any_read_that_reveals_an_expiry_waits_for_the_log():
     """KEYS, SCAN and the like find keys in ways of their own."""
-    asked = [b"GET k", b"MGET x k", b"EXISTS k", b"TTL k", b"PEXPIRETIME k", b"TYPE k", b"KEYS *", b"SCAN 0", b"RANDOMKEY",
-             b"STRLEN k", b"LLEN k", b"CLUSTER COUNTKEYSINSLOT 7629"]  # fmt: skip
+    asked = [
+        b"GET k",
+        b"MGET x k",
+        b"EXISTS k",
+        b"TTL k",
+        b"PEXPIRETIME k",
+        b"TYPE k",
+        b"KEYS *",
+        b"SCAN 0",
+        b"RANDOMKEY",
+        b"STRLEN k",
+        b"LLEN k",
+        b"CLUSTER COUNTKEYSINSLOT 7629",
+    ]
     for line in asked:
         world = World()
         world.write([b"SET", b"k", b"v", b"PX", b"100"])

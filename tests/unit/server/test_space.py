@@ -49,8 +49,15 @@ class Member:
 def test_an_alarm_is_raised_below_the_low_mark_and_cleared_above_the_high_mark():
     member = Member()
     assert [member.query(free) for free in (HIGH, LOW, LOW - 1, LOW + 1, HIGH, HIGH + 1, LOW, LOW - 1)] == [
-        False, False, True, True, True, False, False, True,
-    ]  # fmt: skip
+        False,
+        False,
+        True,
+        True,
+        True,
+        False,
+        False,
+        True,
+    ]
     assert member.directives[:2] == [
         raise_command("n1", NOSPACE, "10.00M free, below disk_low_bytes 10.00M"),
         clear_command("n1", NOSPACE),

@@ -31,9 +31,15 @@ class World:
                     made.cache.pop(key, None)
 
         made.client = Client(
-            id=self.registry.next_id(), address="", local_address="", created=0, close=lambda: None,
-            write=lambda _: None, push=push, proto=3,
-        )  # fmt: skip
+            id=self.registry.next_id(),
+            address="",
+            local_address="",
+            created=0,
+            close=lambda: None,
+            write=lambda _: None,
+            push=push,
+            proto=3,
+        )
         self.registry.add(made.client)
         self.tracking.start(made.client, TrackingOptions(**options))
         return made

@@ -34,11 +34,29 @@ def test_an_empty_state_has_one_digest() -> None:
 def test_all_these_states_differ() -> None:
     long = b"x" * 70_000
     states = [
-        single_key_digest(b""), single_key_digest(b"v"), single_key_digest(b"v", b"k2"), single_key_digest(b"v", db=1), single_key_digest(b"v", at_ms=5), single_key_digest(b"v", at_ms=6), single_key_digest(b"", b"kv"),
-        single_key_digest(deque([b"v"])), single_key_digest({b"v": b""}), single_key_digest({b"": b"v"}), single_key_digest(IndexedSet.from_members([b"v"])), single_key_digest(ZSet([(b"v", 0.0)])),
-        single_key_digest(ZSet([(b"v", 1.0)])), single_key_digest(deque([b"a", b"b"])), single_key_digest(deque([b"b", b"a"])), single_key_digest(deque([b"ab"])), single_key_digest(deque([b"ab", b""])),
-        single_key_digest({b"a": b"b", b"c": b"d"}), single_key_digest({b"a": b"d", b"c": b"b"}), single_key_digest(long), single_key_digest(long + b"x"), single_key_digest(deque([long])),
-    ]  # fmt: skip
+        single_key_digest(b""),
+        single_key_digest(b"v"),
+        single_key_digest(b"v", b"k2"),
+        single_key_digest(b"v", db=1),
+        single_key_digest(b"v", at_ms=5),
+        single_key_digest(b"v", at_ms=6),
+        single_key_digest(b"", b"kv"),
+        single_key_digest(deque([b"v"])),
+        single_key_digest({b"v": b""}),
+        single_key_digest({b"": b"v"}),
+        single_key_digest(IndexedSet.from_members([b"v"])),
+        single_key_digest(ZSet([(b"v", 0.0)])),
+        single_key_digest(ZSet([(b"v", 1.0)])),
+        single_key_digest(deque([b"a", b"b"])),
+        single_key_digest(deque([b"b", b"a"])),
+        single_key_digest(deque([b"ab"])),
+        single_key_digest(deque([b"ab", b""])),
+        single_key_digest({b"a": b"b", b"c": b"d"}),
+        single_key_digest({b"a": b"d", b"c": b"b"}),
+        single_key_digest(long),
+        single_key_digest(long + b"x"),
+        single_key_digest(deque([long])),
+    ]
     assert len(set(states)) == len(states)
 
 

@@ -29,9 +29,12 @@ def populated_keyspace(seed: int = 1, keys: int = 300) -> Keyspace:
         database = keyspace[rng.choice((0, 1, 15))]
         members = [rng.randbytes(rng.randrange(20)) for _ in range(rng.randrange(1, 30))]
         value = [
-            rng.randbytes(rng.randrange(200)), deque(members), dict.fromkeys(members, b"x"), IndexedSet.from_members(members),
+            rng.randbytes(rng.randrange(200)),
+            deque(members),
+            dict.fromkeys(members, b"x"),
+            IndexedSet.from_members(members),
             ZSet([(member, rng.choice((0.5, -1.0, float("inf"), rng.random()))) for member in dict.fromkeys(members)]),
-        ][number % 5]  # fmt: skip
+        ][number % 5]
         key = rng.randbytes(rng.randrange(30))
         database.set(key, value)
         if rng.random() < 0.3:
@@ -175,7 +178,7 @@ def _end(keys: int) -> bytes:
         (frame(struct.pack("<c6sHq", b"H", b"notkv!", VERSION, 0)), "header"),
         (struct.pack("<QQ", 1 << 50, 0), "a frame of"),
     ],
-)  # fmt: skip
+)
 def test_corruption_is_reported_with_its_cause(stream: bytes, text: str) -> None:
     with pytest.raises(InvariantError, match=text):
         load([stream])

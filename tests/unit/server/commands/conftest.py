@@ -59,9 +59,14 @@ class FakeClock:
 
 def make_peer(node_id: str, *, connected: bool = True, match_index: int = 0) -> PeerStatus:
     return PeerStatus(
-        node_id=node_id, peer_address=PEERS[node_id], client_address="", http_address="127.0.0.1:8380",
-        connected=connected, match_index=match_index, last_contact_s=0.5,
-    )  # fmt: skip
+        node_id=node_id,
+        peer_address=PEERS[node_id],
+        client_address="",
+        http_address="127.0.0.1:8380",
+        connected=connected,
+        match_index=match_index,
+        last_contact_s=0.5,
+    )
 
 
 class FakeReplicator:
@@ -69,10 +74,21 @@ class FakeReplicator:
 
     def __init__(self) -> None:
         self.state = ReplicationStatus(
-            node_id="n1", cluster_id="c1", role="leader", leader_id="n1", term=7, commit_index=100, applied_index=99,
-            last_index=101, first_index=5, durable_index=100, snapshot_index=4, pending=2, halted="",
+            node_id="n1",
+            cluster_id="c1",
+            role="leader",
+            leader_id="n1",
+            term=7,
+            commit_index=100,
+            applied_index=99,
+            last_index=101,
+            first_index=5,
+            durable_index=100,
+            snapshot_index=4,
+            pending=2,
+            halted="",
             peers={"n2": make_peer("n2", match_index=100), "n3": make_peer("n3", match_index=90)},
-        )  # fmt: skip
+        )
         self.snapshot_error: RaftKVError | None = None
         self.transfer_error: RaftKVError | None = None
         self.barrier_error: RaftKVError | None = None
@@ -269,9 +285,14 @@ class Harness:
     def connect(self, **fields: Any) -> Client:
         client_id = self.node.clients.next_id()
         client = Client(
-            id=client_id, address=f"127.0.0.1:{50_000 + client_id}", local_address="127.0.0.1:7379", created=990.0,
-            close=lambda: self.closed.append(client_id), write=lambda _: None, authenticated=True,
-        )  # fmt: skip
+            id=client_id,
+            address=f"127.0.0.1:{50_000 + client_id}",
+            local_address="127.0.0.1:7379",
+            created=990.0,
+            close=lambda: self.closed.append(client_id),
+            write=lambda _: None,
+            authenticated=True,
+        )
         for name, value in fields.items():
             setattr(client, name, value)
         self.node.clients.add(client)

@@ -23,7 +23,14 @@ def test_info_reports_archive_progress_and_errors(server):
     )
     server.node.archiver = SimpleNamespace(state=state)
     assert fields(server) == {
-        "archive_enabled": "1", "archive_status": "err", "archive_error": "disk full  really", "archive_index": "90",
-        "archive_lag_entries": "9", "archive_lag_seconds": "3.0", "archive_run": "2", "archive_base_index": "50",
-        "archive_failures": "3", "archive_gaps": "1",
-    }  # fmt: skip
+        "archive_enabled": "1",
+        "archive_status": "err",
+        "archive_error": "disk full  really",
+        "archive_index": "90",
+        "archive_lag_entries": "9",
+        "archive_lag_seconds": "3.0",
+        "archive_run": "2",
+        "archive_base_index": "50",
+        "archive_failures": "3",
+        "archive_gaps": "1",
+    }

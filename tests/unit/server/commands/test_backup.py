@@ -35,10 +35,16 @@ def test_backup_covers_all_acknowledged_writes(server, replicator):
     reply = server.line("RAFT.BACKUP BEGIN")
     assert replicator.snapshots_taken == 1
     assert reply == {
-        b"id": 1, b"index": 99, b"term": 2, b"size": 100, b"cluster": b"c1", b"node": b"n1", b"program": b"raftkv 0.1.0",
+        b"id": 1,
+        b"index": 99,
+        b"term": 2,
+        b"size": 100,
+        b"cluster": b"c1",
+        b"node": b"n1",
+        b"program": b"raftkv 0.1.0",
         b"piece": PIECE_BYTES_MAX,
         b"left_out": b"",
-    }  # fmt: skip
+    }
 
 
 def test_up_to_date_snapshot_is_reused(server, replicator):

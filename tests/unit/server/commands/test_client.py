@@ -71,9 +71,13 @@ def test_info_is_the_line_of_list(server):
 
 @pytest.mark.parametrize(
     ("line", "expected"),
-    [("CLIENT LIST", [1, 2, 3]), ("CLIENT LIST TYPE normal", [1, 2, 3]), ("CLIENT LIST TYPE replica", []),
-     ("CLIENT LIST ID 3 99 1", [3, 1])],
-)  # fmt: skip
+    [
+        ("CLIENT LIST", [1, 2, 3]),
+        ("CLIENT LIST TYPE normal", [1, 2, 3]),
+        ("CLIENT LIST TYPE replica", []),
+        ("CLIENT LIST ID 3 99 1", [3, 1]),
+    ],
+)
 def test_list(server, line, expected):
     server.connect()
     server.connect()
@@ -151,6 +155,22 @@ def test_help_names_every_subcommand(server):
     lines = server.line("CLIENT HELP")
     assert lines[0] == "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
     assert {line.split(" ")[0] for line in lines[1:] if not line.startswith(" ")} == {
-        "ID", "INFO", "SETNAME", "GETNAME", "SETINFO", "REPLY", "NO-EVICT", "NO-TOUCH", "GETREDIR", "TRACKINGINFO", "TRACKING", "CACHING", "LIST",
-        "KILL", "PAUSE", "UNBLOCK", "UNPAUSE", "HELP",
-    }  # fmt: skip
+        "ID",
+        "INFO",
+        "SETNAME",
+        "GETNAME",
+        "SETINFO",
+        "REPLY",
+        "NO-EVICT",
+        "NO-TOUCH",
+        "GETREDIR",
+        "TRACKINGINFO",
+        "TRACKING",
+        "CACHING",
+        "LIST",
+        "KILL",
+        "PAUSE",
+        "UNBLOCK",
+        "UNPAUSE",
+        "HELP",
+    }

@@ -85,10 +85,15 @@ class TestAllMasters:
         assert [shard[b"slots"] for shard in shards] == [[0, 5460], [5461, 10921], [10922, 16383]]
         assert shards[1][b"nodes"] == [
             {
-                b"id": N2.encode(), b"port": 7380, b"ip": b"127.0.0.1", b"endpoint": b"127.0.0.1", b"role": b"master",
-                b"replication-offset": 100, b"health": b"online",
+                b"id": N2.encode(),
+                b"port": 7380,
+                b"ip": b"127.0.0.1",
+                b"endpoint": b"127.0.0.1",
+                b"role": b"master",
+                b"replication-offset": 100,
+                b"health": b"online",
             }
-        ]  # fmt: skip
+        ]
 
     def test_masters_have_no_replicas(self, server):
         assert server.line(f"CLUSTER REPLICAS {N2}") == []
@@ -119,8 +124,10 @@ class TestMoved:
         (shard,) = server.line("CLUSTER SHARDS")
         assert shard[b"slots"] == [0, 16383]
         assert [(node[b"id"], node[b"role"]) for node in shard[b"nodes"]] == [
-            (N1.encode(), b"master"), (N2.encode(), b"replica"), (N3.encode(), b"replica"),
-        ]  # fmt: skip
+            (N1.encode(), b"master"),
+            (N2.encode(), b"replica"),
+            (N3.encode(), b"replica"),
+        ]
 
     def test_down_node_has_health_fail_as_in_redis(self, server):
         server.node.replicator.disconnect("n2")
@@ -142,9 +149,10 @@ class TestMoved:
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])  # each example sets all the state that it reads
 @given(
-    away=st.sets(st.sampled_from(["n2", "n3"])), leader=st.sampled_from(["n1", "n2", "n3", ""]),
+    away=st.sets(st.sampled_from(["n2", "n3"])),
+    leader=st.sampled_from(["n1", "n2", "n3", ""]),
     way=st.sampled_from([("moved", "leader"), ("forward", "leader"), ("forward", "all")]),
-)  # fmt: skip
+)
 def test_ranges_never_overlap_and_cover_everything_while_there_is_an_owner(server, away, leader, way):
     server.set(redirect=way[0], cluster_masters=way[1])
     replicator = server.node.replicator
@@ -161,10 +169,16 @@ def test_ranges_never_overlap_and_cover_everything_while_there_is_an_owner(serve
 def test_info(server):
     fields = dict(line.split(":") for line in lines(server.line("CLUSTER INFO")))
     assert fields == {
-        "cluster_state": "ok", "cluster_slots_assigned": "16384", "cluster_slots_ok": "16384", "cluster_slots_pfail": "0",
-        "cluster_slots_fail": "0", "cluster_known_nodes": "3", "cluster_size": "1", "cluster_current_epoch": "7",
+        "cluster_state": "ok",
+        "cluster_slots_assigned": "16384",
+        "cluster_slots_ok": "16384",
+        "cluster_slots_pfail": "0",
+        "cluster_slots_fail": "0",
+        "cluster_known_nodes": "3",
+        "cluster_size": "1",
+        "cluster_current_epoch": "7",
         "cluster_my_epoch": "7",
-    }  # fmt: skip
+    }
     server.node.replicator.follow("")
     assert lines(server.line("CLUSTER INFO"))[0] == "cluster_state:fail"
 
@@ -245,14 +259,16 @@ class TestSentinel:
     def test_replicas_are_the_non_leading_voters(self, server):
         found = server.line("SENTINEL REPLICAS raftkv")
         assert [(state[b"name"], state[b"flags"]) for state in found] == [
-            (b"127.0.0.1:7380", b"slave"), (b"127.0.0.1:7381", b"slave"),
-        ]  # fmt: skip
+            (b"127.0.0.1:7380", b"slave"),
+            (b"127.0.0.1:7381", b"slave"),
+        ]
         server.node.replicator.follow("n2")
         server.node.replicator.disconnect("n3")
         found = server.line("SENTINEL SLAVES mymaster")
         assert [(state[b"name"], state[b"flags"]) for state in found] == [
-            (b"127.0.0.1:7379", b"slave"), (b"127.0.0.1:7381", b"s_down,slave,disconnected"),
-        ]  # fmt: skip
+            (b"127.0.0.1:7379", b"slave"),
+            (b"127.0.0.1:7381", b"s_down,slave,disconnected"),
+        ]
 
     def test_sentinels_are_the_other_members(self, server):
         assert [state[b"port"] for state in server.line("SENTINEL SENTINELS raftkv")] == [b"7380", b"7381"]

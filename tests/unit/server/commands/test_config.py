@@ -10,16 +10,22 @@ from raftkv.errors import CommandError
 
 def test_get_by_patterns(server):
     assert server.line("CONFIG GET slowlog-* MaxClients") == {
-        b"maxclients": b"10000", b"slowlog-log-slower-than": b"10000", b"slowlog-max-len": b"128",
-    }  # fmt: skip
+        b"maxclients": b"10000",
+        b"slowlog-log-slower-than": b"10000",
+        b"slowlog-max-len": b"128",
+    }
     assert server.line("CONFIG GET nope") == {}
 
 
 def test_get_settings_that_redis_tools_request(server):
     assert server.line("CONFIG GET save appendonly appendfsync databases maxmemory maxmemory-policy") == {
-        b"appendonly": b"yes", b"appendfsync": b"always", b"save": b"", b"databases": b"16", b"maxmemory": b"0",
+        b"appendonly": b"yes",
+        b"appendfsync": b"always",
+        b"save": b"",
+        b"databases": b"16",
+        b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
-    }  # fmt: skip
+    }
 
 
 def test_get_never_shows_secrets(server):

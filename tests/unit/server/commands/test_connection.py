@@ -16,9 +16,16 @@ WRONGPASS = "WRONGPASS invalid username-password pair or user is disabled."
 
 @pytest.mark.parametrize(
     ("line", "reply"),
-    [("PING", "PONG"), ("PING x", b"x"), ("ECHO x", b"x"), ("TIME", [b"1700000000", b"123000"]), ("QUIT", "OK"),
-     ("CLIENT ID", 1), ("SELECT 15", "OK")],
-)  # fmt: skip
+    [
+        ("PING", "PONG"),
+        ("PING x", b"x"),
+        ("ECHO x", b"x"),
+        ("TIME", [b"1700000000", b"123000"]),
+        ("QUIT", "OK"),
+        ("CLIENT ID", 1),
+        ("SELECT 15", "OK"),
+    ],
+)
 def test_plain_replies(server, line, reply):
     assert server.line(line) == reply
 
@@ -105,9 +112,15 @@ def test_any_password_authenticates_a_nopass_default_user(server):
 
 def test_hello_describes_the_server(server):
     assert server.line("HELLO") == {
-        b"server": b"redis", b"version": b"7.0.0", b"proto": 2, b"id": 1, b"mode": b"cluster", b"role": b"master",
-        b"modules": [], b"raftkv_version": b"0.1.0",
-    }  # fmt: skip
+        b"server": b"redis",
+        b"version": b"7.0.0",
+        b"proto": 2,
+        b"id": 1,
+        b"mode": b"cluster",
+        b"role": b"master",
+        b"modules": [],
+        b"raftkv_version": b"0.1.0",
+    }
     server.node.replicator.follow("n2")
     reply = server.line("HELLO 3 SETNAME worker")
     assert (reply[b"proto"], reply[b"role"]) == (3, b"replica")

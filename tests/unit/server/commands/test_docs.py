@@ -13,9 +13,17 @@ from raftkv.server.commands.introspection import is_container, subcommands, with
 DOCUMENT = Path(__file__).parents[4] / "docs" / "commands.md"
 
 EXAMPLE = Command(
-    name="EXAMPLE", function=lambda *_: None, arity=2, flags=frozenset(), keys=(0, 0, 0), group="string", since="1.0.0",
-    summary="Do <this> | that.", syntax="key [A | B]", complexity="O(1)",
-)  # fmt: skip
+    name="EXAMPLE",
+    function=lambda *_: None,
+    arity=2,
+    flags=frozenset(),
+    keys=(0, 0, 0),
+    group="string",
+    since="1.0.0",
+    summary="Do <this> | that.",
+    syntax="key [A | B]",
+    complexity="O(1)",
+)
 
 
 def test_a_row_is_escaped():

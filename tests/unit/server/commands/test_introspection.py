@@ -16,17 +16,26 @@ from raftkv.server.commands.syntax import parse_syntax
 def test_info_of_get_is_that_of_redis(server):
     assert server.line("COMMAND INFO get") == [
         [
-            b"get", 2, SetReply(["readonly", "fast"]), 1, 1, 1, SetReply(["@fast", "@read", "@string"]), SetReply(),
-            SetReply([
-                {
-                    b"flags": SetReply(["RO", "access"]),
-                    b"begin_search": {b"type": b"index", b"spec": {b"index": 1}},
-                    b"find_keys": {b"type": b"range", b"spec": {b"lastkey": 0, b"keystep": 1, b"limit": 0}},
-                }
-            ]),
+            b"get",
+            2,
+            SetReply(["readonly", "fast"]),
+            1,
+            1,
+            1,
+            SetReply(["@fast", "@read", "@string"]),
+            SetReply(),
+            SetReply(
+                [
+                    {
+                        b"flags": SetReply(["RO", "access"]),
+                        b"begin_search": {b"type": b"index", b"spec": {b"index": 1}},
+                        b"find_keys": {b"type": b"range", b"spec": {b"lastkey": 0, b"keystep": 1, b"limit": 0}},
+                    }
+                ]
+            ),
             SetReply(),
         ]
-    ]  # fmt: skip
+    ]
 
 
 def test_info_of_a_subcommand_on_the_wire_is_that_of_redis(server):
@@ -196,9 +205,13 @@ class TestAcl:
         assert b"nopass" not in repr(replies).encode()
         assert "s3cret" not in repr(replies)
         assert server.line("ACL GETUSER default") == {
-            b"flags": SetReply([b"on"]), b"passwords": [], b"commands": b"+@all", b"keys": b"~*", b"channels": b"&*",
+            b"flags": SetReply([b"on"]),
+            b"passwords": [],
+            b"commands": b"+@all",
+            b"keys": b"~*",
+            b"channels": b"&*",
             b"selectors": [],
-        }  # fmt: skip
+        }
 
     def test_categories_name_commands(self, server):
         categories = server.line("ACL CAT")

@@ -11,10 +11,20 @@ from raftkv.replicator import Add, PeerStatus, Promote, Remove
 from raftkv.server.commands.replication import followers_holding
 
 LEARNER = PeerStatus(
-    node_id="n4", peer_address="127.0.0.1:17382", client_address="127.0.0.1:7382", http_address="", connected=True,
-    match_index=80, last_contact_s=0.25, voter=False, disk="d4", promote=True, replaces="n2",
-    version=4, version_limit=3,
-)  # fmt: skip
+    node_id="n4",
+    peer_address="127.0.0.1:17382",
+    client_address="127.0.0.1:7382",
+    http_address="",
+    connected=True,
+    match_index=80,
+    last_contact_s=0.25,
+    voter=False,
+    disk="d4",
+    promote=True,
+    replaces="n2",
+    version=4,
+    version_limit=3,
+)
 
 
 @pytest.fixture
@@ -38,38 +48,64 @@ class TestMembers:
         found = with_learner.line("RAFT.MEMBERS")
         members = found.pop(b"members")
         assert found == {
-            b"cluster": b"c1", b"leader_id": b"n1", b"term": 7, b"configuration_index": 42, b"changing": 1, b"eventual_databases": [],
+            b"cluster": b"c1",
+            b"leader_id": b"n1",
+            b"term": 7,
+            b"configuration_index": 42,
+            b"changing": 1,
+            b"eventual_databases": [],
             b"cluster_version": 3,
-        }  # fmt: skip
+        }
         assert [(member[b"node"], member[b"role"], member[b"voter"], member[b"lag"]) for member in members] == [
-            (b"n1", b"leader", 1, 0), (b"n2", b"follower", 1, 1), (b"n3", b"follower", 1, 11), (b"n4", b"learner", 0, 21),
-        ]  # fmt: skip
+            (b"n1", b"leader", 1, 0),
+            (b"n2", b"follower", 1, 1),
+            (b"n3", b"follower", 1, 11),
+            (b"n4", b"learner", 0, 21),
+        ]
         assert members[3] == {
-            b"node": b"n4", b"role": b"learner", b"voter": 0, b"peer_address": b"127.0.0.1:17382",
-            b"client_address": b"127.0.0.1:7382", b"connected": 1, b"match_index": 80, b"lag": 21,
-            b"last_contact_ms": 250, b"disk": b"d4", b"promote": 1, b"replaces": b"n2",
-            b"supported_version": 4, b"max_cluster_version": 3,
-        }  # fmt: skip
+            b"node": b"n4",
+            b"role": b"learner",
+            b"voter": 0,
+            b"peer_address": b"127.0.0.1:17382",
+            b"client_address": b"127.0.0.1:7382",
+            b"connected": 1,
+            b"match_index": 80,
+            b"lag": 21,
+            b"last_contact_ms": 250,
+            b"disk": b"d4",
+            b"promote": 1,
+            b"replaces": b"n2",
+            b"supported_version": 4,
+            b"max_cluster_version": 3,
+        }
 
     def test_follower_does_not_know_the_lag_of_its_peers(self, with_learner):
         with_learner.node.replicator.follow("n3")
         members = with_learner.line("RAFT.MEMBERS")[b"members"]
         assert [(member[b"role"], member[b"lag"]) for member in members] == [
-            (b"follower", -1), (b"follower", -1), (b"leader", -1), (b"learner", -1),
-        ]  # fmt: skip
+            (b"follower", -1),
+            (b"follower", -1),
+            (b"leader", -1),
+            (b"learner", -1),
+        ]
 
     def test_nodes_shows_the_voters(self, with_learner):
         found = with_learner.line("RAFT.NODES")
         assert [(item[b"role"], item[b"voter"]) for item in found] == [
-            (b"leader", 1), (b"follower", 1), (b"follower", 1), (b"learner", 0),
-        ]  # fmt: skip
+            (b"leader", 1),
+            (b"follower", 1),
+            (b"follower", 1),
+            (b"learner", 0),
+        ]
 
     def test_nodes(self, server):
         server.node.replicator.disconnect("n3")
         found = server.line("RAFT.NODES")
         assert [(item[b"node"], item[b"role"], item[b"connected"], item[b"match_index"]) for item in found] == [
-            (b"n1", b"leader", 1, 100), (b"n2", b"follower", 1, 100), (b"n3", b"follower", 0, 90),
-        ]  # fmt: skip
+            (b"n1", b"leader", 1, 100),
+            (b"n2", b"follower", 1, 100),
+            (b"n3", b"follower", 0, 90),
+        ]
         assert found[1][b"client_address"] == b"127.0.0.1:7380"
         assert found[1][b"http_address"] == b"127.0.0.1:8380"
         assert (found[0][b"self"], found[1][b"last_contact_ms"]) == (1, 500)

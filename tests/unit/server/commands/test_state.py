@@ -103,8 +103,9 @@ class TestInfo:
         databases[3].set(b"a", b"x")
         databases[3].set_expiry(b"a", server.node.clock.now_ms + 5_000)
         assert fields(server.line("INFO keyspace")) == {
-            "db0": "keys=1,expires=0,avg_ttl=0", "db3": "keys=1,expires=1,avg_ttl=5000",
-        }  # fmt: skip
+            "db0": "keys=1,expires=0,avg_ttl=0",
+            "db3": "keys=1,expires=1,avg_ttl=5000",
+        }
 
     @pytest.mark.parametrize(
         ("fsync", "loss"), [("always", "nothing"), ("everysec", "the last second"), ("no", "acknowl")]
@@ -134,8 +135,10 @@ class TestInfo:
 class TestRole:
     def test_leader(self, server):
         assert server.line("ROLE") == [
-            b"master", 100, [[b"127.0.0.1", b"7380", b"100"], [b"127.0.0.1", b"7381", b"90"]],
-        ]  # fmt: skip
+            b"master",
+            100,
+            [[b"127.0.0.1", b"7380", b"100"], [b"127.0.0.1", b"7381", b"90"]],
+        ]
 
     def test_follower(self, server):
         server.node.replicator.follow("n3")
@@ -195,15 +198,42 @@ class TestWait:
 class TestRaft:
     def test_status(self, server):
         assert server.line("RAFT.STATUS") == {
-            b"node": b"n1", b"cluster": b"c1", b"role": b"leader", b"leader": b"127.0.0.1:7379", b"leader_id": b"n1",
-            b"term": 7, b"commit_index": 100, b"applied_index": 99, b"last_index": 101, b"first_index": 5,
-            b"durable_index": 100, b"synced_index": 0, b"snapshot_index": 4, b"pending": 2, b"leader_changes": 0, b"members": 3,
-            b"alarms": [], b"halted": b"", b"repairing": b"", b"uptime_s": 100, b"fast_path": FORM.encode(), b"voter": 1, b"voters": 3,
-            b"state_repair": 0, b"digest_conflict": b"", b"bad_values": [],
-            b"apply_paused": b"", b"failed_index": 0, b"waiting_for": [],
-            b"learners": 0, b"configuration_index": 0, b"changing": 0, b"cluster_version": 3, b"supported_version": 4,
+            b"node": b"n1",
+            b"cluster": b"c1",
+            b"role": b"leader",
+            b"leader": b"127.0.0.1:7379",
+            b"leader_id": b"n1",
+            b"term": 7,
+            b"commit_index": 100,
+            b"applied_index": 99,
+            b"last_index": 101,
+            b"first_index": 5,
+            b"durable_index": 100,
+            b"synced_index": 0,
+            b"snapshot_index": 4,
+            b"pending": 2,
+            b"leader_changes": 0,
+            b"members": 3,
+            b"alarms": [],
+            b"halted": b"",
+            b"repairing": b"",
+            b"uptime_s": 100,
+            b"fast_path": FORM.encode(),
+            b"voter": 1,
+            b"voters": 3,
+            b"state_repair": 0,
+            b"digest_conflict": b"",
+            b"bad_values": [],
+            b"apply_paused": b"",
+            b"failed_index": 0,
+            b"waiting_for": [],
+            b"learners": 0,
+            b"configuration_index": 0,
+            b"changing": 0,
+            b"cluster_version": 3,
+            b"supported_version": 4,
             b"client_addresses": [b"127.0.0.1:7379", b"127.0.0.1:7380", b"127.0.0.1:7381"],
-        }  # fmt: skip
+        }
 
     def test_status_of_some_fields(self, server):
         assert server.line("RAFT.STATUS term role") == {b"term": 7, b"role": b"leader"}
@@ -303,13 +333,21 @@ class TestPersistence:
         server.node.replicator.change(synced_index=95)
         shown = fields(server.line("INFO persistence"))
         assert {name: shown[name] for name in shown if name.startswith(("log_", "snapshot_"))} == {
-            "log_first_index": "5", "log_last_index": "101", "log_durable_index": "100", "log_synced_index": "95",
-            "log_segments": "2", "log_torn_bytes": "17", "snapshot_index": "4", "snapshot_bytes": "12345",
+            "log_first_index": "5",
+            "log_last_index": "101",
+            "log_durable_index": "100",
+            "log_synced_index": "95",
+            "log_segments": "2",
+            "log_torn_bytes": "17",
+            "snapshot_index": "4",
+            "snapshot_bytes": "12345",
             "snapshot_age_seconds": "-1",
-        }  # fmt: skip
+        }
         assert (shown["aof_current_size"], shown["aof_last_write_status"], shown["aof_pending_bio_fsync"]) == (
-            "50000", "ok", "0",
-        )  # fmt: skip
+            "50000",
+            "ok",
+            "0",
+        )
         assert (shown["loading"], shown["recovery_seconds"]) == ("0", "1.250")
         server.node.recovery.finished = False
         assert fields(server.line("INFO persistence"))["loading"] == "1"
@@ -451,9 +489,12 @@ class TestSlowlog:
 
 def test_latency(server):
     server.node.stats = Statistics(
-        commands={"get": GET_STATISTICS, "config|get": CommandStatistics(calls=1, micros=3, histogram=((50, 1),)),
-                  "set": CommandStatistics(calls=0, micros=0, rejected=1)}
-    )  # fmt: skip
+        commands={
+            "get": GET_STATISTICS,
+            "config|get": CommandStatistics(calls=1, micros=3, histogram=((50, 1),)),
+            "set": CommandStatistics(calls=0, micros=0, rejected=1),
+        }
+    )
     assert server.line("LATENCY HISTOGRAM") == {
         b"config|get": {b"calls": 1, b"histogram_usec": {50: 1}},
         b"get": {b"calls": 10, b"histogram_usec": {50: 5, 100: 9, 200: 10}},
@@ -472,9 +513,12 @@ def test_memory(server):
     server.node.machine.keyspace.databases[0].set(b"a", b"x")
     server.connect(buffers=lambda: (5, 9))
     assert server.line("MEMORY STATS") == {
-        b"peak.allocated": 100_000_000, b"total.allocated": 50_000_000, b"clients.normal": 14, b"keys.count": 1,
+        b"peak.allocated": 100_000_000,
+        b"total.allocated": 50_000_000,
+        b"clients.normal": 14,
+        b"keys.count": 1,
         b"peak.percentage": 50.0,
-    }  # fmt: skip
+    }
     assert server.line("MEMORY DOCTOR").text.startswith(b"1 keys; the process takes 50000000 bytes")
     assert server.line("MODULE LIST") == []
 
