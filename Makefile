@@ -14,7 +14,7 @@ WORKERS ?= 2
 .DEFAULT_GOAL := help
 .SUFFIXES:
 .NOTPARALLEL:
-.PHONY: help run test test-docker check lint types unit bench soak frameworks fuzz lock newest lowest pythons clean all-tests setup system-packages
+.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests setup system-packages
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -34,6 +34,9 @@ test-docker: $(INSTALLED) ## the image and docker/compose.yaml, where a Docker e
 	fi
 
 check: $(INSTALLED) lint types unit ## lint, types and unit tests; under a minute
+
+docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor fails the build
+	@$(BIN)/mkdocs build --strict --site-dir build/site
 
 bench: $(INSTALLED) ## raftkv beside etcd and Redis, each started in turn; ARGS="--quick" for a short run
 	@$(BIN)/python -m benchmarks.compare $(ARGS)

@@ -1,0 +1,67 @@
+site_name: raftkv
+site_description: A replicated, linearizable key-value store that speaks the Redis protocol
+site_dir: build/site
+strict: true
+use_directory_urls: false  # links work when the site is opened from disk
+
+theme:
+  name: readthedocs
+  highlightjs: false  # the theme would load it from a CDN
+
+validation:  # strict mode turns each warning into a failure
+  omitted_files: warn
+  not_found: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Home: index.md
+  - Quick start: quick-start.md
+  - Guarantees: guarantees.md
+  - Benchmarks: benchmarks.md
+  - Guides:
+      - guides/python-client.md
+      - guides/redis-clients.md
+      - guides/command-line.md
+      - guides/http-api.md
+      - guides/json.md
+      - guides/scripts.md
+      - guides/pubsub.md
+      - guides/watch.md
+      - guides/eventual.md
+      - guides/analytics.md
+      - guides/chaos.md
+      - guides/toxiproxy.md
+  - Operations:
+      - operations/checklist.md
+      - operations/capacity.md
+      - operations/security.md
+      - operations/tls.md
+      - operations/cluster.md
+      - operations/upgrades.md
+      - operations/backup.md
+      - operations/monitoring.md
+      - operations/docker.md
+      - operations/kubernetes.md
+      - operations/inspect.md
+  - Runbooks:
+      - runbooks/quorum-loss.md
+      - runbooks/repair.md
+      - runbooks/disk.md
+      - runbooks/failed-apply.md
+  - Migration:
+      - migration/redis.md
+      - migration/other-stores.md
+  - Reference:
+      - reference/commands.md
+      - reference/configuration.md
+      - reference/metrics.md
+      - reference/python-client.md
+  - Internals:
+      - internals/architecture.md
+      - internals/consensus.md
+      - internals/storage.md
+      - internals/eventual.md
+      - internals/formats.md
+      - internals/performance.md
