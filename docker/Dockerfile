@@ -1,4 +1,4 @@
-# The raftkv CLI and server, running as a non-root user: see docs/docker.md. Build from the repository root:
+# The raftkv CLI and server, running as a non-root user: see docs/operations/docker.md. Build from the repository root:
 #
 #   docker build -f docker/Dockerfile -t raftkv .
 #

@@ -1,4 +1,4 @@
-# Enables the HTTP API on each node of compose.yaml, with the same password: see docs/http.md.
+# Enables the HTTP API on each node of compose.yaml, with the same password: see docs/guides/http-api.md.
 #
 #   docker compose -f docker/compose.yaml -f docker/compose.api.yaml up
 x-api: &api

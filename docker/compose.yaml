@@ -1,4 +1,4 @@
-# A three-node cluster on a single Docker host: see docs/docker.md.
+# A three-node cluster on a single Docker host: see docs/operations/docker.md.
 #
 #   docker compose -f docker/compose.yaml up
 #

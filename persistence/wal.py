@@ -10,7 +10,7 @@ became durable. After a change, ``sequence`` is the number to wait for, and ``du
 disk has reached. ``durable_index`` translates that into an index of the current log.
 
 One failed write or sync fails the log permanently, because the state on disk is unknown until the log is reopened.
-Cached entries can still be read; everything else raises LogFailedError. docs/architecture/formats.md describes the file
+Cached entries can still be read; everything else raises LogFailedError. docs/internals/formats.md describes the file
 layout.
 """
 

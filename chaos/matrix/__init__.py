@@ -14,5 +14,5 @@ Afterwards production code reopens the files, and the scenario checks that:
 :mod:`chaos.matrix.sites` finds every mutating call in the source, and a test fails if no scenario reaches one of them.
 Injected bugs (:mod:`chaos.matrix.injected_bugs`) show that the matrix can detect failures.
 
-``raftkv matrix`` prints the results. docs/architecture/durability.md explains what they do and do not prove.
+``raftkv matrix`` prints the results. docs/internals/storage.md explains what they do and do not prove.
 """

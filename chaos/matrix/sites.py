@@ -23,7 +23,7 @@ FILES_IMPLEMENTATIONS: Final = frozenset(
 )
 """The implementations of the Files interface."""
 EXEMPT: Final = frozenset({"raftkv/server/access/audit_log.py"})
-"""Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/users.md)."""
+"""Files exempt from fault injection. Startup never reads the audit log, and a crash may truncate it (docs/operations/security.md)."""
 METHODS: Final = {
     "pwrite": "write",
     "truncate": "truncate",

@@ -1,10 +1,10 @@
-"""``python -m chaos.sim`` is ``raftkv sim``."""
+"""Runs ``raftkv sim`` as ``python -m chaos.sim``."""
 
 from __future__ import annotations
 
-import sys
+import typer
 
-from raftkv.cli.main import main
+from chaos.sim.command import sim
 
-sys.argv.insert(1, "sim")
-main()
+if __name__ == "__main__":
+    typer.run(sim)

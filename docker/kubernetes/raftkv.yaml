@@ -1,4 +1,4 @@
-# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
+# For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.
 # chart 23247503f7fe62ef
 ---
 # Source: raftkv/templates/disruption.yaml
@@ -56,7 +56,7 @@ spec:
     - {name: http, port: 8379, targetPort: http}
 ---
 # Source: raftkv/templates/services.yaml
-# For clients of eventual databases: every pod, because none is ready without a leader (docs/kubernetes.md).
+# For clients of eventual databases: every pod, because none is ready without a leader (docs/operations/kubernetes.md).
 apiVersion: v1
 kind: Service
 metadata:

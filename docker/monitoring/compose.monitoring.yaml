@@ -1,5 +1,5 @@
 # Prometheus and Grafana for a cluster whose nodes are the services n1 to n3 (to n5 with NODES=5). Paths are relative to
-# docker/, because compose.yaml from that directory is listed first: see docs/monitoring.md.
+# docker/, because compose.yaml from that directory is listed first: see docs/operations/monitoring.md.
 services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}

@@ -1,7 +1,7 @@
 """The command table. Each command is declared once, and everything else about it is derived from that declaration.
 
 Arity checks, routing, key extraction, COMMAND and its subcommands, ACL categories, completion, hints and
-``docs/commands.md`` all read the same :class:`Command`.
+``docs/reference/commands.md`` all read the same :class:`Command`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 # ruff: noqa: RUF009 -- _setting() is dataclasses.field() with our metadata: a declaration, not a shared value
 """Declares every setting as a field of :class:`SettingsSchema`.
 
-Environment variables, flags, help text, CONFIG GET and SET, validation and ``docs/configuration.md`` are all generated
+Environment variables, flags, help text, CONFIG GET and SET, validation and ``docs/reference/configuration.md`` are all generated
 from these declarations (:data:`SETTINGS`).
 """
 

@@ -139,7 +139,7 @@ def view(settings: Settings) -> dict[str, str]:
 
 
 def settings_table() -> str:
-    """Render the Markdown tables of ``docs/configuration.md``."""
+    """Render the Markdown tables of ``docs/reference/configuration.md``."""
     lines: list[str] = []
     for group in GROUPS:
         lines += [f"### {group}", "", "| setting | meaning | allowed | default | CONFIG SET |", "|---|---|---|---|---|"]

@@ -137,5 +137,5 @@ def _read_secret_files(given: dict[str, RawSetting]) -> None:
 
 def _unknown(name: str, source: str, known: Sequence[str]) -> ConfigError:
     close = difflib.get_close_matches(name, known, n=1)
-    hint = f"; did you mean {close[0]}?" if close else "; docs/configuration.md lists all"
+    hint = f"; did you mean {close[0]}?" if close else "; docs/reference/configuration.md lists all"
     return ConfigError(f"unknown setting {name} in {source}{hint}")

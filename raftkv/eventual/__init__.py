@@ -2,7 +2,7 @@
 
 The ordinary handlers of :mod:`raftkv.commands` run on CRDT values that subclass the plain value types. Each change
 becomes an *operation*, which records what was written and which earlier writes it supersedes. Operations replicate
-asynchronously to every node. Concurrent writes are merged by the rules in ``docs/eventual.md``.
+asynchronously to every node. Concurrent writes are merged by the rules in ``docs/guides/eventual.md``.
 
 Modules, from the lowest layer up:
 

@@ -2,7 +2,7 @@
 
 This runs automatically at startup (setting ``repair``) or through ``raftkv repair``. See
 :mod:`raftkv.consensus.membership.readmission` for the protocol between nodes, :mod:`persistence.directory` for the order of disk
-operations, and docs/repair.md for the operator's guide.
+operations, and docs/runbooks/repair.md for the operator's guide.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def require_other_voter(diagnosis: Diagnosis, peers: Mapping[str, str]) -> None:
         raise RaftKVError(
             f"{diagnosis.unsound}. {diagnosis.node_id} is the only voter according to the readable part of its log: no other node has the "
             "damaged data. Restore a backup (raftkv restore) or a copy of the directory, or continue with the intact data (raftkv "
-            "recover, docs/recovery.md). Nothing was changed"
+            "recover, docs/runbooks/quorum-loss.md). Nothing was changed"
         )
 
 

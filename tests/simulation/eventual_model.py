@@ -1,4 +1,4 @@
-"""Oracle: an executable model of the conflict rules in docs/eventual.md, and a driver that compares members with it.
+"""Oracle: an executable model of the conflict rules in docs/guides/eventual.md, and a driver that compares members with it.
 
 The model shares no code with the product. A node is the set of updates it has received. An update creates facts and
 removes facts that its node could see. A key's visible value is a function of the facts that remain.

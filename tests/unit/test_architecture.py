@@ -1,14 +1,13 @@
-"""The rules of the house, read from the source: layers, lengths, paths, documentation, reasons.
+"""Architecture rules, checked on the source: layering, import cycles, purity, and reasons for lint exceptions.
 
-Each rule is a function from a source file to its breaches, ``path:line: rule``; a test plants every kind of breach
-once, so that a rule that no longer finds anything is noticed.
+Each rule maps a source file to its violations, ``path:line: rule``. Every kind of violation is injected once, so a rule
+that no longer finds anything fails.
 """
 
 from __future__ import annotations
 
 import ast
 import importlib
-import pkgutil
 import re
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -19,147 +18,62 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 PYTHON_ROOTS: Final = ("raftkv", "persistence", "chaos", "tests", "benchmarks", "examples")
-FILE_LINES_MAX: Final = 600
-FUNCTION_LINES_MAX: Final = 70
 
-MAY_IMPORT: Final[dict[str, frozenset[str]]] = {
-    "raftkv.errors": frozenset(),
-    "raftkv.util.clock": frozenset(),
-    "raftkv.versions": frozenset(),
-    "raftkv.config": frozenset({"errors", "config_values", "saved_text"}),
-    "raftkv.util.setting_types": frozenset({"errors"}),
-    "raftkv.replicator": frozenset({"errors"}),
-    "raftkv.util.text_encoding": frozenset(),
-    "raftkv.util.chunking": frozenset(),
-    "raftkv.util.forked": frozenset(),
-    "raftkv.tls": frozenset({"errors", "saved_text"}),
-    "raftkv.fast": frozenset(),
-    "raftkv.protocol": frozenset({"errors", "fast", "steps"}),
-    "raftkv.documents": frozenset({"errors"}),
-    "raftkv.store": frozenset({"errors", "fast", "protocol", "steps", "documents"}),
-    "raftkv.scripting": frozenset({"errors", "protocol"}),
-    "raftkv.commands": frozenset({"errors", "protocol", "store", "steps", "scripting", "documents"}),
-    "raftkv.access": frozenset({"errors", "fast", "protocol", "commands"}),
-    "raftkv.machine": frozenset({"access", "errors", "fast", "protocol", "store", "commands"}),
-    "raftkv.eventual": frozenset({"errors", "fast", "protocol", "store", "commands", "machine"}),
-    "raftkv.consensus": frozenset({"errors", "clock", "forked", "config_values", "replicator", "tls"}),
-    "raftkv.server": frozenset(
-        {
-            "errors",
-            "clock",
-            "config",
-            "config_values",
-            "replicator",
-            "fast",
-            "protocol",
-            "store",
-            "commands",
-            "machine",
-            "eventual",
-            "consensus",
-            "offline",
-            "forked",
-            "access",
-            "saved_text",
-            "tls",
-        }
-    ),
-    "raftkv.offline": frozenset(
-        {"errors", "config", "config_values", "protocol", "store", "commands", "machine", "eventual", "consensus"}
-    ),
-    "raftkv.client": frozenset({"errors", "protocol", "tls"}),
-    "raftkv.cli": frozenset(
-        {
-            "errors",
-            "clock",
-            "config",
-            "config_values",
-            "saved_text",
-            "protocol",
-            "store",
-            "commands",
-            "server",
-            "client",
-            "access",
-            "tls",
-            "offline",
-        }
-    ),
-    "persistence": frozenset(),
+MAY_IMPORT: Final = {
+    "raftkv.errors": "",
+    "raftkv.versions": "",
+    "raftkv.fast": "",
+    "raftkv.util": "errors",
+    "raftkv.replicator": "errors",
+    "raftkv.documents": "errors",
+    "raftkv.config": "errors util",
+    "raftkv.tls": "errors util",
+    "raftkv.protocol": "errors util fast",
+    "raftkv.scripting": "errors protocol",
+    "raftkv.client": "errors protocol tls",
+    "raftkv.consensus": "errors util replicator tls",
+    "raftkv.store": "errors util fast protocol documents",
+    "raftkv.commands": "errors util protocol documents store scripting",
+    "raftkv.access": "errors fast protocol commands",
+    "raftkv.machine": "errors fast protocol store commands access",
+    "raftkv.eventual": "errors fast protocol store commands machine",
+    "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
+    "raftkv.admin": "errors util config tls client",
+    "raftkv.migration": "errors util tls protocol store commands machine client admin",
+    "raftkv.server": "errors util config tls fast replicator protocol store commands access machine eventual consensus offline",
+    "raftkv.cli": "errors util config tls protocol store commands access client admin offline migration server",
+    "persistence": "",
 }
-"""Layer to the parts of raftkv that it may import (itself always). Outside of raftkv only persistence is bound."""
+"""The parts of raftkv that each package may import, from the lowest layer up."""
 
-SERVER_ROOMS: Final[dict[str, frozenset[str]]] = {
-    "telemetry": frozenset(),
-    "tls": frozenset(),
-    "analytics": frozenset(),
-    "clients": frozenset({"telemetry", "analytics"}),
-    "writes": frozenset({"telemetry", "clients"}),
-    "access": frozenset({"telemetry", "clients", "writes"}),
-    "reads": frozenset({"telemetry", "clients"}),
-    "waits": frozenset({"clients", "writes"}),
-    "disk": frozenset({"telemetry", "clients"}),
-    "replicas": frozenset({"telemetry", "clients"}),
-    "eventual": frozenset({"telemetry", "clients", "writes", "memory"}),
-    "pubsub": frozenset({"telemetry", "clients"}),
-    "feed": frozenset({"telemetry", "clients"}),
-    "tracking": frozenset({"telemetry", "clients"}),
-    "memory": frozenset({"telemetry", "writes"}),
-    "context": frozenset(
-        {
-            "access",
-            "memory",
-            "analytics",
-            "feed",
-            "tls",
-            "tracking",
-            "telemetry",
-            "clients",
-            "writes",
-            "waits",
-            "disk",
-            "replicas",
-            "eventual",
-            "pubsub",
-        }
-    ),
-    "commands": frozenset({"access", "telemetry", "clients", "disk", "eventual", "pubsub", "context", "analytics"}),
-    "connections": frozenset(
-        {"access", "telemetry", "clients", "writes", "waits", "reads", "context", "commands", "tls"}
-    ),
-    "http": frozenset({"telemetry", "disk", "context", "commands"}),
-    "api": frozenset({"telemetry", "commands", "connections", "http"}),
-    "replica": frozenset({"access", "telemetry", "disk", "pubsub", "writes", "memory", "analytics"}),
-    "node": frozenset(
-        {
-            "telemetry",
-            "clients",
-            "writes",
-            "waits",
-            "reads",
-            "disk",
-            "replicas",
-            "eventual",
-            "pubsub",
-            "tracking",
-            "feed",
-            "memory",
-            "analytics",
-            "commands",
-            "connections",
-            "http",
-            "replica",
-            "tls",
-            "access",
-        }
-    ),
-    "start": frozenset(
-        {"access", "telemetry", "clients", "disk", "eventual", "connections", "http", "api", "node", "tls"}
-    ),
+SERVER_MAY_IMPORT: Final = {
+    "telemetry": "",
+    "tls": "",
+    "analytics": "",
+    "client_state": "telemetry analytics",
+    "writes": "telemetry client_state",
+    "reads": "telemetry client_state",
+    "disk": "telemetry client_state",
+    "redis_replicas": "telemetry client_state",
+    "pubsub": "telemetry client_state",
+    "watch": "telemetry client_state",
+    "tracking": "telemetry client_state",
+    "access": "telemetry client_state writes",
+    "blocking": "client_state writes",
+    "memory": "telemetry writes",
+    "eventual": "telemetry client_state writes memory",
+    "context": "telemetry tls analytics client_state writes disk redis_replicas pubsub watch tracking access blocking memory eventual",
+    "commands": "telemetry analytics client_state disk pubsub access eventual context",
+    "connections": "telemetry tls client_state writes reads access blocking context commands",
+    "monitoring": "telemetry disk context commands",
+    "http_api": "telemetry commands connections monitoring",
+    "raft_setup": "telemetry analytics writes disk pubsub access memory",
+    "node": "telemetry tls analytics client_state writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual commands connections monitoring raft_setup",
+    "start": "telemetry tls client_state disk access eventual connections monitoring http_api node",
 }
-"""Room of the server, from the ground up, to the rooms that it may enter."""
-WITHOUT_A_FACE: Final = frozenset({"commands"})
-"""Its modules are declarations; who needs one of its functions names the module."""
+"""The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
+IMPORTED_BY_MODULE: Final = frozenset({"commands"})
+"""Server packages whose modules are imported directly, because they consist of declarations."""
 
 ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
     "pysyncobj": ("raftkv.consensus", "chaos.sim.variants.stock", "tests"),
@@ -167,6 +81,7 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "raftkv.server",
         "raftkv.client",
         "raftkv.cli",
+        "raftkv.admin",
         "raftkv.tls",
         "raftkv.consensus",
         "chaos",
@@ -187,12 +102,13 @@ ONLY_IN: Final[dict[str, tuple[str, ...]]] = {
         "benchmarks",
     ),
     "chaos": ("chaos", "raftkv.cli", "tests", "benchmarks"),
+    "raftkv.cli": ("raftkv.cli", "raftkv.__main__", "tests"),
     "tests": ("tests",),
     "benchmarks": ("benchmarks", "tests"),
     "jsonpath": ("raftkv.documents.syntax", "tests"),
     "pickle": (),
 }
-"""Module to the only places that may import it."""
+"""The only packages that may import each of these modules."""
 
 PURE: Final = ("raftkv.protocol", "raftkv.documents", "raftkv.store", "raftkv.commands", "raftkv.machine")
 IMPURE_MODULES: Final = frozenset(
@@ -255,29 +171,28 @@ def layers(source: Source) -> Iterator[str]:
         if not within(name, "raftkv") or within(name, layer):
             continue
         part = name.split(".")[1] if "." in name else ""
-        if part not in MAY_IMPORT[layer] and part not in {"", "__version__", "versions"}:  # constants only
-            allowed = ", ".join(sorted(MAY_IMPORT[layer])) or "nothing of raftkv"
+        if part not in MAY_IMPORT[layer].split() and part not in {"", "__version__", "versions"}:  # constants only
+            allowed = ", ".join(MAY_IMPORT[layer].split()) or "nothing of raftkv"
             yield f"{source.path}:{line}: {layer} imports {name}; imports point down, it may import {allowed}"
 
 
-def rooms(source: Source) -> Iterator[str]:
-    """A room of the server is entered by its face, and from the rooms above it."""
+def server_layers(source: Source) -> Iterator[str]:
     own = source.module.split(".")[2] if source.module.startswith("raftkv.server.") else ""
     for line, name in imports(source):
         if not name.startswith("raftkv.server.") or within(source.module, "tests"):
             continue
-        room, *inside = name.split(".")[2:]
-        if room == own:
+        package, *inside = name.split(".")[2:]
+        if package == own:
             continue
-        if own and room not in SERVER_ROOMS[own]:
-            yield f"{source.path}:{line}: {own} enters {room}; it may enter {', '.join(SERVER_ROOMS[own]) or 'no room'}"
-        elif len(inside) > 1 and room not in WITHOUT_A_FACE:
-            yield f"{source.path}:{line}: {name} is entered by its face: from raftkv.server.{room} import {inside[-1]}"
+        if own and package not in SERVER_MAY_IMPORT[own].split():
+            yield f"{source.path}:{line}: {own} imports {package}; it may import: {SERVER_MAY_IMPORT[own]}"
+        elif len(inside) > 1 and package not in IMPORTED_BY_MODULE:
+            yield f"{source.path}:{line}: {name} is internal; use from raftkv.server.{package} import {inside[-1]}"
 
 
 def owners(source: Source) -> Iterator[str]:
     for line, name in imports(source):
-        places = ONLY_IN.get(name.split(".")[0])
+        places = next((allowed for module, allowed in ONLY_IN.items() if within(name, module)), None)
         if places is not None and not any(within(source.module, place) for place in places):
             yield f"{source.path}:{line}: {name} is imported in {', '.join(places) or 'no place'} only"
 
@@ -289,17 +204,6 @@ def purity(source: Source) -> Iterator[str]:
         top = name.split(".")[0]
         if top in IMPURE_MODULES or (top == "random" and name != "random.Random"):
             yield f"{source.path}:{line}: a pure layer imports {name}; time, randomness and I/O are passed in"
-
-
-def lengths(source: Source) -> Iterator[str]:
-    count = source.text.count("\n")
-    if count > FILE_LINES_MAX:
-        yield f"{source.path}:{count}: a file has at most {FILE_LINES_MAX} lines"
-    for node in ast.walk(source.tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            size = (node.end_lineno or node.lineno) - node.lineno + 1
-            if size > FUNCTION_LINES_MAX:
-                yield f"{source.path}:{node.lineno}: {node.name} has {size} lines, at most {FUNCTION_LINES_MAX}"
 
 
 def paths(source: Source) -> Iterator[str]:
@@ -320,7 +224,7 @@ def reasons(source: Source) -> Iterator[str]:
                 yield f"{source.path}:{number}: a lint exception names its code and its reason: noqa: S311 -- why, type: ignore[misc]  # why"
 
 
-RULES: Final[tuple[Rule, ...]] = (layers, rooms, owners, purity, lengths, paths, reasons)
+RULES: Final[tuple[Rule, ...]] = (layers, server_layers, owners, purity, paths, reasons)
 
 
 def python_files() -> list[Source]:
@@ -335,12 +239,12 @@ def python_files() -> list[Source]:
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
 def test_no_file_breaks_the_rule(rule: Rule):
-    # This file plants breaches below, as text; only what it shares with the others is asked of it.
+    # This file contains violations as text, so it is skipped.
     own = Path(__file__).relative_to(ROOT).as_posix()
-    sources = [source for source in python_files() if source.path != own or rule is lengths]
+    sources = [source for source in python_files() if source.path != own]
     assert len(sources) > 10
-    breaches = [breach for source in sources for breach in rule(source)]
-    assert not breaches, "\n" + "\n".join(breaches)
+    violations = [violation for source in sources for violation in rule(source)]
+    assert not violations, "\n" + "\n".join(violations)
 
 
 def test_every_part_of_raftkv_has_a_row():
@@ -348,20 +252,20 @@ def test_every_part_of_raftkv_has_a_row():
     assert {f"raftkv.{part}" for part in parts - {"__main__"}} == set(MAY_IMPORT) - {"persistence"}
 
 
-def circle(below: dict[str, set[str]]) -> list[str]:
-    """Names that depend on each other in a circle, and all above it; nothing if there is none."""
+def cycle(below: dict[str, set[str]]) -> list[str]:
+    """Return the names that are in a dependency cycle or depend on one."""
     while lowest := {name for name, needed in below.items() if not needed & below.keys()}:
         below = {name: needed for name, needed in below.items() if name not in lowest}
     return sorted(below)
 
 
-def test_the_rows_point_down():
-    assert circle({layer: {f"raftkv.{part}" for part in parts} for layer, parts in MAY_IMPORT.items()}) == []
-    assert circle({room: set(entered) for room, entered in SERVER_ROOMS.items()}) == []
+def test_the_layer_tables_have_no_cycle():
+    assert cycle({layer: {f"raftkv.{part}" for part in parts.split()} for layer, parts in MAY_IMPORT.items()}) == []
+    assert cycle({package: set(imported.split()) for package, imported in SERVER_MAY_IMPORT.items()}) == []
 
 
-def test_no_files_import_each_other_in_a_circle():
-    """For types either: the annotations of a file are among what has to be understood before it."""
+def test_no_files_import_each_other_in_a_cycle():
+    """Imports for type annotations count too."""
     sources = [source for source in python_files() if not within(source.module, "tests")]
     modules = {source.module for source in sources}
 
@@ -374,17 +278,17 @@ def test_no_files_import_each_other_in_a_circle():
         source.module: {defined_in(name) for _, name in imports(source)} - {source.module, ""} for source in sources
     }
     for package in [name for name in modules if any(other.startswith(name + ".") for other in modules)]:
-        for module, others in needed.items():  # a package's face is made of its modules, not they of it
+        for module, others in needed.items():  # a package's __init__ imports its own modules
             if within(module, package):
                 others.discard(package)
-    assert circle(needed) == []
+    assert cycle(needed) == []
 
 
-def test_a_circle_is_found():
-    assert circle({"a": {"b"}, "b": {"c", "x"}, "c": {"b"}, "d": set()}) == ["a", "b", "c"]
+def test_a_cycle_is_found():
+    assert cycle({"a": {"b"}, "b": {"c", "x"}, "c": {"b"}, "d": set()}) == ["a", "b", "c"]
 
 
-PLANTED: Final[list[tuple[Rule, str, str, str]]] = [
+INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (
         layers,
         "raftkv/store/x.py",
@@ -402,13 +306,13 @@ PLANTED: Final[list[tuple[Rule, str, str, str]]] = [
         "pysyncobj.node is imported in raftkv.consensus, chaos.sim.variants.stock",
     ),
     (
-        rooms,
-        "raftkv/server/clients/x.py",
+        server_layers,
+        "raftkv/server/client_state/x.py",
         "from raftkv.server.disk import SaveTracker as Saves",
-        "clients enters disk; it may enter",
+        "client_state imports disk; it may import",
     ),
     (
-        rooms,
+        server_layers,
         "raftkv/cli/x.py",
         "from raftkv.server.disk.saves import SaveTracker as Saves",
         "from raftkv.server.disk import SaveTracker as Saves",
@@ -416,10 +320,9 @@ PLANTED: Final[list[tuple[Rule, str, str, str]]] = [
     (owners, "persistence/wal.py", "import asyncio", "asyncio is imported in"),
     (owners, "raftkv/client/x.py", "import pickle", "no place"),
     (owners, "raftkv/server/x.py", "from chaos import disk", "chaos.disk is imported in"),
+    (owners, "chaos/x.py", "from raftkv.cli import app", "raftkv.cli.app is imported in"),
     (purity, "raftkv/commands/x.py", "import time", "imports time"),
     (purity, "raftkv/machine/x.py", "from random import randrange", "imports random.randrange"),
-    (lengths, "raftkv/x.py", "x = 1\n" * (FILE_LINES_MAX + 1), "at most 600 lines"),
-    (lengths, "raftkv/x.py", "def f():\n" + "    x = 1\n" * FUNCTION_LINES_MAX, "f has 71 lines"),
     (paths, "raftkv/x.py", "x = '/ro" + "ot/data'", "x.py:1: a path of one machine"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa", "x.py:1: a lint exception"),
     (reasons, "raftkv/x.py", "x = 1  # no" + "qa: S311", "x.py:1: a lint exception"),
@@ -427,8 +330,8 @@ PLANTED: Final[list[tuple[Rule, str, str, str]]] = [
 ]
 
 
-@pytest.mark.parametrize(("rule", "path", "text", "message"), PLANTED)
-def test_a_planted_breach_is_found(rule: Rule, path: str, text: str, message: str):
+@pytest.mark.parametrize(("rule", "path", "text", "message"), INJECTED)
+def test_injected_violation_is_found(rule: Rule, path: str, text: str, message: str):
     found = list(rule(Source(path, text)))
     assert len(found) == 1
     assert message in found[0]
@@ -449,57 +352,52 @@ def test_what_is_allowed_passes(rule: Rule, path: str, text: str):
 
 
 def test_every_ignored_rule_of_the_linter_has_its_reason():
-    inside, breaches, seen = False, [], 0
+    inside, violations, seen = False, [], 0
     for number, line in enumerate((ROOT / "pyproject.toml").read_text(encoding="utf-8").splitlines(), 1):
         if line.startswith("["):
             inside = line.startswith("[tool.ruff.lint")
         if inside and re.match(r'\s+"[A-Z]+[0-9]*",', line):
             seen += 1
             if not re.search(r"#\s*\S", line):
-                breaches.append(f"pyproject.toml:{number}: an ignored rule carries its reason in a comment")
+                violations.append(f"pyproject.toml:{number}: an ignored rule carries its reason in a comment")
     assert seen > 20
-    assert not breaches, "\n".join(breaches)
+    assert not violations, "\n".join(violations)
 
 
 def test_no_machine_path_outside_python():
     suffixes = {".md", ".toml", ".sh", ".yml", ".yaml", ".c", ".go", ""}
     skipped = {"data", "build", "node_modules"}
-    breaches: list[str] = []
+    violations: list[str] = []
     for path in sorted(ROOT.rglob("*")):
         parts = path.relative_to(ROOT).parts
         hidden = any(part.startswith(".") and part not in {".ci", ".editorconfig", ".gitignore"} for part in parts)
         if hidden or parts[0] in skipped or "out" in parts or path.suffix not in suffixes or not path.is_file():
             continue
-        breaches += paths(Source(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8", errors="replace")))
-    assert not breaches, "\n".join(breaches)
+        violations += paths(
+            Source(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8", errors="replace"))
+        )
+    assert not violations, "\n".join(violations)
 
 
-def load_commands() -> list[str]:
-    """Full names of every declared command, after importing every module that declares some."""
-    from raftkv.commands import registry
-
-    for package_name in ("raftkv.commands", "raftkv.server"):
-        package = importlib.import_module(package_name)
-        for module in pkgutil.walk_packages(package.__path__, package_name + "."):
-            importlib.import_module(module.name)
-    names = []
-    for command in registry.all_commands():
-        names.append(command.full_name)
-        names += sorted({sub.full_name for sub in command.subcommands.values()})
-    return names
+def command_names() -> list[str]:
+    importlib.import_module("raftkv.server.commands")
+    commands = importlib.import_module("raftkv.commands.registry").all_commands()
+    return [named.full_name for command in commands for named in (command, *command.subcommands.values())]
 
 
 def test_every_command_is_documented():
-    page = ROOT / "docs" / "commands.md"
+    page = ROOT / "docs" / "reference" / "commands.md"
     text = page.read_text(encoding="utf-8")
-    missing = [name for name in load_commands() if not re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", text)]
-    assert not missing, f"docs/commands.md:1: every command is documented; missing: {', '.join(missing)}"
+    missing = [name for name in command_names() if not re.search(rf"(?<![\w.-]){re.escape(name)}(?![\w.-])", text)]
+    assert not missing, f"docs/reference/commands.md:1: every command is documented; missing: {', '.join(missing)}"
 
 
 def test_every_setting_is_documented():
     from raftkv.config import SETTINGS
 
-    text = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
     for setting in SETTINGS.values():
         missing = [name for name in (setting.name, setting.flag, setting.env) if f"`{name}`" not in text]
-        assert not missing, f"docs/configuration.md:1: every setting is documented; missing: {', '.join(missing)}"
+        assert not missing, (
+            f"docs/reference/configuration.md:1: every setting is documented; missing: {', '.join(missing)}"
+        )

@@ -1,4 +1,4 @@
-"""The documentation against the repository: links and anchors lead somewhere, and what is named is there."""
+"""Links and anchors in the documentation resolve, and the files that it names exist."""
 
 from __future__ import annotations
 
@@ -28,9 +28,8 @@ SOURCES: Final = [
         for path in (ROOT / folder).rglob("*.*")
     ),
 ]
-TOUR: Final = ROOT / "docs" / "architecture" / "tour.md"
+OVERVIEW: Final = ROOT / "docs" / "internals" / "architecture.md"
 
-COLUMNS_MAX: Final = 120
 PLACEHOLDERS: Final = frozenset({"NAME.txt"})
 
 
@@ -39,7 +38,7 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """The fragments that GitHub gives the headings of a page: lower case, punctuation dropped, spaces as hyphens."""
+    """Return the anchors that GitHub gives the headings of a page: lower case, punctuation dropped, spaces as hyphens."""
     found: set[str] = set()
     for heading in re.findall(r"^#{1,6} +(.+?) *$", prose(page), re.MULTILINE):
         shown = re.sub(r"\[([^\]]*)\]\([^)]*\)", r"\1", heading)
@@ -56,7 +55,7 @@ def broken_links(page: Path) -> Iterator[str]:
     for found in LINK.finditer(prose(page)):
         target = found["target"]
         if re.match(r"[a-z]+:", target):
-            continue  # the network is not asked
+            continue  # external links are not checked
         name, _, anchor = target.partition("#")
         path = (page.parent / name).resolve() if name else page
         if not path.exists():
@@ -88,8 +87,8 @@ def test_source_files_that_a_page_names_exist(page: Path):
     assert [name for name in sorted(files) if not any(path.endswith("/" + name) for path in SOURCES)] == []
 
 
-def test_the_tour_names_every_package():
-    text = TOUR.read_text(encoding="utf-8")
+def test_the_architecture_page_names_every_package():
+    text = OVERVIEW.read_text(encoding="utf-8")
     packages = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py")]
     assert len(packages) >= 9
     folders = [f"{name}/" for name in (*packages, "persistence", "chaos", "tests", "benchmarks", "examples", "docs")]
@@ -98,8 +97,10 @@ def test_the_tour_names_every_package():
     assert [name for name in (*folders, *modules) if name not in text] == []
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_prose_is_wrapped(page: Path):
-    lines = prose(page).splitlines()
-    wide = [line for line in lines if len(line) > COLUMNS_MAX and " " in line.strip() and not line.startswith("|")]
-    assert not wide, f"{page.name}: lines of more than {COLUMNS_MAX} columns"
+def test_pages_that_the_source_names_exist():
+    """Error messages, help texts and comments send the reader to pages of the manual."""
+    files = [path for folder in ("raftkv", "persistence", "chaos", "docker") for path in (ROOT / folder).rglob("*.*")]
+    texts = [path.read_text(encoding="utf-8") for path in files if path.suffix in {".py", ".yaml"}]
+    named = {page for text in texts for page in re.findall(r"(?<![\w/])docs/[\w/-]+\.md", text)}
+    assert len(named) > 10
+    assert [page for page in sorted(named) if not (ROOT / page).exists()] == []

@@ -31,7 +31,7 @@ SCRIPT: Final = b"local said = 'script ' .. redis.call('INCR', 'said') redis.cal
 DELIVERY_S: Final = 0.1
 """The time within which a message arrives and connected nodes learn each other's subscriptions."""
 CONFIRM_TIMEOUT_S: Final = 1.0
-"""The time limit for confirming a subscription (docs/messages.md)."""
+"""The time limit for confirming a subscription (docs/guides/pubsub.md)."""
 CAUGHT_UP_S: Final = 1.0
 """A node that has been connected for this long applies entries instead of receiving a snapshot."""
 LIFETIMES_S: Final = (0.002, 0.3, 3.0)

@@ -1,4 +1,4 @@
-# Number of pods. When changing it on a running cluster, also add or remove the member: see docs/kubernetes.md.
+# Number of pods. When changing it on a running cluster, also add or remove the member: see docs/operations/kubernetes.md.
 replicas: 3
 # Number of pods that bootstrap the cluster as its initial members. Never change it afterwards.
 founders: 3
@@ -17,7 +17,7 @@ secret:
   password: ""
   peerSecret: ""
 
-# Enables TLS with a Secret that has tls.crt, tls.key and ca.crt, as created by cert-manager: see docs/tls.md.
+# Enables TLS with a Secret that has tls.crt, tls.key and ca.crt, as created by cert-manager: see docs/operations/tls.md.
 tls:
   secretName: ""
   # Each of these is "yes", "optional" or "no".
@@ -25,10 +25,10 @@ tls:
   peers: "yes"
   http: "no"
 
-# Settings from docs/configuration.md, by name: {fsync: everysec, maxclients: 500}
+# Settings from docs/reference/configuration.md, by name: {fsync: everysec, maxclients: 500}
 settings: {}
 
-# The HTTP API (docs/http.md), on port 9379 of the Service. hosts: accepted host names besides the Service's own.
+# The HTTP API (docs/guides/http-api.md), on port 9379 of the Service. hosts: accepted host names besides the Service's own.
 api:
   enabled: false
   hosts: []

@@ -1,4 +1,4 @@
-# docs/metrics.md describes the metrics. `promtool test rules alerts.test.yaml` tests these rules against simulated failures.
+# docs/reference/metrics.md describes the metrics. `promtool test rules alerts.test.yaml` tests these rules against simulated failures.
 groups:
   - name: raftkv
     rules:
@@ -47,7 +47,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} of {{ $labels.job }} has stopped applying log entries"
-          remedy: "RAFT.STATUS apply_paused waiting_for shows the cause. Follow the runbook in docs/failed-apply.md."
+          remedy: "RAFT.STATUS apply_paused waiting_for shows the cause. Follow the runbook in docs/runbooks/failed-apply.md."
 
       - alert: RaftkvInternalError
         expr: increase(raftkv_internal_errors_total[15m]) > 0

@@ -1,7 +1,7 @@
 """``raftkv recover``: after quorum loss, inspect a survivor's data directory or force a new cluster from it.
 
 This module handles options, confirmation and output; :mod:`raftkv.offline.recover` does the work. The operator's guide
-is docs/recovery.md.
+is docs/runbooks/quorum-loss.md.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def recover(
     """After permanently losing a majority of voters, inspect a survivor or force a new cluster from it.
 
     Without --force-new-cluster nothing is changed: the command shows what the directory holds and how to choose the
-    best survivor. See docs/recovery.md.
+    best survivor. See docs/runbooks/quorum-loss.md.
     """
     if not force_new_cluster and (cluster_id or accept or even_if_not_a_member):
         _refuse("--cluster-id, --yes-i-accept-data-loss and --even-if-not-a-member belong to --force-new-cluster")

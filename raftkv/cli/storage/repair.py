@@ -1,7 +1,7 @@
 """``raftkv repair``: move a stopped node's damaged data aside, so that the node can rejoin and resync from its peers.
 
 This module handles options, confirmation and output; :mod:`raftkv.offline.repair` does the work. The operator's guide
-is docs/repair.md.
+is docs/runbooks/repair.md.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def repair(
     """Report a damaged log or snapshot, and move the data aside so that the node can resync from its peers.
 
     The node completes the repair when it next starts. An intact directory is refused and left unchanged. See
-    docs/repair.md.
+    docs/runbooks/repair.md.
     """
     from raftkv.offline.repair import StoppedNode
 
@@ -105,7 +105,7 @@ def format_finding(finding: Diagnosis) -> Iterator[str]:
     yield ""
     yield "What happens: the data is moved aside and kept, and this node starts empty, with a new disk id. When it starts, the"
     yield "leader makes it a learner, sends it all data, and promotes it to voter again. For that a majority of the OTHER"
-    yield "voters must be up, with their data. If another one is damaged, too: copy both directories first (docs/repair.md)."
+    yield "voters must be up, with their data. If another one is damaged, too: copy both directories first (docs/runbooks/repair.md)."
 
 
 def _print_done(finding: Diagnosis, aside: str, *, as_json: bool) -> None:

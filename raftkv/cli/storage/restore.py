@@ -71,7 +71,7 @@ def restore(
 ) -> None:
     """Create the data directory for a node of a NEW cluster from a backup or from a point in an archive.
 
-    The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/backup.md.
+    The simplest way is to restore one node, start it, and add the others with `raftkv cluster add`. See docs/operations/backup.md.
     """
     try:
         members = _members(node_id, peers)

@@ -143,7 +143,7 @@ def _lines(one: dict[str, Any], *, whole: bool) -> list[str]:
 
 @app.command("verify")
 def _verify(directory: Directory, as_json: AsJson = False) -> None:
-    """Check every header, every record and every rule of docs/architecture/formats.md; exit code 1 on damage."""
+    """Check every header, every record and every rule of docs/internals/formats.md; exit code 1 on damage."""
     found = _listing(directory)
     if as_json:
         print(json.dumps(found))

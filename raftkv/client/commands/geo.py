@@ -64,8 +64,8 @@ class GeoCommands(Caller[T]):
         height: float | None = None,
         sort: str | None = None,
         count: int | None = None,
-        any: bool = False,
-        storedist: bool = False,  # noqa: A002 -- redis-py's name
+        any: bool = False,  # noqa: A002 -- redis-py's name
+        storedist: bool = False,
     ) -> int:
         """Store the result of :meth:`geosearch`, scored by distance with ``storedist``, and return its size."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)

@@ -1,5 +1,5 @@
 """Generates the command reference from the command table: ``python -m raftkv.server.commands.docs >
-docs/commands.md``.
+docs/reference/commands.md``.
 """
 
 from __future__ import annotations

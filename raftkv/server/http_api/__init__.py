@@ -1,4 +1,4 @@
-"""The HTTP data API (docs/http.md). Each request is translated to commands that follow the same path as a RESP client's.
+"""The HTTP data API (docs/guides/http-api.md). Each request is translated to commands that follow the same path as a RESP client's.
 
 service      handles a request, from the request line to the response
 browsers     blocks cross-origin requests from web pages

@@ -45,7 +45,7 @@ ENDPOINTS: Final = {
     "/ready": "200 when this node is a voter, knows a leader and has caught up; ?sync&timeout_ms=N waits for it; "
     "shows the progress during recovery",
     "/ready/eventual": "200 when this node accepts reads and writes in eventual databases, with or without a leader",
-    "/metrics": "Prometheus text format (docs/metrics.md)",
+    "/metrics": "Prometheus text format (docs/reference/metrics.md)",
 }
 
 _NODE: Final[web.AppKey[Node]] = web.AppKey("node")

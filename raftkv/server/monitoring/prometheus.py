@@ -1,7 +1,7 @@
 """Exposes the node's metrics in the Prometheus format.
 
 :data:`METRICS` declares each metric once, with a function that reads it at scrape time. A test checks
-``docs/metrics.md`` against it.
+``docs/reference/metrics.md`` against it.
 """
 
 from __future__ import annotations
@@ -732,7 +732,7 @@ def metrics_text(node: Node) -> str:
 
 
 def metrics_table() -> str:
-    """Render the Markdown table of ``docs/metrics.md``."""
+    """Render the Markdown table of ``docs/reference/metrics.md``."""
     lines = ["| metric | type | labels | meaning |", "|---|---|---|---|"]
     for metric in METRICS:
         labels = " ".join(f"`{label}`" for label in metric.labels)

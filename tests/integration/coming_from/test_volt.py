@@ -1,4 +1,4 @@
-"""The examples in Volt's README, and the other projects' HTTP probes, work as docs/coming-from.md describes."""
+"""The examples in Volt's README, and the other projects' HTTP probes, work as docs/migration/other-stores.md describes."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_the_probes_of_bolt_and_rustypotato(started):
 
 @needs_curl
 def test_curl_examples_in_the_http_docs(started):
-    page = (Path(__file__).parents[3] / "docs" / "http.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "guides" / "http-api.md").read_text(encoding="utf-8")
     shown = re.findall(r"^\$ curl (.*)\n(.*)$", page, re.MULTILINE)
     assert len(shown) > 5
     for line, answer in shown:

@@ -23,7 +23,7 @@ from tests.integration.releases import CURRENT, SECOND
 from tests.ports import free_layout
 
 ROOT = Path(__file__).resolve().parents[3]
-README = ROOT / "README.md"
+QUICK_START = ROOT / "docs" / "quick-start.md"
 
 
 def clients(cluster, database=1):
@@ -109,7 +109,7 @@ def wait_on_all_nodes(cluster, holds):
 
 
 def test_readme_session(shared, monkeypatch):
-    section = README.read_text("utf-8").partition("## On both sides of a partition\n")[2].partition("\n## ")[0]
+    section = QUICK_START.read_text("utf-8").partition("## On both sides of a partition\n")[2].partition("\n## ")[0]
     typed = re.findall(r"^\$ \.venv/bin/raftkv (cli .*)\n((?:(?!\$|```).*\n)*)", section, re.MULTILINE)
     assert len(typed) > 10
     monkeypatch.setenv("COLUMNS", "1000")

@@ -57,7 +57,7 @@ def test_redis_py(make_cluster, tmp_path, major, door, protocol):
 
 
 def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
-    """A limitation listed in docs/clients.md: redis-rs needs ROLE to be "sentinel" and "master" at separate
+    """A limitation listed in docs/guides/redis-clients.md: redis-rs needs ROLE to be "sentinel" and "master" at separate
     addresses.
     """
     words = command("rust/with_redis_rs.rs")

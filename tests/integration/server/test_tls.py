@@ -297,7 +297,7 @@ def test_migrate_and_replication_to_redis_over_tls(secured, client, authority, t
 
 
 def test_certificate_from_the_docs_is_accepted(tmp_path):
-    manual = (ROOT / "docs" / "tls.md").read_text(encoding="utf-8")
+    manual = (ROOT / "docs" / "operations" / "tls.md").read_text(encoding="utf-8")
     run("sh", "-ec", re.search(r"openssl req[^`]*", manual)[0], cwd=tmp_path)
     files = {"tls_cert_file": "n1.crt", "tls_key_file": "n1.key", "tls_ca_cert_file": "ca.crt"}
     assert load_node_tls(**{name: tmp_path / file for name, file in files.items()}).port("peers").required

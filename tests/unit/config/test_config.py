@@ -38,7 +38,7 @@ from raftkv.util.setting_types import (
     split_address,
 )
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "configuration.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "configuration.md"
 THREE = "n1=127.0.0.1:17379,n2=127.0.0.1:17380,n3=127.0.0.1:17381"
 
 
@@ -145,7 +145,7 @@ def test_an_unknown_setting_is_refused_with_a_suggestion(write):
     file = write("timeout = 1\nmax_clients = 5\n")
     assert refused(file) == f"unknown setting max_clients in {file}:2; did you mean maxclients?"
     assert "did you mean RAFTKV_LISTEN?" in refused(env={"RAFTKV_LISTENS": "x"})
-    assert "docs/configuration.md lists all" in refused(flags={"zzzzz": 1})
+    assert "docs/reference/configuration.md lists all" in refused(flags={"zzzzz": 1})
 
 
 @pytest.mark.parametrize(
@@ -476,7 +476,9 @@ def test_documented_table_matches_the_code():
     text = DOCUMENT.read_text("utf-8")
     begin, end = "<!-- settings: begin -->\n", "<!-- settings: end -->"
     shown = text[text.index(begin) + len(begin) : text.index(end)]
-    assert shown.strip() == settings_table().strip(), "write what settings_table() gives into docs/configuration.md"
+    assert shown.strip() == settings_table().strip(), (
+        "write what settings_table() gives into docs/reference/configuration.md"
+    )
 
 
 def test_size_limits_fit_the_limits_of_lower_layers():

@@ -104,7 +104,7 @@ def test_aliases_map_to_settings_and_shadow_none():
 
 
 def test_settings_named_in_the_docs_exist():
-    page = (Path(__file__).parents[3] / "docs" / "coming-from.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "migration" / "other-stores.md").read_text(encoding="utf-8")
     variables = set(re.findall(r"RAFTKV_\w+", page)) - CLI_VARIABLES.keys()
     cells = re.findall(r"^\|[^|]*\|((?: `[a-z_]+`,?)+) \|", page.partition("\n## Volt")[0], re.MULTILINE)
     names = {name for name in re.findall(r"\w+", "".join(cells)) if not name.startswith("raftkv_")}

@@ -93,9 +93,7 @@ def test_invalid_manifest_is_detected():
 def test_the_manifests_were_rendered_since_the_chart_changed():
     """Set RAFTKV_RENDER=1 to render them again with Helm."""
     if os.environ.get("RAFTKV_RENDER"):
-        head = (
-            "# For kubectl apply: docs/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.\n"
-        )
+        head = "# For kubectl apply: docs/operations/kubernetes.md. Rendered from chart/ by tests/unit/docker/test_kubernetes.py.\n"
         MANIFESTS.write_text(f"{head}# chart {fingerprint()}\n---\n{render()}", encoding="utf-8")
     text = MANIFESTS.read_text(encoding="utf-8")
     assert f"# chart {fingerprint()}\n" in text, (

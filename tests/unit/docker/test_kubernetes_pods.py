@@ -163,7 +163,7 @@ def test_pods_form_a_cluster_that_survives_a_leader_restart(pods, founders):
 
 @pytest.mark.soak
 def test_cluster_grows_and_recovers_from_a_lost_volume(pods, founders):
-    """Follows the steps in docs/kubernetes.md."""
+    """Follows the steps in docs/operations/kubernetes.md."""
     pods.start(3)
     wait_until(lambda: "not a member yet" in pods.probe(3, "readinessProbe")[1].get("reason", ""), "raftkv-3 waits")
     assert pods.probe(3, "livenessProbe")[0] == 200

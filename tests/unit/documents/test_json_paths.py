@@ -139,11 +139,11 @@ def test_maximum_nesting_fits_on_the_stack():
 PIECES = [
     *r"""$ @ . .. * [ ] [? ( ) , : ! && || == != < >= =~ <> in contains not ~ ~? # _ ^ | & / /a/ ' " \ 0 -1 01 1e2 1e999 1.5
     :1.0 1.0e999 99999999999999999999 true null undefined a é 'a' "(" "\C" "\ud800" "\u12" [1] length( count( value( match( search(
-    typeof( is( nope( @.n $.l""".split(),
+    typeof( is( nope( @.n $.l""".split(),  # noqa: SIM905 -- quotes would hide them
     " ",
     "\0",
     "\n",
-    "",  # noqa: SIM905 -- quotes would hide them
+    "",
 ]
 
 

@@ -34,7 +34,7 @@ from raftkv.server.telemetry.counters import (
 )
 from raftkv.store.keyspace import Keyspace
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "metrics.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"
 
 
 def declare(name: str, parent: str = "") -> Command:
@@ -347,7 +347,7 @@ def test_documented_table_matches_the_code():
     text = DOCUMENT.read_text("utf-8")
     begin, end = "<!-- metrics: begin -->\n", "<!-- metrics: end -->"
     shown = text[text.index(begin) + len(begin) : text.index(end)]
-    assert shown.strip() == metrics_table().strip(), "write what metrics_table() gives into docs/metrics.md"
+    assert shown.strip() == metrics_table().strip(), "write what metrics_table() gives into docs/reference/metrics.md"
 
 
 def test_a_scrape_shows_the_archive(node):

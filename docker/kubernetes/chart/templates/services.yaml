@@ -31,7 +31,7 @@ spec:
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
 ---
-# For clients of eventual databases: every pod, because none is ready without a leader (docs/kubernetes.md).
+# For clients of eventual databases: every pod, because none is ready without a leader (docs/operations/kubernetes.md).
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-"""docs/commands.md and the HELP replies are generated from the command table and include every declared command."""
+"""docs/reference/commands.md and the HELP replies are generated from the command table and include every declared command."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv.commands.registry import TABLE, Command, all_commands
 from raftkv.server.commands.docs import load_all, render
 from raftkv.server.commands.introspection import is_container, subcommands, with_subcommands
 
-DOCUMENT = Path(__file__).parents[4] / "docs" / "commands.md"
+DOCUMENT = Path(__file__).parents[4] / "docs" / "reference" / "commands.md"
 
 EXAMPLE = Command(
     name="EXAMPLE",
