@@ -26,7 +26,7 @@ gate = Path({gate!r})
 
 def slowly(self, done, total):  # stands for a large snapshot: it goes on when the file is there
     moved(self, done, total)
-    while self.picture().phase == "snapshot" and done and not gate.exists():
+    while self.status().phase == "snapshot" and done and not gate.exists():
         time.sleep(0.01)
         moved(self, done, total)
 

@@ -43,7 +43,7 @@ class ClientSockets:
         for _ in range(count):
             near, far = socket.socketpair()
             near.setblocking(False)
-            client = form.Seat()
+            client = form.ClientSocket()
             client.socket = near.fileno()
             self.clients[client.socket], self.far[client.socket] = client, far
             self._near.append(near)

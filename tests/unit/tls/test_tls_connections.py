@@ -96,7 +96,7 @@ def test_a_damaged_record_ends_the_connection(tls, authority):
 
 @pytest.mark.parametrize("form", [plain, fast])
 def test_fast_path_reads_and_replies_through_tls(tls, authority, form):
-    pair, seat = Pair(tls, client_context(authority)), form.Seat()
+    pair, seat = Pair(tls, client_context(authority)), form.ClientSocket()
     near, far = socket.socketpair()
     seat.socket, seat.tls, seat.lane = near.fileno(), pair.server, (0, 2, False)
 
