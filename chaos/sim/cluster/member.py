@@ -282,7 +282,7 @@ class SimMember:
                 hold_bytes=profile.hold_bytes,
             ),
             snapshot_file=ANY_FILE,
-            aside=self.run_in_background,
+            background=self.run_in_background,
             progress=self.progress.open(),
         )
         self.replica.membership.on_peer_rejected = self._on_peer_rejected

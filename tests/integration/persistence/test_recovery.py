@@ -20,7 +20,7 @@ from pathlib import Path
 from raftkv.machine.machine import StateMachine
 from raftkv.server.telemetry.progress import Progress
 
-moved = Progress.at
+moved = Progress.update
 gate = Path({gate!r})
 
 
@@ -31,7 +31,7 @@ def slowly(self, done, total):  # stands for a large snapshot: it goes on when t
         moved(self, done, total)
 
 
-Progress.at = slowly
+Progress.update = slowly
 """
 
 

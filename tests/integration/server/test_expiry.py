@@ -20,7 +20,7 @@ SystemClock.wall_ms = lambda self: wall_ms(self) + {apart_ms}
 READS_BY_THE_CLOCK = """
 from raftkv.store.keyspace import Keyspace
 
-Keyspace.meet = lambda self, at_ms: None
+Keyspace.observe_expiry = lambda self, at_ms: None
 """
 
 
