@@ -12,12 +12,15 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from urllib.request import urlopen
 
 from benchmarks.systems import ThreeEventual
 from raftkv.admin.connection import Connection
+from raftkv.admin.topology import LOOPBACK, Member
 
 BATCH = 1000
 TIMEOUT_S = 600
+SETTLED_S = 10
 FILL_COUNTERS = "for i = tonumber(ARGV[1]), tonumber(ARGV[2]) do redis.call('INCR', 'n' .. i) end"
 EXPIRE_COUNTERS = "for i = tonumber(ARGV[1]), tonumber(ARGV[2]) do redis.call('EXPIREAT', 'n' .. i, ARGV[3]) end"
 
@@ -81,7 +84,29 @@ def incremented_elements(nodes: list[Connection], size: int) -> None:
         _replicated(nodes, "DEL", fill)
 
 
-def expiring_counters(nodes: list[Connection], size: int) -> None:
+class _Collection:
+    """Watches the nodes' metrics until none of them has retained a tombstone for ``SETTLED_S``."""
+
+    def __init__(self, members: list[Member]) -> None:
+        self._members = members
+        self._busy_at = self._polled_at = time.monotonic()
+
+    def finished(self) -> bool:
+        now = time.monotonic()
+        if now - self._polled_at > 1:
+            self._polled_at = now
+            if any(map(_retained_bytes, self._members)):
+                self._busy_at = now
+        return now - self._busy_at > SETTLED_S
+
+
+def _retained_bytes(member: Member) -> float:
+    with urlopen(f"http://{LOOPBACK}:{member.http_port}/metrics") as response:
+        lines = response.read().decode().splitlines()
+    return next(float(line.split()[-1]) for line in lines if line.startswith("raftkv_eventual_retained_bytes"))
+
+
+def expiring_counters(nodes: list[Connection], members: list[Member], size: int) -> None:
     """Print the longest wait of a client while counters expire together and their tombstones are collected."""
     spans = [(str(start), str(start + BATCH - 1)) for start in range(0, size, BATCH)]
     began = time.time()
@@ -92,11 +117,10 @@ def expiring_counters(nodes: list[Connection], size: int) -> None:
     for span in spans:
         _replicated(nodes, "EVAL", EXPIRE_COUNTERS, "0", *span, str(deadline))
     time.sleep(max(0.0, deadline - time.time()))
-    until = time.time() + 3 * took_s + 5
-    waits = _longest_waits(nodes, lambda: time.time() > until)
-    print(
-        f"  counters expire: longest wait by node: {waits} ms; keys left: {[connection.request('DBSIZE') for connection in nodes]}"
-    )
+    collection = _Collection(members)
+    waits = _longest_waits(nodes, collection.finished)
+    left = [node.request("DBSIZE") for node in nodes]
+    print(f"  counters expire in {time.time() - deadline:.0f} s: longest wait by node: {waits} ms; keys left: {left}")
 
 
 def main() -> None:
@@ -104,16 +128,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--size", type=int, default=1_000_000, help="elements or counters, a multiple of 10,000")
     parser.add_argument("--idle", type=float, default=30.0, help="seconds for which idle CPU use is measured")
+    parser.add_argument("--only-expiry", action="store_true", help="measure only the counters, at the full size")
     options = parser.parse_args()
-    for size in (options.size // 10, options.size):
+    for size in (options.size,) if options.only_expiry else (options.size // 10, options.size):
         print(f"{size} elements")
         with tempfile.TemporaryDirectory() as folder, ThreeEventual(Path(folder)) as system:
             nodes = [Connection(*member.client, timeout_s=TIMEOUT_S) for member in system.members]
             for node in nodes:
                 node.request("SELECT", "1")
-            large_set(nodes, size, options.idle)
-            incremented_elements(nodes, size)
-            expiring_counters(nodes, size)
+            if not options.only_expiry:
+                large_set(nodes, size, options.idle)
+                incremented_elements(nodes, size)
+            expiring_counters(nodes, system.members, size)
 
 
 if __name__ == "__main__":
