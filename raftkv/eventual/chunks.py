@@ -57,7 +57,7 @@ decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
 
 def cell_count(mark: object) -> int:
     """Return the number of cells in a key's metadata."""
-    return sum(len(content.in_flight) for content in mark.contents.values()) if isinstance(mark, Entry) else 1
+    return sum(len(content.marks) for content in mark.contents.values()) if isinstance(mark, Entry) else 1
 
 
 def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
