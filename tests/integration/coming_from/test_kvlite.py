@@ -107,18 +107,18 @@ def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_unt
     cluster.start(2)
     cluster.wait_ready()
     with cluster.connect(1) as asked, redis.Redis(port=cluster.ports[0]) as client:
-        wait_until(lambda: len(fields(asked.ask("ANOMALIES"))["nodes_learning"]) < 3, "something to compare with")
+        wait_until(lambda: len(fields(asked.request("ANOMALIES"))["nodes_learning"]) < 3, "something to compare with")
         burst = client.pipeline(transaction=False)
         for _ in range(500):
             burst.get("viral")
         burst.execute()
-        found = {(item["kind"], item["key"]) for item in map(fields, fields(asked.ask("ANOMALIES"))["anomalies"])}
+        found = {(item["kind"], item["key"]) for item in map(fields, fields(asked.request("ANOMALIES"))["anomalies"])}
         assert found == {(b"key-burst", b"viral"), (b"read-spike", None)}
         cluster.kill(0)
-        assert len(fields(asked.ask("HOTKEYS"))["nodes_missing"]) == 1
-        wait_until(lambda: json.loads(asked.ask("HEALTH"))["status"] == "degraded", "a missing member")
+        assert len(fields(asked.request("HOTKEYS"))["nodes_missing"]) == 1
+        wait_until(lambda: json.loads(asked.request("HEALTH"))["status"] == "degraded", "a missing member")
         cluster.kill(2)
-        assert json.loads(asked.ask("HEALTH"))["status"] == "unavailable"
+        assert json.loads(asked.request("HEALTH"))["status"] == "unavailable"
 
 
 def test_the_flags_and_variables_have_counterparts(make_cluster):
@@ -146,7 +146,7 @@ def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(m
     cluster = make_cluster(eventual="1", notify_keyspace_events="Eg")
     with cluster.connect(0) as here, cluster.connect(1) as there, cluster.connect(2) as listener:
         for ours, theirs in (("DELETE", "DEL"), ("CLEAR", "FLUSHDB")):
-            one, other = here.ask("COMMAND", "INFO", ours, theirs)
+            one, other = here.request("COMMAND", "INFO", ours, theirs)
             one[2].remove("noscript")  # scripts in old logs did not know these names
             assert (one[1:7], one[8]) == (other[1:7], other[8])
         listener.request("PSUBSCRIBE", "__keyevent@0__:*")
@@ -162,5 +162,5 @@ def test_delete_and_clear_are_del_and_flushdb_in_events_and_eventual_databases(m
         ):
             for line in lines:
                 send_inline(here, line)
-            wait_until(lambda keys=keys: sorted(there.ask("KEYS", "*")) == keys, str(lines))
-        assert fields(there.ask("ANALYZE", "a"))["writes"] == 2
+            wait_until(lambda keys=keys: sorted(there.request("KEYS", "*")) == keys, str(lines))
+        assert fields(there.request("ANALYZE", "a"))["writes"] == 2

@@ -301,7 +301,7 @@ def test_log_write_failure_gives_an_unknown_outcome(powered, fsync, fails):
         powers[0].fail(f"1 EIO {fails} /eventual-log/*.wal")
         with pytest.raises(RaftKVError) as caught:
             while True:
-                known = client.ask("INCR", "n")
+                known = client.request("INCR", "n")
     assert caught.value.code == "UNKNOWN"
     assert "the log of eventual databases cannot be written" in str(caught.value)
     assert wait_for_exit(cluster, 0) == EXIT_DISK

@@ -51,9 +51,9 @@ def held(make_cluster, tmp_path):
     cluster = make_cluster(nodes=1)
     with cluster.connect(0) as client:
         for number in range(100):
-            client.ask("SET", f"key{number}", "x" * 1000)
-        client.ask("SAVE")
-        client.ask("SET", "last", "in the log only")
+            client.request("SET", f"key{number}", "x" * 1000)
+        client.request("SAVE")
+        client.request("SET", "last", "in the log only")
     cluster.kill(0)
     gate = tmp_path / "gate"
     cluster.start_patched(0, PAUSE_RECOVERY_PATCH.format(gate=os.fspath(gate)))
@@ -78,8 +78,8 @@ def test_a_node_responds_during_recovery_and_then_serves_the_same_connections(he
         assert reply.startswith("LOADING raftkv is loading its data from disk (snapshot: "), reply
         gate.touch()
         cluster.wait_ready()
-        assert client.ask("GET", "key99") == b"x" * 1000  # the same connection
-        assert client.ask("GET", "last") == b"in the log only"
+        assert client.request("GET", "key99") == b"x" * 1000  # the same connection
+        assert client.request("GET", "last") == b"in the log only"
     status, body = _http(cluster.http_ports[0], "/ready")
     assert (status, "recovery" in body) == (200, False)
     assert '"recovered"' in cluster.log(0) or " recovered " in cluster.log(0)
@@ -93,4 +93,4 @@ def test_a_node_can_be_stopped_during_recovery(held):
     cluster.start(0)
     cluster.wait_ready()
     with cluster.connect(0) as client:
-        assert client.ask("GET", "last") == b"in the log only"
+        assert client.request("GET", "last") == b"in the log only"
