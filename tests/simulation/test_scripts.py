@@ -87,11 +87,11 @@ def test_a_changed_outcome_is_found(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("campaign n1\n", "line 1: campaign n1: a script begins with a cluster"),
+        ("campaign n1\n", "line 1: campaign n1: a script must begin with 'cluster'"),
         ("cluster nodes=1\n\ncrawl n1\n", "line 3: no verb 'crawl'"),
-        ("cluster nodes=1\n\ncrash n2\n", "'n2' is no node that runs, of n1"),
+        ("cluster nodes=1\n\ncrash n2\n", "'n2' is not a running node; the nodes are n1"),
         ("cluster nodes=2\n\ndeliver n1->n2\n", "no such message"),
-        ("cluster nodes=2\n\nsync n1\n", "no sync is under way at n1"),
+        ("cluster nodes=2\n\nsync n1\n", "no sync is in progress on n1"),
         ("cluster nodes=3\n\npartition n1 | n2 n3\nelect n1\n", "n1 was not elected"),
     ],
 )
@@ -114,7 +114,7 @@ def test_elect_gives_up_on_a_crashed_candidate(monkeypatch):
             elapse(self, members, seconds)
 
         monkeypatch.setattr(Script, "elapse", counted)
-        with pytest.raises(ScriptError, match="n1 does not campaign: down"):
+        with pytest.raises(ScriptError, match="n1 did not start an election: down"):
             VERBS["elect"](script, Arguments(["n1"]))
 
 

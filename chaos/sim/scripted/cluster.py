@@ -52,7 +52,7 @@ _Item = TypeVar("_Item")
 class LoseUnsynced(Random):
     """A random generator that makes :meth:`chaos.disk.Disk.power_cut` lose all unsynced data."""
 
-    def choice(self, seq: Sequence[_Item]) -> _Item:  # type: ignore[override]  # the base class asks for less of seq
+    def choice(self, seq: Sequence[_Item]) -> _Item:  # type: ignore[override]  # the base class accepts a wider type
         return seq[0]
 
     def randrange(self, start: int, _stop: int | None = None, _step: int = 1) -> int:
@@ -257,9 +257,9 @@ class ScriptedMember(SimMember):
         if core.halted:
             return f"halted: {core.halted}"
         member = self.replica.membership.latest.get(self.id)
-        role = "no member" if member is None else str(core.engine.role()) if member.voter else "learner"
+        role = "non-member" if member is None else str(core.engine.role()) if member.voter else "learner"
         leader = core.engine.leader_id
-        following = f" of {leader}" if leader not in ("", self.id) else ""
+        following = f" {'following' if member is None else 'of'} {leader}" if leader not in ("", self.id) else ""
         parts = [f"{role}{following}", f"term {core.term}"]
         if log.hard_state.voted_for:
             parts.append(f"voted {log.hard_state.voted_for}")
@@ -316,7 +316,7 @@ class ScriptedCluster:
     label: str = "script"
     timing: Timing = field(default_factory=Timing)
     profile: Profile = field(
-        default_factory=lambda: Profile("script", "nothing by chance", snapshot_entries=1 << 30, retain_bytes=0)
+        default_factory=lambda: Profile("script", "no random faults", snapshot_entries=1 << 30, retain_bytes=0)
     )
     scheduler: ManualClock = field(default_factory=ManualClock)
     members: dict[str, ScriptedMember] = field(default_factory=dict)
@@ -346,7 +346,7 @@ class ScriptedCluster:
         """Create a node without starting it."""
         return ScriptedMember(self, node_id, peers)
 
-    # -- what happens
+    # -- events
     def note(self, kind: str, where: str, text: str) -> None:
         """Ignore trace events. A script's commands already show what happens."""
 
@@ -389,7 +389,7 @@ class ScriptedCluster:
         def done(result: Any, error: RaftKVError | None) -> None:
             if error is None:
                 self._sessions[name] = bytes.fromhex(bytes(result).decode())
-            self._replies.append(f"{node_id} answers open {name}: {'OK' if error is None else outcome(error)}")
+            self._replies.append(f"{node_id} replies to open {name}: {'OK' if error is None else outcome(error)}")
 
         self.members[node_id].propose(encode_group(Group(OPEN, 0, 0, b"", numbers=(SESSION_TTL_MS,))), done)
         self.settle()
@@ -404,7 +404,7 @@ class ScriptedCluster:
                 if len(words) == 3:
                     self._acknowledged.setdefault(words[1], []).append(words[2])
             reply = format_reply(result[0]) if error is None else outcome(error)
-            self._replies.append(f"{node_id} answers {' '.join(words)}: {reply}")
+            self._replies.append(f"{node_id} replies to {' '.join(words)}: {reply}")
 
         data = resp(*(word.encode() for word in words))
         self.members[node_id].propose(encode_group(Group(PLAIN, 0, 1, data, run=run)), done)
@@ -433,7 +433,7 @@ class ScriptedCluster:
     def _operator(self, node_id: str, request: str) -> Callable[[RaftKVError | None], None]:
         def done(error: RaftKVError | None) -> None:
             text = "done" if error is None else f"{outcome(error)}: {error.message}"
-            self._replies.append(f"{node_id} answers {request}: {text}")
+            self._replies.append(f"{node_id} replies to {request}: {text}")
 
         return done
 
@@ -445,15 +445,17 @@ class ScriptedCluster:
 
         def done(result: object, error: RaftKVError | None) -> None:
             reply = format_reply(result) if error is None else outcome(error)
-            self._replies.append(f"{node_id} answers {' '.join(words)}: {reply}")
+            self._replies.append(f"{node_id} replies to {' '.join(words)}: {reply}")
             if error is None and current is not None and reply in (*replaced, "nil"):
                 self.checks.record(
-                    Violation("stale read", f"{node_id} answers {reply}, {current} was acknowledged before")
+                    Violation("stale read", f"{node_id} returned {reply} after {current} was acknowledged")
                 )
             if error is None and result is None:
                 self._gone.add(words[1])
             elif error is None and was_gone:
-                self.checks.record(Violation("came back", f"{node_id} answers {reply}, and {words[1]} was seen gone"))
+                self.checks.record(
+                    Violation("came back", f"{node_id} returned {reply} after {words[1]} was read as missing")
+                )
 
         self.members[node_id].read([word.encode() for word in words], done)
         self.settle()
@@ -477,7 +479,11 @@ def kind_of(message: Message) -> str:
 
 
 def describe(message: Message) -> str:
-    """Format a message's kind and fields, with log positions as index/term."""
+    """Format a message's kind and fields, with log positions as index/term.
+
+    An append reply shows the follower's match index, a rejection with the index to probe next (``hint``), or ``alive``
+    if it only answers a heartbeat.
+    """
     kind = kind_of(message)
     if isinstance(message, AppendEntries):
         entries = " ".join(f"{index}/{term}" for _, index, term in message.entries)
@@ -485,16 +491,16 @@ def describe(message: Message) -> str:
         return f"{kind} term {message.term} {after}: {entries or 'no entries'}, commit {message.commit}"
     if isinstance(message, AppendReply):
         last = message.next_index - 1
-        verdict = f"holds {last}" if message.success else f"rejected, has to {last}" if message.reset else "here"
+        verdict = f"match {last}" if message.success else f"rejected, hint {last}" if message.reset else "alive"
         return f"{kind} term {message.term} {verdict}"
     if isinstance(message, SnapshotChunk):
         last = message.offset + len(message.data) == message.total_bytes
-        end = " to the end" * last
-        return f"{kind} term {message.term} of {message.index}/{message.last_term} from {message.offset}{end}"
+        end = " (last chunk)" * last
+        return f"{kind} term {message.term} snapshot {message.index}/{message.last_term} offset {message.offset}{end}"
     if isinstance(message, SnapshotAck):
         whole = message.offset % sender.CHUNK_BYTES == 0
-        verdict = "installed" if message.installed else "damaged" if message.damaged else "here"
-        return f"{kind} term {message.term} index {message.index} {verdict}" + f" to {message.offset}" * whole
+        verdict = "installed" if message.installed else "damaged" if message.damaged else "in progress"
+        return f"{kind} term {message.term} index {message.index} {verdict}" + f", offset {message.offset}" * whole
     shown_fields = {
         field.name: getattr(message, field.name) for field in fields(message) if field.name not in HIDDEN_FIELDS
     }
@@ -528,4 +534,4 @@ def format_reply(value: Any) -> str:
 
 def outcome(error: RaftKVError) -> str:
     """Format an error's code and whether its outcome is definite."""
-    return f"{error.code}, {'not done' if error.definite else 'in doubt'}"
+    return f"{error.code}, {'not applied' if error.definite else 'indeterminate'}"

@@ -67,7 +67,7 @@ class Script:
     def stage(self) -> ScriptedCluster:
         """The scripted cluster. Raises ScriptError before ``cluster``."""
         if self._stage is None:
-            raise ScriptError("a script begins with a cluster")
+            raise ScriptError("a script must begin with 'cluster'")
         return self._stage
 
     @stage.setter
@@ -79,14 +79,14 @@ class Script:
         name = arguments.words.pop(0) if arguments.words else ""
         member = self.stage.members.get(name)
         if member is None or not member.up:
-            raise ScriptError(f"{name!r} is no node that runs, of {', '.join(self.stage.members)}")
+            raise ScriptError(f"{name!r} is not a running node; the nodes are {', '.join(self.stage.members)}")
         return member
 
     def nodes(self, names: list[str]) -> list[ScriptedMember]:
         """Return the running nodes among ``names``, or all running nodes if ``names`` is empty."""
         unknown = [name for name in names if name not in self.stage.members]
         if unknown:
-            raise ScriptError(f"{', '.join(unknown)}: the nodes are {', '.join(self.stage.members)}")
+            raise ScriptError(f"unknown node {', '.join(unknown)}; the nodes are {', '.join(self.stage.members)}")
         chosen = names or list(self.stage.members)
         return [self.stage.members[name] for name in chosen if self.stage.members[name].up]
 
@@ -106,7 +106,7 @@ class Script:
             number = int(arguments.options["nth"])
             found = found[number - 1 : number]
         if not found:
-            raise ScriptError(f"no such message; there are: {counted(map(str, self.stage.network.flights))}")
+            raise ScriptError(f"no such message; in flight: {counted(map(str, self.stage.network.flights))}")
         return found
 
     def elapse(self, members: list[ScriptedMember], seconds: float) -> None:
@@ -125,7 +125,7 @@ class Script:
         end = member.clock.now + 3 * self.stage.timing.election_max_s
         while not any(flight.kind in CAMPAIGN and flight.source == member.id for flight in sent[before:]):
             if not member.up or member.clock.now > end:  # a crashed node's clock does not advance
-                raise ScriptError(f"{member.id} does not campaign: {member.state()}")
+                raise ScriptError(f"{member.id} did not start an election: {member.state()}")
             self.elapse([member], STEP_S)
 
     def change(self, arguments: Arguments, make: Callable[[str], MembershipChange]) -> None:
@@ -161,7 +161,7 @@ class Script:
             for flight in in_flight():
                 if flight in self.stage.network.flights:  # it may have been dropped when a node crashed
                     self.stage.deliver(flight)
-        raise ScriptError("messages go on and on")
+        raise ScriptError("the network did not become quiet")
 
 
 def _named(node: str, names: list[str]) -> bool:
@@ -220,7 +220,7 @@ def restart(script: Script, arguments: Arguments) -> None:
     """``restart n1``: recover a crashed node from its disk, and reconnect it."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
-        raise ScriptError(f"{member.id} runs; crash it first")
+        raise ScriptError(f"{member.id} is running; crash it first")
     member.start()
     script.stage.settle()
 
@@ -232,9 +232,11 @@ def damage(script: Script, arguments: Arguments) -> list[str]:
     member = script.stage.members[name]
     parts = [item for item in member.disk.listdir("data/snapshots") if item.endswith(".part")]
     if member.up or not parts:
-        raise ScriptError(f"{name} runs, or has no part of a snapshot")
+        raise ScriptError(f"{name} is running, or has no partial snapshot")
     member.disk.flip(f"data/snapshots/{parts[0]}", int(offset), 0)
-    return [f"{name}'s part of {int(parts[0].split('-')[1])}/{int(parts[0].split('-')[2])} is damaged at {offset}"]
+    return [
+        f"{name}'s partial snapshot {int(parts[0].split('-')[1])}/{int(parts[0].split('-')[2])} is corrupted at offset {offset}"
+    ]
 
 
 @verb
@@ -244,7 +246,7 @@ def wipe(script: Script, arguments: Arguments) -> None:
     """
     member = script.stage.members[arguments.words[0]]
     if member.up:
-        raise ScriptError(f"{member.id} runs; crash it first")
+        raise ScriptError(f"{member.id} is running; crash it first")
     joins = "joins" in arguments.words
     member.replace_disk(joins=joins)
     member.wiped = not joins
@@ -255,7 +257,7 @@ def rot(script: Script, arguments: Arguments) -> None:
     """``rot n1``: corrupt the first log record of a crashed node. Its next start detects the corruption."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
-        raise ScriptError(f"{member.id} runs; crash it first")
+        raise ScriptError(f"{member.id} is running; crash it first")
     oldest = min(path for path in member.disk.names if path.startswith("data/log/") and path.endswith(".wal"))
     member.disk.flip(oldest, DATA_START + 8, 0)
 
@@ -265,7 +267,7 @@ def lose(script: Script, arguments: Arguments) -> None:
     """``lose n1``: remove a crashed node's log and snapshots, but keep its identity."""
     member = script.stage.members[arguments.words[0]]
     if member.up:
-        raise ScriptError(f"{member.id} runs; crash it first")
+        raise ScriptError(f"{member.id} is running; crash it first")
     script.lost[member.id] = [member.disk.lose(path) for path in ("data/log", "data/snapshots")]
 
 
@@ -274,7 +276,7 @@ def remount(script: Script, arguments: Arguments) -> None:
     """``remount n1``: restore the directories that a crashed node lost, replacing its current ones."""
     member = script.stage.members[arguments.words[0]]
     if member.up or member.id not in script.lost:
-        raise ScriptError(f"{member.id} runs, or has lost nothing")
+        raise ScriptError(f"{member.id} is running, or has no lost directories")
     for directory in script.lost.pop(member.id):
         member.disk.put_back(directory)
 
@@ -290,7 +292,7 @@ def sync(script: Script, arguments: Arguments) -> None:
     """``sync n1``: complete n1's sync in progress. Writes made after it began wait for the next sync."""
     member = script.node(arguments)
     if not member.sync():
-        raise ScriptError(f"no sync is under way at {member.id}")
+        raise ScriptError(f"no sync is in progress on {member.id}")
     script.stage.settle()
 
 
@@ -391,7 +393,7 @@ def duplicate(script: Script, arguments: Arguments) -> list[str]:
     script.stage.network.flights += [
         InFlight(flight.source, flight.target, flight.message, held=True) for flight in found
     ]
-    return counted(f"held, a second time: {flight}" for flight in found)
+    return counted(f"duplicate held: {flight}" for flight in found)
 
 
 @verb
@@ -445,7 +447,7 @@ def snapshot(script: Script, arguments: Arguments) -> None:
     member.call(member.replica.take_snapshot)
     script.elapse([member], 2 * STEP_S + 0.1)
     if member.replica.snapshots.index == before:
-        raise ScriptError(f"{member.id} has nothing new for a snapshot")
+        raise ScriptError(f"{member.id} has no new entries to snapshot")
 
 
 @verb
