@@ -1,4 +1,4 @@
-# Everything a developer types. `make` alone lists it.
+# Developer commands. Run `make` without a target to list them.
 
 PYTHON ?= $(shell for name in python3.11 python3.12 python3.13 python3; do $$name -c '' 2>/dev/null && echo $$name && break; done)
 PYTHONS ?= python3.12 python3.13
@@ -19,13 +19,13 @@ WORKERS ?= 2
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-run: $(INSTALLED) ## a cluster of NODES=3 on this machine, clients at PORT=7379, files in DATA=./data; Ctrl-C stops it
+run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DATA=./data); stop it with Ctrl-C
 	@exec $(BIN)/raftkv dev --nodes $(NODES) --port $(PORT) --data $(DATA)
 
-test: setup lint types test-docker all-tests ## set-up, lint, types and every test, on WORKERS=2 cores
+test: setup lint types test-docker all-tests ## install dependencies, then run lint, type checks and all tests on WORKERS=2 cores
 
-# The base image is made here, as root, unless BASE names one.
-test-docker: $(INSTALLED) ## the image and docker/compose.yaml, where a Docker engine answers; BASE=IMAGE to build on
+# Unless BASE names a base image, this target builds one, which requires root.
+test-docker: $(INSTALLED) ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
 	@if ! docker version >/dev/null 2>&1; then \
 	  echo 'NO DOCKER ENGINE ANSWERS: the image and docker/compose.yaml are NOT TESTED' >&2; \
 	else \
@@ -33,50 +33,50 @@ test-docker: $(INSTALLED) ## the image and docker/compose.yaml, where a Docker e
 	  BASE="$(or $(BASE),raftkv-base:12)" $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
-check: $(INSTALLED) lint types unit ## lint, types and unit tests; under a minute
+check: $(INSTALLED) lint types unit ## run lint, type checks and unit tests; under a minute
 
 docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor fails the build
 	@$(BIN)/mkdocs build --strict --site-dir build/site
 
-bench: $(INSTALLED) ## raftkv beside etcd and Redis, each started in turn; ARGS="--quick" for a short run
+bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
-soak: setup ## the tests that run for minutes, and every test with the fast path in Python
+soak: setup ## run the long tests, then the regular suite with the fast path in Python
 	@$(BIN)/python -m pytest -m soak
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD)
 
-frameworks: setup ## task queues, caches and clients in seven languages, with the leader killed; ARGS="-k celery" for some
+frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
 
-fuzz: $(INSTALLED) ## nonsense for every decoder of files: EXAMPLES=20000 random ones for each test
+fuzz: $(INSTALLED) ## fuzz the file decoders with EXAMPLES=20000 random inputs per test
 	@RAFTKV_FUZZ_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest tests/unit/persistence/test_decoders_fuzz.py
 
-# uv has an environment of its own: this must also work when pyproject.toml and the lock contradict each other.
+# uv gets its own virtual environment, so that locking works even when pyproject.toml and the lock file conflict.
 COMPILE = build/uv/bin/uv pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \
   --custom-compile-command 'make lock' $(UPGRADE)
 UPGRADE ?= --upgrade
 
-lock: ## write the newest versions of everything into requirements/; with UPGRADE= only what pyproject.toml changes
+lock: ## upgrade the lock files in requirements/; with UPGRADE= apply only the changes in pyproject.toml
 	@$(PYTHON) -m venv build/uv
 	@build/uv/bin/python -m pip install --quiet --disable-pip-version-check --upgrade uv
 	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/locked.txt
 	@$(COMPILE) --all-extras pyproject.toml --output-file requirements/lowest.txt --resolution lowest-direct
 	@set -e; for wanted in requirements/frameworks/*.in; do $(COMPILE) $$wanted --output-file $${wanted%.in}.txt; done
 
-newest: ## `make test` with the newest version of everything, whatever is locked
+newest: ## run `make test` with the newest dependency versions, ignoring the lock file
 	@rm -rf build/newest
 	@$(MAKE) --no-print-directory test VENV=build/newest LOCK=
 
-lowest: ## every test with the lowest versions that pyproject.toml allows
+lowest: ## run all tests with the lowest dependency versions that pyproject.toml allows
 	@$(MAKE) --no-print-directory setup all-tests VENV=build/lowest LOCK=requirements/lowest.txt
 
-# pyenv answers to python3.12 only where that version is selected: all that it has are.
-pythons: ## the unit tests on PYTHONS="python3.12 python3.13"
+# A pyenv shim such as python3.12 works only if its version is selected, so select every installed version.
+pythons: ## run the unit tests on PYTHONS="python3.12 python3.13"
 	@export PYENV_VERSION="$$(pyenv versions --bare 2>/dev/null | paste -sd: -)"; set -e; for python in $(PYTHONS); do \
 	  $(MAKE) --no-print-directory unit PYTHON="$$python" VENV="build/$${python##*/}"; \
 	done
 
-clean: ## remove what was built, installed and measured; DATA stays
+clean: ## remove build output, virtual environments and benchmark results; keep DATA
 	rm -rf $(VENV) build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/.build benchmarks/out
 	find raftkv -name '*.so' -delete
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
@@ -91,7 +91,7 @@ types: $(INSTALLED)
 unit: $(INSTALLED)
 	@$(BIN)/python -m pytest tests/unit
 
-# Clusters often wait for something: one worker more than there are cores simulates meanwhile (tests/conftest.py).
+# Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
 SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
 
 all-tests: $(INSTALLED)
@@ -100,14 +100,14 @@ all-tests: $(INSTALLED)
 setup: system-packages $(INSTALLED)
 	@tests/setup/helm.sh
 
-# What was installed without a compiler lacks its C parts, and is installed again once there is one.
+# An installation made without a compiler lacks the C extension, so reinstall once a compiler is available.
 system-packages:
 	@command -v gcc >/dev/null || rm -f $(INSTALLED)
 	@PYTHON=$(PYTHON) tests/setup/system-packages.sh
 
-# The build tools come first and build in this environment: in an isolated one, pip would take the newest.
-# Bytecode is written as for any installed package: with PYTHONDONTWRITEBYTECODE each start would compile it all.
-# The stamp is newer than what it depends on when that is installed: the second run costs nothing.
+# Install the build tools first and disable build isolation, which would ignore their locked versions.
+# Precompile the bytecode, or every start would recompile everything when PYTHONDONTWRITEBYTECODE is set.
+# The stamp file lets later runs skip the installation until a prerequisite changes.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
 $(INSTALLED): pyproject.toml $(LOCK) $(wildcard raftkv/fast/*.[ch])
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'

@@ -3,9 +3,9 @@
 # unchanged against raftkv; redis-server, the reference for replies; a C compiler for chaos/power; a browser to open
 # the report of a chaos run; and curl for the HTTP API.
 #
-#   tests/setup/system-packages.sh                 what the tests need
-#   tests/setup/system-packages.sh --bench         also what `make bench` compares with, and builds with
-#   tests/setup/system-packages.sh --frameworks    also the clients that `make frameworks` runs
+#   tests/setup/system-packages.sh                 install the test dependencies
+#   tests/setup/system-packages.sh --bench         also install the servers and build tools for `make bench`
+#   tests/setup/system-packages.sh --frameworks    also install the clients that `make frameworks` runs
 set -euo pipefail
 
 wanted="redis-server:redis-server redis-cli:redis-tools redis-benchmark:redis-tools gcc:gcc curl:curl"
