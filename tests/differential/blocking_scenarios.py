@@ -42,9 +42,9 @@ class Redis:
         ]
         self._due[client] = len(commands)
         self._clients[client].progress(commands)
-        while not self._clients[client].has_reply() and client not in self._pending_replies():
+        while not self._clients[client].has_reply() and client not in self._blocked_clients():
             pass
-        still = self._pending_replies()
+        still = self._blocked_clients()
         found = {
             item: [self._clients[item].read() for _ in range(due)]
             for item, due in enumerate(self._due)
@@ -54,7 +54,7 @@ class Redis:
             self._due[item] = 0
         return found
 
-    def _pending_replies(self) -> set[int]:
+    def _blocked_clients(self) -> set[int]:
         lines = self._observer.request([[b"CLIENT", b"LIST"]])[0][1].splitlines()
         fields = [dict(word.split(b"=", 1) for word in line.split()) for line in lines]
         return {self.ids.index(int(field[b"id"])) for field in fields if b"b" in field[b"flags"]}

@@ -76,7 +76,7 @@ class Tab:
         self._request_id = 0
         self.errors = []
 
-    async def merge_reads(self):
+    async def receive(self):
         """Receive the next message from the browser."""
         message = await self._socket.receive_json(timeout=DEADLINE_S)
         if message.get("method") in {"Runtime.exceptionThrown", "Log.entryAdded", "Runtime.consoleAPICalled"}:
@@ -86,7 +86,7 @@ class Tab:
     async def request(self, method, **parameters):
         self._request_id += 1
         await self._socket.send_json({"id": self._request_id, "method": method, "params": parameters})
-        while (response := await self.merge_reads()).get("id") != self._request_id:
+        while (response := await self.receive()).get("id") != self._request_id:
             pass
         assert "error" not in response, response
         return response["result"]
@@ -100,7 +100,7 @@ class Tab:
         for domain in ("Runtime", "Log", "Page"):
             await self.request(f"{domain}.enable")
         await self.request("Page.navigate", url=address)
-        while (await self.merge_reads()).get("method") != "Page.loadEventFired":
+        while (await self.receive()).get("method") != "Page.loadEventFired":
             pass
 
 
@@ -155,7 +155,7 @@ async def check_rendering(browser, report, directory):
         assert page.errors == []
         await page.value("document.body.insertAdjacentHTML('beforeend', '<img src=\"data:,\">')")
         while not page.errors:  # a deliberate CSP violation proves that errors are reported at all
-            await page.merge_reads()
+            await page.receive()
 
 
 def test_the_report_opens_in_a_browser(browser, report, tmp_path):
