@@ -27,7 +27,7 @@ class PolicyDriver:
         self.clock = Clock()
         self.policy = Policy(Options(nodes or ("a:1", "b:2", "c:3"), **options), self.clock, Random(7))
         self.sent = []
-        self.on_blocked = []
+        self.delays = []
 
     def run(self, requests, *outcomes, kind="run"):
         """Run ``requests``, feeding one outcome per exchange, and return the replies. All outcomes must be consumed.
@@ -39,7 +39,7 @@ class PolicyDriver:
         effect = next(flow, None)
         while effect is not None:
             if isinstance(effect, Wait):
-                self.on_blocked.append(effect.seconds)
+                self.delays.append(effect.seconds)
                 self.clock.now += effect.seconds
                 outcome = Outcome()
             else:

@@ -62,7 +62,7 @@ class FakeNode:
         self.writers = set()
         self.accepted = 0
         self.open_max = 0
-        self.update_hooks = None
+        self.hook = None
         """A hook called with each command. Its result, unless None, replaces the reply."""
 
     async def start(self, port=0):
@@ -95,7 +95,7 @@ class FakeNode:
         writer.close()
 
     def reply_to(self, argv, state):
-        if self.update_hooks is not None and (answer := self.update_hooks(argv)) is not None:
+        if self.hook is not None and (answer := self.hook(argv)) is not None:
             return answer
         name = argv[0].upper()
         if name == b"HELLO":
@@ -300,13 +300,13 @@ def test_a_leader_that_dies_in_the_middle_of_a_pipeline_applies_each_write_once(
         if seen < 10:
             return None
         first = cluster.nodes[0]
-        first.update_hooks = None
+        first.hook = None
         first.execute(argv, {"queue": None, "watches": {}})  # applied, but the reply is lost with the node
         cluster.leader = cluster.nodes[1]
         first.kill()
         return DROP
 
-    cluster.nodes[0].update_hooks = die_at_the_tenth
+    cluster.nodes[0].hook = die_at_the_tenth
 
     async def scenario():
         async with form(cluster.addresses) as client:
@@ -323,11 +323,11 @@ def test_a_transaction_is_retried_after_a_lost_reply(cluster, form):
     def lose_the_answer(argv):
         if argv[-1] != b"EXEC":
             return None
-        cluster.nodes[0].update_hooks = None
+        cluster.nodes[0].hook = None
         cluster.nodes[0].execute(argv, {"queue": [[b"INCR", b"n"], [b"SET", b"k", b"v"]], "watches": {}})
         return DROP
 
-    cluster.nodes[0].update_hooks = lose_the_answer
+    cluster.nodes[0].hook = lose_the_answer
 
     async def scenario():
         async with form(cluster.addresses) as client:
@@ -341,7 +341,7 @@ def test_a_transaction_is_retried_after_a_lost_reply(cluster, form):
 
 
 def test_a_lost_reply_outside_a_session_is_an_unknown_outcome(cluster, form):
-    cluster.nodes[0].update_hooks = lambda argv: DROP if argv[0] == b"CONFIG" else None
+    cluster.nodes[0].hook = lambda argv: DROP if argv[0] == b"CONFIG" else None
 
     async def scenario():
         async with form(cluster.addresses) as client:
@@ -358,7 +358,7 @@ def test_the_deadline_error_says_whether_the_operation_may_have_happened(cluster
 
     async def scenario():
         for node in cluster.nodes:
-            node.update_hooks = silence
+            node.hook = silence
         async with form(cluster.addresses, deadline_s=0.4, attempt_timeout_s=0.15) as client:
             started = time.monotonic()
             with pytest.raises(UnknownOutcomeError):
@@ -401,7 +401,7 @@ def test_the_pool_is_bounded_and_callers_wait_for_it(cluster, form):
         await asyncio.sleep(0.02)
         return b"v"
 
-    cluster.nodes[0].update_hooks = lambda argv: slowly() if argv[0] == b"GET" else None
+    cluster.nodes[0].hook = lambda argv: slowly() if argv[0] == b"GET" else None
 
     async def scenario():
         async with form(cluster.addresses, max_connections=3) as client:
@@ -462,7 +462,7 @@ def test_a_watched_transaction_commits_or_says_that_the_key_changed(cluster, for
 
 
 def test_a_watched_transaction_whose_reply_is_lost_is_unknown(cluster, form):
-    cluster.nodes[0].update_hooks = lambda argv: DROP if argv[0] in {b"EXEC", b"GET"} else None
+    cluster.nodes[0].hook = lambda argv: DROP if argv[0] in {b"EXEC", b"GET"} else None
 
     async def scenario():
         async with form(cluster.addresses) as client:
@@ -539,7 +539,7 @@ def test_no_caller_starves_for_a_connection(cluster):
 
 
 def test_a_cancelled_task_leaves_no_stray_reply_behind(cluster):
-    cluster.nodes[0].update_hooks = lambda argv: asyncio.sleep(0.2, b"late") if argv == [b"GET", b"slow"] else None
+    cluster.nodes[0].hook = lambda argv: asyncio.sleep(0.2, b"late") if argv == [b"GET", b"slow"] else None
 
     async def scenario():
         async with AsyncRaftKV(cluster.addresses, max_connections=1) as client:

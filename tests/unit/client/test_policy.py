@@ -70,7 +70,7 @@ def test_a_redirect_is_followed_at_once():
     driver = PolicyDriver()
     assert driver.run([read()], [ResponseError("MOVED 7 d:4")], [b"v"]) == [b"v"]
     assert driver.sent[1][0] == "d:4"
-    assert driver.on_blocked == []
+    assert driver.delays == []
     assert driver.run([read()], [ResponseError("MOVED 7 :5")], [b"v"]) == [b"v"]
     assert driver.sent[-1][0] == "d:5"
     for written in ("fd00::7:6", "[fd00::7]:6"):  # as Redis writes it, and with the brackets of an address
@@ -102,8 +102,8 @@ def test_backoff_starts_after_every_node_was_tried():
     refused = Outcome((), LOST, sent=False)
     driver.run([read()], *[refused] * 8, [b"v"])
     assert {address for address, _ in driver.sent[:3]} == {"a:1", "b:2", "c:3"}
-    assert len(driver.on_blocked) == 8 - len(driver.policy.options.nodes) - 1
-    assert driver.on_blocked[-1] > driver.on_blocked[0]
+    assert len(driver.delays) == 8 - len(driver.policy.options.nodes) - 1
+    assert driver.delays[-1] > driver.delays[0]
 
 
 def test_redirects_in_a_circle_are_slowed_down_and_end_at_the_deadline():
@@ -129,7 +129,7 @@ def test_refusals_are_retried_with_growing_backoff(code):
     driver = PolicyDriver(deadline_s=60)
     refusals = [[ResponseError(f"{code} x")]] * 9
     assert driver.run([other()], *refusals, [b"OK"]) == [b"OK"]
-    for i, wait in enumerate(driver.on_blocked):
+    for i, wait in enumerate(driver.delays):
         longest = min(BACKOFF_S_MAX, BACKOFF_S_MIN * 2**i)
         assert longest / 2 <= wait <= longest
 
@@ -438,15 +438,15 @@ class Counter:
     def __init__(self):
         self.value = 0
         self.replies = {}
-        self.load_entry = 0
+        self.sessions_opened = 0
 
     def reply_to(self, command):
         words = command.split()
         if words[0] == "RAFT.STATUS":
             return {b"role": b"leader"}
         if words[1] == "OPEN":
-            self.load_entry += 1
-            return b"%032x" % self.load_entry
+            self.sessions_opened += 1
+            return b"%032x" % self.sessions_opened
         if words[1] == "RUN":
             session, sequence, acknowledged = words[2], int(words[3]), int(words[4])
             assert acknowledged < sequence
