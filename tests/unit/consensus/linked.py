@@ -157,14 +157,14 @@ class Dialler:
     async def introduce(self, magic=MAGIC):
         await self.dial()
         self.writer.write(magic + packed(self.hello))
-        answer = await self.set_reading()
+        answer = await self.read_frame()
         if "error" in answer:
             return answer
         text = f"dialler\0c1\0{self.hello['nonce']}\0{answer['nonce']}".encode()
         self.writer.write(packed({"proof": hmac.new(self.secret, text, "sha256").hexdigest()}))
-        return await self.set_reading()
+        return await self.read_frame()
 
-    async def set_reading(self):
+    async def read_frame(self):
         (length,) = struct.unpack("!I", await self.reader.readexactly(4))
         return json.loads(await self.reader.readexactly(length))
 

@@ -81,7 +81,7 @@ async def test_a_malformed_handshake_is_refused(sent, text):
     async with members(node):
         dialler = await Dialler(node.port).dial()
         dialler.writer.write(MAGIC + sent)
-        assert text in (await dialler.set_reading())["error"]
+        assert text in (await dialler.read_frame())["error"]
         await dialler.ended()
         await node.reported(text)
 
@@ -144,7 +144,7 @@ async def test_frames_sent_right_after_the_handshake_are_not_lost():
     async with members(node):
         dialler = await Dialler(node.port).dial()
         dialler.writer.write(MAGIC + packed(dialler.hello))
-        answer = await dialler.set_reading()
+        answer = await dialler.read_frame()
         text = f"dialler\0c1\0{dialler.hello['nonce']}\0{answer['nonce']}".encode()
         proof = hmac.new(SECRET, text, "sha256").hexdigest()
         dialler.writer.write(packed({"proof": proof}) + frame(Vote(1)) + frame(Application(b"early"))[:-1])

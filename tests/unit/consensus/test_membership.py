@@ -27,7 +27,7 @@ class Leader:
         self.fake.write(1)
         self.fake.commit(1)
         self.replication.send_all()
-        self.merge_reads("n2", "n3")
+        self.record_contact("n2", "n3")
         self.refusals: list[RaftKVError] = []
 
     def propose(self, payload: bytes, _done: object) -> None:
@@ -35,7 +35,7 @@ class Leader:
         self.fake.log.append(index, 1, payload)
         self.membership.on_appended(index, payload)
 
-    def merge_reads(self, *peers: str) -> None:
+    def record_contact(self, *peers: str) -> None:
         for peer in peers:
             self.replication.record_contact(peer)
 
@@ -106,7 +106,7 @@ def test_an_unreachable_voter_does_not_count_for_the_quorum_after_a_removal(how)
     leader = Leader()
     if how == "silent":
         leader.fake.now += 0.6
-        leader.merge_reads("n2")
+        leader.record_contact("n2")
     else:
         leader.replication.link_down("n3")  # a killed process is seen at once, and not an election timeout later
     leader.membership.change(Remove("n2"), lambda _, error: leader.refusals.append(error))
@@ -121,12 +121,12 @@ def learner(leader: Leader, *, replaces: str = "") -> None:
     """Add n4 as a reachable learner with an empty log."""
     leader.membership.record_peer("n4", "disk-4", "db4:1")
     leader.change(Add("n4", "db4:1", replaces=replaces))
-    leader.merge_reads("n2", "n3", "n4")
+    leader.record_contact("n2", "n3", "n4")
     assert leader.membership.latest.voters == ("n1", "n2", "n3")
 
 
 def holds(leader: Leader, index: int) -> None:
-    leader.merge_reads("n2", "n3", "n4")
+    leader.record_contact("n2", "n3", "n4")
     leader.replication.progress["n4"].match_index = index
     leader.membership.tick()
 
@@ -162,7 +162,7 @@ def test_a_learner_that_fell_silent_begins_a_new_round():
     last = leader.fake.log.last_index
     holds(leader, last - 1)
     leader.fake.now += TIMING.election_min_s
-    leader.merge_reads("n2", "n3")
+    leader.record_contact("n2", "n3")
     leader.membership.tick()
     holds(leader, last - 1)
     leader.fake.now += TIMING.election_min_s / 2

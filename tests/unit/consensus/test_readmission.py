@@ -24,7 +24,7 @@ def request_readmission(leader: Leader, disk: str = "disk-3b", *former: str) -> 
 def settle(leader: Leader) -> Configuration:
     """Advance time with n2 reachable, and commit the leader's automatic changes."""
     leader.fake.now += 1.0
-    leader.merge_reads("n2")
+    leader.record_contact("n2")
     leader.membership.tick()
     return leader.commit()
 
@@ -109,7 +109,7 @@ def test_readmission_needs_a_majority_of_the_other_voters():
     assert leader.membership.latest.get("n3").disk == "disk-3"
     assert len(reasons) == 1
     assert "only 1 of 2 voters would answer (n1): no quorum" in reasons[0]
-    leader.merge_reads("n2")
+    leader.record_contact("n2")
     leader.membership.tick()
     assert leader.membership.latest.get("n3").disk == "disk-3b"
 
@@ -118,7 +118,7 @@ def test_an_expired_request_is_ignored():
     leader = Leader()
     request_readmission(leader)
     leader.fake.now += REQUEST_TTL_S + 0.1
-    leader.merge_reads("n2", "n3")
+    leader.record_contact("n2", "n3")
     leader.membership.tick()
     assert leader.membership.latest.get("n3").disk == "disk-3"
 
@@ -127,7 +127,7 @@ def test_connecting_with_the_registered_disk_cancels_the_request():
     leader = Leader()
     request_readmission(leader)
     assert leader.membership.on_handshake("n3", "disk-3", "db3:1", 0, ()) == ""
-    leader.merge_reads("n2", "n3")
+    leader.record_contact("n2", "n3")
     leader.membership.tick()
     assert leader.membership.latest.get("n3").disk == "disk-3"
 
@@ -153,7 +153,7 @@ def test_links_are_dropped_and_messages_ignored_when_the_change_is_rolled_back()
     dropped = []
     leader.membership.on_peer_rejected = dropped.append
     request_readmission(leader)
-    leader.merge_reads("n2")
+    leader.record_contact("n2")
     leader.membership.tick()
     index = leader.membership.index
     assert request_readmission(leader) == ""

@@ -137,7 +137,7 @@ class Operations(NodeModel):
                 self.owner.write_snapshot(meta, self.content(meta.index))
             except OSError:
                 return
-            self.publish_from_script(name)
+            self.check_published(name)
 
     def give_snapshot_up(self, share):
         """Abandon a snapshot, either by aborting its writer or by discarding it after the writer died."""
@@ -153,7 +153,7 @@ class Operations(NodeModel):
         data, index, term = self.history[self.matched - int(share * (self.matched + 1 - low)) - 1]
         return SnapshotMeta(index, term, data)
 
-    def publish_from_script(self, name):
+    def check_published(self, name):
         """Check that the store holds exactly the newest KEEP undamaged snapshots after publishing ``name``."""
         self.corrupted.discard(name)
         names = set(self.disk.listdir(self.owner.directory.snapshot_path))
@@ -224,7 +224,7 @@ class Operations(NodeModel):
                 data = bytes([data[0] ^ 1]) + data[1:]
                 self.spoiled = True
             incoming.write(at, data)
-        parts = [self.on_received]
+        parts = [self.received]
         try:
             while incoming.advance(parts.append, CHUNK_BYTES):
                 pass
@@ -233,11 +233,11 @@ class Operations(NodeModel):
                 raise DataLossError(f"nothing of it was damaged: {error}") from error
             parts = []
             self.spoiled = False  # everything from the corruption on was truncated
-        self.on_received = b"".join(parts)
+        self.received = b"".join(parts)
 
     def install(self, info):
         """Make the complete snapshot durable, then switch to it."""
-        content, self.on_received = self.on_received, b""
+        content, self.received = self.received, b""
         if content != self.content(info.index):
             raise DataLossError("what was received is not what was sent")
         self.incoming.sync()
@@ -245,12 +245,12 @@ class Operations(NodeModel):
         self.owner.snapshot = self.incoming.publish()
         self.incoming = self.sending = None
         self.spoiled = False
-        self.publish_from_script(info.name)
+        self.check_published(info.name)
         self.align()
         self.sync_now()
 
     def abort_transfer(self, _share):
-        incoming, self.incoming, self.on_received, self.sending = self.incoming, None, b"", None
+        incoming, self.incoming, self.received, self.sending = self.incoming, None, b"", None
         if incoming is not None:
             with suppress(OSError):
                 incoming.abort()

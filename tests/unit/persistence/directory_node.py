@@ -113,7 +113,7 @@ class NodeModel:
         """The names of the snapshots with a flipped bit."""
         self.sending = self.incoming = None
         self.spoiled = self.begun = False
-        self.on_received = b""
+        self.received = b""
 
     @contextmanager
     def restart_on_crash(self):
@@ -259,7 +259,7 @@ class NodeModel:
         self.promised = tuple(self.log.hard_state)
         names = self.disk.listdir(owner.directory.snapshot_path)
         self.certain = {name for name in names if name in self.known}
-        self.incoming, self.on_received = None, b""
+        self.incoming, self.received = None, b""
         self.align()
 
     def align(self):
