@@ -40,7 +40,7 @@ class Node(sim.Node):
         self.log += [decode_operation(raw) for _, _, raw in operations]
 
     # ---------------------------------------------------------------- replication
-    def merge_reads(self, other, limit=1 << 30):
+    def replicate_from(self, other, limit=1 << 30):
         """Apply the operations of ``other`` in its order, as they would arrive over a link."""
         for operation in list(other.log):
             if not limit:

@@ -93,7 +93,7 @@ def test_pipelines_are_captured_together(pipelines):
         wall.ms += 300
         mine, plains = node.run_on_both(keyspace, runner, pipeline)
         assert mine.replies == plains.replies
-        other.merge_reads(node)
+        other.replicate_from(node)
     database = keyspace.databases[DATABASE]
     assert node.content() == {key: (plain(database.get(key)), database.expire_at(key)) for key in list(database.keys())}
     assert_converged([node, other])
@@ -138,7 +138,7 @@ def play(nodes, wall, events):
         node = nodes[at]
         match what:
             case ("hear", other, most):
-                node.merge_reads(nodes[other], most)
+                node.replicate_from(nodes[other], most)
             case ("copy", other):
                 node.copy_shards(nodes[other])
             case ("wait", ms):
@@ -177,5 +177,5 @@ def test_replicas_converge_by_operations_alone(happens):
     for _ in range(2):
         for node in nodes:
             for other in nodes:
-                node.merge_reads(other)
+                node.replicate_from(other)
     assert_converged(nodes)

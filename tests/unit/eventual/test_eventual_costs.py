@@ -24,7 +24,7 @@ def pair(*commands):
     node, two = Node(wall, 0), Node(wall, 1)
     for words in commands:
         node.run(*words)
-    two.merge_reads(node)
+    two.replicate_from(node)
     node.log.clear()
     two.log.clear()
     return node, two
@@ -71,7 +71,7 @@ def test_a_change_costs_the_same_at_ten_times_the_size(kind, commands):
         def change():
             for words in commands:
                 one.run(*words)
-            two.merge_reads(one)
+            two.replicate_from(one)
             for node in (one, two):
                 node.store.collect(node.store.next_generation(), 1)
                 node.store.digest(shard_of(b"k"))
@@ -93,8 +93,8 @@ def test_deleting_a_large_container_spares_concurrent_additions(kind, concurrent
     added = [b"new%04d" % i for i in range(concurrent)]
     two.run(*FILL[kind](0), *added)
     one.run("DEL", "k")
-    two.merge_reads(one)
-    one.merge_reads(two)
+    two.replicate_from(one)
+    one.replicate_from(two)
     for node in (one, two):
         collect_all(node)
         assert node.content() == {b"k": ((kind, added), None)}
@@ -105,8 +105,8 @@ def test_replacing_a_large_hash_spares_a_concurrent_increment():
     one, two = pair(FILL["hash"](300), ("HINCRBY", "k", "n", 5), ("HINCRBY", "k", "m", 5))
     two.transaction([("DEL", "k"), ("HSET", "k", "f", "v", "m", 1)])
     one.run("HINCRBY", "k", "n", 2)
-    two.merge_reads(one)
-    one.merge_reads(two)
+    two.replicate_from(one)
+    one.replicate_from(two)
     for node in (one, two):
         collect_all(node)
         assert node.content() == {b"k": (("hash", [(b"f", b"v"), (b"m", b"1"), (b"n", b"2")]), None)}
@@ -118,11 +118,11 @@ def test_the_type_shown_follows_the_newest_write_of_a_large_container():
     other = Node(one.wall, 2)
     one.wall.ms += 10
     other.run("SET", "k", "v")
-    two.merge_reads(other)
+    two.replicate_from(other)
     one.wall.ms += 10
     for words, shown in [(("SADD", "k", "x"), "set"), (("SREM", "k", "x"), "string"), (("SADD", "k", 1), "set")]:
         one.run(*words)
-        two.merge_reads(one)
+        two.replicate_from(one)
         assert two.content()[b"k"][0][0] == shown
 
 
@@ -150,7 +150,7 @@ def test_digests_notice_a_lost_element_and_a_corrupt_value():
     one.log[-1].parts[0].changes[0].element = b"y"
     one.run("SREM", "k", "y")
     one.log[-1].parts[0].changes[0].element = b"x"
-    two.merge_reads(one)
+    two.replicate_from(one)
     assert one.run("SCARD", "k") == two.run("SCARD", "k")
     assert one.store.digest(shard_of(b"k")) != two.store.digest(shard_of(b"k"))
     two.store.views[DATABASE].put(b"s", b"w", 0)
@@ -172,8 +172,8 @@ def test_an_addition_that_changes_nothing_wins_over_a_concurrent_removal(add, re
     before = one.content()
     one.run(*add)
     two.run(remove, "k", "m")
-    one.merge_reads(two)
-    two.merge_reads(one)
+    one.replicate_from(two)
+    two.replicate_from(one)
     assert one.content() == two.content() == before
 
 
@@ -182,7 +182,7 @@ def test_pushes_of_the_same_millisecond_do_not_interleave(push, rows):
     one, two = pair()
     one.run(push, "k", "a", "b")
     two.run(push, "k", "c", "d")
-    one.merge_reads(two)
+    one.replicate_from(two)
     assert b"".join(one.run("LRANGE", "k", 0, -1)) in rows
 
 

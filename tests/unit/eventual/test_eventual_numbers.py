@@ -67,7 +67,7 @@ def assert_survives(nodes):
     """Assert that operations, snapshots and the log all lead to the same state."""
     for node in (*nodes, *nodes):
         for other in nodes:
-            node.merge_reads(other)
+            node.replicate_from(other)
     restored, replayed = Node(nodes[0].wall, 8), Node(nodes[0].wall, 9)
     load(restored.store, dump(nodes[0].store))
     replay(replayed.store, encode_entry([encode(item) for item in nodes[0].log]))
@@ -105,7 +105,7 @@ def test_random_extreme_numbers(seeds):
             node = random.choice(nodes)
             node.run(*with_text(random.choice(family), random.choice(TEXTS)))
             if random.random() < 0.3:
-                node.merge_reads(random.choice(nodes))
+                node.replicate_from(random.choice(nodes))
         assert_survives(nodes)
 
 

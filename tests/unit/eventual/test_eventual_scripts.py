@@ -16,8 +16,8 @@ def test_increments_from_scripts_are_summed() -> None:
     node, two = Node(wall, 1), Node(wall, 2)
     assert node.run("EVAL", SCRIPT, 2, "n", "seen", 2) == b"2"
     assert two.run("EVAL", SCRIPT, 2, "n", "seen", 3) == b"3"
-    node.merge_reads(two)
-    two.merge_reads(node)
+    node.replicate_from(two)
+    two.replicate_from(node)
     assert node.content() == two.content()
     assert node.content()[b"n"][0] == ("string", b"5")
     assert node.content()[b"seen"][0] == ("set", [b"2", b"3"])

@@ -400,7 +400,7 @@ def test_replicated_eventual_operations(mutation, which):
     writer, quick, general = Node(wall), Node(wall, 1), Node(wall, 2)
     writer.run("SET", "k", "old")
     for node in (quick, general):
-        node.merge_reads(writer)
+        node.replicate_from(writer)
     writer.run(*(("SET", "k", "new"), ("SET", "l", "x" * 300), ("SET", "k", "x", "EX", "9"), ("DEL", "k"))[which])
     record = mutated(writer.raws[-1], mutation)
     _, applied = quick.store.receive_strings([record], 0, None, wall.ms + 60_000) if record else (0, [])
