@@ -198,7 +198,7 @@ class Cluster:
             self.soon.append(node.forwarder.retry)
         self.run_loop()
 
-    def expire_timeouts(self, seconds):
+    def advance(self, seconds):
         self.now += seconds
         for node in self.alive:
             node.forwarder.sweep()
@@ -212,7 +212,7 @@ class Cluster:
             for node in self.alive:
                 node.send()
                 node.catch_up()
-            self.expire_timeouts(0.1)
+            self.advance(0.1)
 
     def stored(self):
         machine = StateMachine()
@@ -320,9 +320,9 @@ def test_the_rest_of_a_partly_completed_batch_comes_from_the_log(cluster, monkey
 def test_a_write_is_unknown_only_at_its_deadline_and_cannot_land_after_a_later_one(cluster):
     request = cluster.b.push(b"late")
     delayed, cluster.b.outbox = cluster.b.outbox, []
-    cluster.expire_timeouts(REQUEST_S)
+    cluster.advance(REQUEST_S)
     assert request.reply is None
-    cluster.expire_timeouts(GRACE_S)
+    cluster.advance(GRACE_S)
     assert request.reply == "UNKNOWN"
     cluster.b.push(b"next")
     cluster.b.outbox += delayed
@@ -336,7 +336,7 @@ def test_a_write_whose_copies_were_all_rejected_fails_definitely(cluster):
     cluster.settle()
     cluster.b.send()
     cluster.a.send()
-    cluster.expire_timeouts(REQUEST_S + GRACE_S)
+    cluster.advance(REQUEST_S + GRACE_S)
     assert request.reply == "CLUSTERDOWN"
     assert cluster.stored() == []
 
@@ -379,7 +379,7 @@ def test_an_origin_that_skips_its_batch_by_snapshot_does_not_repeat_it(cluster):
     later = cluster.b.push(b"1", connection=[])
     cluster.settle()
     assert replies(request, later) == [None, b":2\r\n"], "the lost reply does not hold up other writes"
-    cluster.expire_timeouts(REQUEST_S + GRACE_S)
+    cluster.advance(REQUEST_S + GRACE_S)
     assert request.reply == "UNKNOWN"
     assert cluster.stored() == [b"0", b"1"]
 
@@ -419,10 +419,10 @@ def test_an_aborted_command_of_a_batch_completes_from_the_log_and_is_not_repeate
 def test_a_halted_origin_that_loses_the_leader_does_not_wait_for_the_deadline(cluster):
     request = cluster.b.push(b"x")
     cluster.b.core.halted = "the disk has failed"
-    cluster.expire_timeouts(0.1)
+    cluster.advance(0.1)
     assert request.reply is None, "the leader may still answer"
     cluster.kill("a")
-    cluster.expire_timeouts(0.1)
+    cluster.advance(0.1)
     assert request.reply == "UNKNOWN"
 
 

@@ -33,7 +33,7 @@ class Node:
         """The offset of this node's leader clock from the true time."""
         return self.time.wall_ms() - START_MS - int(1000 * self.now)
 
-    def merge_reads(self, skew_ms, *, request_s=0.0, response_s=0.0):
+    def sample_leader(self, skew_ms, *, request_s=0.0, response_s=0.0):
         """Sample a leader with the given skew, with the given request and response delays."""
         self.time.follow(self.requests.append)
         self.now += request_s
@@ -52,7 +52,7 @@ def test_a_node_that_never_followed_uses_its_wall_clock():
 @pytest.mark.parametrize("apart_ms", [-400, 400])
 def test_a_new_leader_continues_from_the_previous_time_and_slews_to_its_own(apart_ms):
     node = Node(apart_ms)
-    node.merge_reads(0)
+    node.sample_leader(0)
     assert abs(node.offset_ms) <= 1
     node.now += 10
     assert node.offset_ms == pytest.approx(100 if apart_ms > 0 else -100, abs=2)
@@ -82,16 +82,16 @@ def test_time_jumps_forward_after_a_suspend():
 
 def test_a_slow_sample_does_not_replace_a_precise_one():
     node = Node(200)
-    node.merge_reads(0, request_s=0.001, response_s=0.001)
+    node.sample_leader(0, request_s=0.001, response_s=0.001)
     node.now += SAMPLE_INTERVAL_S
-    node.merge_reads(0, request_s=3.0)
+    node.sample_leader(0, request_s=3.0)
     assert abs(node.offset_ms) < 50
 
 
 def test_the_first_sample_is_always_adopted():
     node = Node(2000)
     assert not node.time.is_known
-    node.merge_reads(0, request_s=0.1, response_s=0.1)
+    node.sample_leader(0, request_s=0.1, response_s=0.1)
     assert node.time.is_known
     assert -101 <= node.offset_ms <= 0
 

@@ -104,11 +104,11 @@ class Listener:
             created=0,
             close=lambda: None,
             write=lambda _: None,
-            push=self._start_scanned,
+            push=self._on_push,
             proto=3,
         )
 
-    def _start_scanned(self, data):
+    def _on_push(self, data):
         self.received += self._parser.feed(data)
 
     def listen(self, kind, *names):

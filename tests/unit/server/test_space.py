@@ -40,7 +40,7 @@ class Member:
         if not self.leaderless:
             self.alarms.apply(argv, 1)
 
-    def query(self, free, after=PROPOSE_RETRY_S):
+    def check_space(self, free, after=PROPOSE_RETRY_S):
         self.now += after
         self.keeper.update(self.now, free, LOW, HIGH)
         return self.alarms.nospace_alarm("n1") is not None
@@ -48,7 +48,7 @@ class Member:
 
 def test_an_alarm_is_raised_below_the_low_mark_and_cleared_above_the_high_mark():
     member = Member()
-    assert [member.query(free) for free in (HIGH, LOW, LOW - 1, LOW + 1, HIGH, HIGH + 1, LOW, LOW - 1)] == [
+    assert [member.check_space(free) for free in (HIGH, LOW, LOW - 1, LOW + 1, HIGH, HIGH + 1, LOW, LOW - 1)] == [
         False,
         False,
         True,
@@ -67,11 +67,11 @@ def test_an_alarm_is_raised_below_the_low_mark_and_cleared_above_the_high_mark()
 def test_a_snapshot_that_does_not_fit_keeps_the_alarm_raised():
     member = Member()
     member.shortage = "a snapshot of 9 bytes from the leader: Disk quota exceeded"
-    assert member.query(2 * HIGH)
+    assert member.check_space(2 * HIGH)
     assert member.alarms.nospace_alarm("n1").reason == member.shortage
-    assert member.query(2 * HIGH), "a quota does not show in the free space"
+    assert member.check_space(2 * HIGH), "a quota does not show in the free space"
     member.shortage = ""
-    assert not member.query(2 * HIGH)
+    assert not member.check_space(2 * HIGH)
 
 
 @settings(deadline=None)
@@ -80,7 +80,7 @@ def test_the_alarm_changes_only_when_a_mark_is_crossed(looks):
     member = Member()
     stood = False
     for free in looks:
-        stands = member.query(free)
+        stands = member.check_space(free)
         assert stands == (free < LOW or (stood and free <= HIGH))
         stood = stands
 
@@ -89,31 +89,31 @@ def test_a_lost_proposal_is_retried_periodically():
     member = Member()
     member.leaderless = True
     for _ in range(10):
-        member.query(0, after=PROPOSE_RETRY_S / 4)
+        member.check_space(0, after=PROPOSE_RETRY_S / 4)
     assert len(member.directives) == 3
 
 
 def test_a_disk_full_error_raises_the_alarm_regardless_of_reported_free_space():
     member = Member()
     member.reserve.record_shortage(OSError(errno.EDQUOT, "x"), "preparing a segment of the log")
-    assert member.query(10 * HIGH)
+    assert member.check_space(10 * HIGH)
     assert member.alarms.nospace_alarm("n1").reason == "preparing a segment of the log: Disk quota exceeded"
-    assert member.query(10 * HIGH), "it stands until the reserve could be made"
+    assert member.check_space(10 * HIGH), "it stands until the reserve could be made"
     assert member.reserve.allocate()
-    assert not member.query(10 * HIGH)
+    assert not member.check_space(10 * HIGH)
 
 
 def test_an_alarm_that_an_operator_cleared_comes_back_while_there_is_no_room():
     member = Member()
-    assert member.query(0)
+    assert member.check_space(0)
     member.alarms.clear("n1", NOSPACE)
-    assert member.query(0)
+    assert member.check_space(0)
 
 
 def test_alarms_of_other_nodes_are_cleared_only_after_their_removal():
     member = Member()
     member.alarms.raise_("n2", NOSPACE, "x", 1)
-    assert not member.query(10 * HIGH)
+    assert not member.check_space(10 * HIGH)
     member.keeper.clear_removed_members(member.now + 9, ["n1", "n2"])
     assert member.directives == []
     member.keeper.clear_removed_members(member.now + 9, ["n1", "n3"])
