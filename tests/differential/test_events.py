@@ -52,9 +52,9 @@ def port(tmp_path_factory):
 
 class Subject:
     def __init__(self):
-        self.keyspace, self.with_options, self.db = Keyspace(), [], 0
+        self.keyspace, self.emitted, self.db = Keyspace(), [], 0
         events = KeyspaceNotifier(
-            lambda: self.keyspace, lambda _, event, db, key: self.with_options.append((event, db, key))
+            lambda: self.keyspace, lambda _, event, db, key: self.emitted.append((event, db, key))
         )
         Watches(self.keyspace, [events]).update_hooks()
         self.events = events
@@ -63,13 +63,13 @@ class Subject:
         if argv[0].upper() == b"SELECT":
             self.db = int(argv[1])
             return []
-        self.with_options.clear()
+        self.emitted.clear()
         context = Context(self.keyspace, self.db, 1)
         self.events.begin()
         with contextlib.suppress(RaftKVError):
             lookup(argv).function(context, argv)
         self.events.end(context, argv)
-        return list(self.with_options)
+        return list(self.emitted)
 
 
 def drain_events(listener, client):
