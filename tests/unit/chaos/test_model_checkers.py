@@ -28,7 +28,7 @@ class HistoryBuilder:
         getattr(call, outcome)(result)
         self.now += 1.0
 
-    def unexpected_errors(self):
+    def check(self):
         return check_history(self.recorder.operations())
 
 
@@ -80,13 +80,13 @@ def build_history(model, operations):
 
 @pytest.mark.parametrize("model", VALID)
 def test_history_of_a_correct_store_is_valid(model):
-    (found,) = build_history(model, VALID[model]).unexpected_errors()
+    (found,) = build_history(model, VALID[model]).check()
     assert (found.answer, found.violations, found.judged) == ("ok", [], len(VALID[model]))
 
 
 @pytest.mark.parametrize(("model", "operations", "reason"), ANOMALIES)
 def test_anomaly_is_detected(model, operations, reason):
-    (found,) = build_history(model, operations).unexpected_errors()
+    (found,) = build_history(model, operations).check()
     assert found.answer == "refuted"
     assert any(reason in violation.reason for violation in found.violations), found.violations
 
@@ -100,14 +100,14 @@ def test_indeterminate_operations_may_or_may_not_take_effect():
     history.add("tally", "read", None, 3, key="t")
     history.add("set", "add", "x", "connection lost", outcome="info", key="s")
     history.add("set", "read", None, [], key="s")
-    assert overall_validity(history.unexpected_errors()) == "ok"
+    assert overall_validity(history.check()) == "ok"
 
 
 def test_reading_a_failed_add_is_a_violation():
     history = HistoryBuilder()
     history.add("set", "add", "x", "no leader", outcome="fail")
     history.add("set", "read", None, ["x"])
-    assert "refused for certain" in history.unexpected_errors()[0].violations[0].reason
+    assert "refused for certain" in history.check()[0].violations[0].reason
 
 
 def test_timeout_makes_the_verdict_unknown():
@@ -120,7 +120,7 @@ def test_timeout_makes_the_verdict_unknown():
 def test_a_write_after_the_last_read_makes_the_verdict_unknown(model):
     action, argument, *_ = VALID[model][0]
     late = (action, argument if model == "bank" else 99, True)
-    (found,) = build_history(model, [*VALID[model], late]).unexpected_errors()
+    (found,) = build_history(model, [*VALID[model], late]).check()
     assert found.answer == "unknown"
     assert "no final read" in found.note
 
@@ -128,18 +128,18 @@ def test_a_write_after_the_last_read_makes_the_verdict_unknown(model):
 def test_a_node_whose_final_read_failed_has_not_converged():
     history = build_history("tally", VALID["tally"])
     history.add("tally", "read", None, "timed out", outcome="info", process=50)
-    assert overall_validity(history.unexpected_errors()) == "unknown"
+    assert overall_validity(history.check()) == "unknown"
     history.add("tally", "read", None, 5, process=50)
-    assert overall_validity(history.unexpected_errors()) == "ok"
+    assert overall_validity(history.check()) == "ok"
 
 
 def test_malformed_history_is_unknown():
     assert overall_validity(check_history([])) == "unknown"
-    assert overall_validity(build_history("tree", [("read", None, 1)]).unexpected_errors()) == "unknown"
-    assert overall_validity(build_history("set", [("pop", 1), ("read", None, [])]).unexpected_errors()) == "unknown"
+    assert overall_validity(build_history("tree", [("read", None, 1)]).check()) == "unknown"
+    assert overall_validity(build_history("set", [("pop", 1), ("read", None, [])]).check()) == "unknown"
     history = build_history("register", [("read", None, None)])
     history.add("counter", "add", 1, 1)
-    assert overall_validity(history.unexpected_errors()) == "unknown", "one key under two models"
+    assert overall_validity(history.check()) == "unknown", "one key under two models"
 
 
 def test_every_model_has_a_checker_a_final_read_and_signatures():
@@ -160,5 +160,5 @@ def test_large_history_is_checked_in_seconds():
             jobs += 1
     history.add("queue", "read", None, list(range(jobs, 20_000)), key="q")
     began = time.process_time()
-    assert overall_validity(history.unexpected_errors()) == "ok"
+    assert overall_validity(history.check()) == "ok"
     print(f"{len(history.recorder.operations())} operations checked in {time.process_time() - began:.1f} s")
