@@ -57,6 +57,7 @@ nav:
       - reference/commands.md
       - reference/configuration.md
       - reference/metrics.md
+      - reference/consensus.md
       - reference/python-client.md
   - Internals:
       - internals/architecture.md
