@@ -121,7 +121,7 @@ class Cause(Enum):
 
 
 def table() -> str:
-    """Render the Markdown table for ``docs/internals/consensus.md``."""
+    """Render the Markdown table for ``docs/reference/consensus.md``."""
     lines = ["| request | what happened | error | definite |", "|---|---|---|---|"]
     for cause in Cause:
         row = cause.value

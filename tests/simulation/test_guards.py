@@ -11,7 +11,7 @@ import pytest
 from chaos.sim.faults.guards import GUARDS, switched_off
 from chaos.sim.simulation import simulate
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "internals" / "consensus.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "consensus.md"
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ def scripts() -> dict[str, str]:
 
 
 def guard_table() -> str:
-    """Render the Markdown table for ``docs/internals/consensus.md``."""
+    """Render the Markdown table for ``docs/reference/consensus.md``."""
     lines = [
         "| switch | without it |",
         "|---|---|",

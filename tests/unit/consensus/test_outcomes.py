@@ -23,7 +23,7 @@ from raftkv.consensus.reads import read_index as reads_module
 from raftkv.machine.batch import PLAIN, Group, encode_group
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 
-DOCUMENT = Path(__file__).parents[3] / "docs" / "internals" / "consensus.md"
+DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "consensus.md"
 
 
 class Trio:
@@ -212,4 +212,4 @@ def test_no_outcome_is_definite_while_some_log_may_hold_the_entry():
 def test_the_documentation_has_this_table():
     shown = re.search(r"<!-- outcomes: begin -->\n(.*)\n<!-- outcomes: end -->", DOCUMENT.read_text("utf-8"), re.DOTALL)
     assert shown is not None
-    assert shown[1] == table(), "write what raftkv.consensus.outcomes.table() gives into docs/internals/consensus.md"
+    assert shown[1] == table(), "write what raftkv.consensus.outcomes.table() gives into docs/reference/consensus.md"
