@@ -3,7 +3,7 @@
 Raft truncates a follower's log only where an entry conflicts with the leader's (same index, different term), and
 commits only entries that have been checked against that leader's log (figure 2, AppendEntries 3 to 5).
 
-The guard works around these pysyncobj defects (consensus.md 2, 5a, 6, 12, 15):
+The guard works around these pysyncobj defects (consensus.md 2, 5a, 6, 12):
 
 * Every append truncates the log after ``prev``, so a delayed or duplicated append removes matching, acknowledged
   entries. The guard strips the matching prefix first, so only a real conflict truncates.

@@ -4,7 +4,7 @@
 2). Entries are pipelined optimistically from ``next_index``. A follower whose position is unknown is probed with one
 append at a time, as in etcd's raft.
 
-The guard works around these pysyncobj defects (consensus.md 1, 12, 15):
+The guard works around these pysyncobj defects (consensus.md 1, 12):
 
 * An acknowledgement from an earlier term can raise ``match_index``. Replies now echo (term, sequence), and replies from
   other terms are ignored.

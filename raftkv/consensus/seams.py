@@ -1,7 +1,7 @@
 """Lists every use of pysyncobj's private interface.
 
 The engine version is pinned, because each guard was tested against exactly that code. :func:`check` refuses to start on
-another version or if a name below is missing. ``consensus.md`` explains why each is needed.
+another version or if a name below is missing.
 """
 
 from __future__ import annotations

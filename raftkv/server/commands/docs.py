@@ -45,7 +45,7 @@ every node. Connection, Server, Cluster, Sentinel and Raft commands refer to the
 
 **Time to live.** A key expires for all clients at once. After a client has seen a key expire, no node returns the key
 until it is written again. `TTL` and `PTTL` use the leader's clock, so after a leader change the remaining time may grow
-by a few milliseconds ([clocks](cluster.md#clocks)).
+by a few milliseconds ([clocks](../operations/cluster.md#clocks)).
 
 **Blocking commands.** `BLPOP` and related commands can block on any node. The client that has waited longest gets the
 element, whichever node it is connected to, and leader changes do not affect the order. An element that was not
