@@ -14,7 +14,6 @@ from raftkv.access.users import EVERYTHING, READ, WRITE, Selector
 from raftkv.commands.glob import Matcher, compile_glob, is_literal
 from raftkv.commands.key_specs import key_flags_for_call, key_spec_flags
 from raftkv.commands.registry import Argv, Command, all_commands
-from raftkv.commands.sorting import reads_other_keys
 from raftkv.fast.plain import Permit
 
 ALWAYS_ALLOWED: Final = frozenset(
@@ -23,10 +22,6 @@ ALWAYS_ALLOWED: Final = frozenset(
 """Commands that every user may run. They only control how other commands run, and those commands are checked."""
 UNRESTRICTED_ONLY: Final = frozenset({"RAFT.AS"})
 """Commands reserved for unrestricted users, because the caller chooses the permissions they run with."""
-READ_ANY_KEY: Final = frozenset({"ANOMALIES", "CRDT.CONFLICTS", "HOTKEYS", "JSON.FIND", "JSON.INDEX"})
-"""Commands that reveal keys not named in their arguments, and so need read access to all keys."""
-_REDIS_NAMES: Final = {b"clear": b"flushdb", b"delete": b"del", b"mdel": b"del"}
-"""Maps raftkv's command aliases to their Redis names, so that rules written for Redis cover the aliases too."""
 _CHANNELS: Final = {
     "PUBLISH": slice(1, 2),
     "SPUBLISH": slice(1, 2),
@@ -129,7 +124,8 @@ class _SelectorChecker:
                 name.partition(b"|")[0],
                 *(b"@" + category.encode() for category in command.categories()),
             }
-            names.add(_REDIS_NAMES.get(name, name))
+            if command.alias_of:
+                names.add(command.alias_of.lower().encode())
             found: set[bytes] | None = set()
             for rule in self._selector.commands:
                 if rule[1:] in names:
@@ -180,8 +176,7 @@ def _prefixes(command: Command, argv: Argv) -> list[bytes]:
     """Return the key prefixes under which the command may read any key."""
     if command.name == "RAFT.WATCH":
         return _option_values(b"PREFIX", argv)
-    sorts = command.name in {"SORT", "SORT_RO"} and reads_other_keys(argv)
-    return [b""] if sorts or (command.parent or command.name) in READ_ANY_KEY else []
+    return [b""] if command.reads_any_key(argv) else []
 
 
 def _option_values(option: bytes, argv: Argv) -> list[bytes]:

@@ -14,7 +14,9 @@ from typing import Final
 from raftkv.access.permissions import Rights
 from raftkv.access.rules import extend_selector, format_selector
 from raftkv.access.users import Selector
+from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Command, Context, command, lookup
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
@@ -76,6 +78,8 @@ class _Caller:
     complexity="Depends on the script",
     summary="Run EVAL, FCALL or a variant under the given ACL rules, one selector per line. Nodes use it to run the scripts "
     "of restricted users.",
+    events=no_events,
+    growth=Growth.SCRIPT,
 )
 def run_as(ctx: Context, argv: Argv) -> Reply:
     """Run the wrapped script under the given rules and return its reply."""

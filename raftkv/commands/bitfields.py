@@ -8,9 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_int, syntax_error
 from raftkv.commands.bitmaps import parse_offset
+from raftkv.commands.events import emits
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
@@ -152,6 +155,10 @@ def _run(bits: _BitBuffer, step: _Operation) -> Reply:
     return old if step.name == b"SET" else new
 
 
+def _bitfield_key_flags(argv: Argv) -> str:
+    return "RO access" if {b"SET", b"INCRBY"}.isdisjoint(map(bytes.upper, argv[2:])) else "RW access update"
+
+
 @command(
     "BITFIELD",
     arity=-2,
@@ -164,6 +171,11 @@ def _run(bits: _BitBuffer, step: _Operation) -> Reply:
     "(SET encoding offset value | INCRBY encoding offset increment) ...]",
     complexity="O(1) for each sub-command",
     summary="Get, set and increment integer fields of up to 64 bits at arbitrary offsets in a string.",
+    key_flags="RW access update variable_flags",
+    call_key_flags=_bitfield_key_flags,
+    events=emits(b"setbit"),
+    script_cost=costs.string_write,
+    growth=Growth.AMPLIFYING,
 )
 def bitfield(ctx: Context, argv: Argv) -> Reply:
     key, steps = argv[1], _parse_operations(argv[2:])
@@ -189,6 +201,7 @@ def bitfield(ctx: Context, argv: Argv) -> Reply:
     syntax="key [GET encoding offset [GET encoding offset ...]]",
     complexity="O(1) for each sub-command",
     summary="Read-only variant of BITFIELD that supports only GET.",
+    script_cost=costs.string_write,
 )
 def bitfield_ro(ctx: Context, argv: Argv) -> Reply:
     steps = _parse_operations(argv[2:])

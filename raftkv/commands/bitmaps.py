@@ -10,8 +10,11 @@ import operator
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import STRING_BYTES_MAX, parse_int, syntax_error
+from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
@@ -45,6 +48,8 @@ def parse_offset(raw: bytes, width: int = 0) -> int:
     version=2,
     syntax="key offset value",
     summary="Set or clear a bit, growing the string if needed. Returns the previous bit.",
+    script_cost=costs.string_write,
+    growth=Growth.AMPLIFYING,
 )
 def setbit(ctx: Context, argv: Argv) -> Reply:
     key, offset = argv[1], parse_offset(argv[2])
@@ -68,6 +73,7 @@ def setbit(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="key offset",
     summary="Get a bit of a string. Returns 0 past the end of the string.",
+    script_cost=costs.no_cost,
 )
 def getbit(ctx: Context, argv: Argv) -> Reply:
     offset = parse_offset(argv[2])
@@ -98,6 +104,20 @@ def _count_set_bits(value: bytes, first: int, last: int) -> int:
     return sum(int.from_bytes(part, "little").bit_count() for part in parts) - outside
 
 
+def _bit_range_cost(run: ExecutedCommand) -> int:
+    """Return the cost of scanning a string, or the requested range of it, in BITCOUNT or BITPOS."""
+    at = 2 if run.argv[0].upper() == b"BITCOUNT" else 3
+    first, last = costs.integer_at(run.argv, at), costs.integer_at(run.argv, at + 1, -1)
+    length = last - first + 1 if (first < 0) == (last < 0) else run.size_before
+    return 300 + max(min(length, run.size_before), 0) // 4
+
+
+def _bitpos_cost(run: ExecutedCommand) -> int:
+    """Return the cost of BITPOS, which stops at the first matching bit."""
+    found = isinstance(run.reply, int) and run.reply >= 0
+    return min(_bit_range_cost(run), 300 + run.reply // 32) if found else _bit_range_cost(run)
+
+
 @command(
     "BITCOUNT",
     arity=-2,
@@ -109,6 +129,7 @@ def _count_set_bits(value: bytes, first: int, last: int) -> int:
     syntax="key [start end [BYTE | BIT]]",
     complexity="O(N) for N bytes",
     summary="Count the set bits of a string, optionally within a byte or bit range.",
+    script_cost=_bit_range_cost,
 )
 def bitcount(ctx: Context, argv: Argv) -> Reply:
     value: bytes | None = ctx.db.typed(argv[1], bytes)
@@ -160,6 +181,7 @@ def _find_bit(value: bytes, bit: int, first: int, last: int) -> int:
     syntax="key bit [start [end [BYTE | BIT]]]",
     complexity="O(N) for N bytes",
     summary="Find the first set or clear bit, or return -1. Without an end, the string counts as padded with zeros.",
+    script_cost=_bitpos_cost,
 )
 def bitpos(ctx: Context, argv: Argv) -> Reply:
     bit = parse_int(argv[2])
@@ -215,6 +237,10 @@ def _combine(values: list[bytes], join: Callable[[int, int], int]) -> bytes:
     syntax="(AND | OR | XOR | NOT) destkey key [key ...]",
     complexity="O(N) for N bytes in all strings together",
     summary="Store the result of a bitwise operation on strings, overwriting the destination. Returns its length in bytes.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(b"set"),
+    script_cost=costs.by_all_keys(500, 0.25),
+    growth=Growth.AMPLIFYING,
 )
 def bitop(ctx: Context, argv: Argv) -> Reply:
     word, target = argv[1].upper(), argv[2]

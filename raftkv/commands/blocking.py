@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.commands import longdouble
+from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, format_float
+from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys_after_timeout
 from raftkv.commands.lists import is_left, move, parse_mpop, pop_first
 from raftkv.commands.registry import Argv, Blocking, Context, command
@@ -78,6 +79,8 @@ def _undo_pop(push: bytes) -> Callable[[Argv, Any], list[Argv]]:
     since="2.0.0",
     version=2,
     summary="Pop the head of the first non-empty list, blocking for up to timeout seconds if all are empty.",
+    key_flags="RW access delete",
+    events=emits(b"lpop"),
     syntax="key [key ...] timeout",
     complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"LPUSH")),
@@ -95,6 +98,8 @@ def blpop(ctx: Context, argv: Argv) -> Reply:
     since="2.0.0",
     version=2,
     summary="Like BLPOP, but pop the tail.",
+    key_flags="RW access delete",
+    events=emits(b"rpop"),
     syntax="key [key ...] timeout",
     complexity="O(N) for N keys",
     blocking=Blocking(_trailing_timeout, "list", _all_keys, _one_key, _undo_pop(b"RPUSH")),
@@ -117,6 +122,9 @@ def _undo_mpop(argv: Argv, reply: Any) -> list[Argv]:
     version=2,
     key_finder=counted_keys_after_timeout,
     summary="Like LMPOP, but block for up to timeout seconds if all lists are empty.",
+    key_flags="RW access delete",
+    events=multi_pop_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="timeout numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
     blocking=Blocking(_leading_timeout, "list", counted_keys_after_timeout, _one_counted_key, _undo_mpop),
@@ -150,6 +158,8 @@ def _unchanged(argv: Argv, _key: bytes) -> Argv:
     since="6.2.0",
     version=2,
     summary="Like LMOVE, but block for up to timeout seconds if the source is empty.",
+    key_flags=("RW access delete", "RW insert"),
+    events=list_move_events,
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT> timeout",
     blocking=Blocking(
         _trailing_timeout,
@@ -174,6 +184,8 @@ def blmove(ctx: Context, argv: Argv) -> Reply:
     since="2.2.0",
     version=2,
     summary="Equivalent to BLMOVE with RIGHT LEFT.",
+    key_flags=("RW access delete", "RW insert"),
+    events=list_move_events,
     syntax="source destination timeout",
     blocking=Blocking(
         _trailing_timeout,
@@ -217,6 +229,8 @@ def _pop_scored(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
     since="5.0.0",
     version=2,
     summary="Pop the lowest-scoring member of the first non-empty sorted set, blocking if all are empty.",
+    key_flags="RW access delete",
+    events=emits(b"zpopmin"),
     syntax="key [key ...] timeout",
     complexity="O(K + log N) for K keys and N members",
     blocking=_ZPOP_BLOCKING,
@@ -234,6 +248,8 @@ def bzpopmin(ctx: Context, argv: Argv) -> Reply:
     since="5.0.0",
     version=2,
     summary="Like BZPOPMIN, but pop the highest-scoring member.",
+    key_flags="RW access delete",
+    events=emits(b"zpopmax"),
     syntax="key [key ...] timeout",
     complexity="O(K + log N) for K keys and N members",
     blocking=_ZPOP_BLOCKING,
@@ -251,6 +267,9 @@ def bzpopmax(ctx: Context, argv: Argv) -> Reply:
     version=2,
     key_finder=counted_keys_after_timeout,
     summary="Like ZMPOP, but block for up to timeout seconds if all sorted sets are empty.",
+    key_flags="RW access delete",
+    events=multi_pop_events,
+    script_cost=costs.fixed(400, per_item=200),
     syntax="timeout numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
     blocking=Blocking(

@@ -5,9 +5,11 @@ https://redis.io/docs/latest/commands/?group=string
 
 from __future__ import annotations
 
-from raftkv.commands import longdouble
+from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
+from raftkv.commands.events import emits
 from raftkv.commands.registry import TABLE, Argv, Context, command
+from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
@@ -33,6 +35,9 @@ def _add(ctx: Context, key: bytes, delta: int) -> int:
     since="1.0.0",
     syntax="key",
     summary="Increment the integer at a key by 1. A missing key counts as 0.",
+    events=emits(b"incrby"),
+    script_cost=costs.no_cost,
+    increments=always,
 )
 def incr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], 1)
@@ -47,6 +52,9 @@ def incr(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key",
     summary="Decrement the integer at a key by 1. A missing key counts as 0.",
+    events=emits(b"incrby"),
+    script_cost=costs.no_cost,
+    increments=always,
 )
 def decr(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], -1)
@@ -61,6 +69,8 @@ def decr(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key increment",
     summary="Increment the integer at a key by an amount. A missing key counts as 0.",
+    script_cost=costs.no_cost,
+    increments=always,
 )
 def incrby(ctx: Context, argv: Argv) -> Reply:
     return _add(ctx, argv[1], parse_int(argv[2]))
@@ -75,6 +85,9 @@ def incrby(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key decrement",
     summary="Decrement the integer at a key by an amount. A missing key counts as 0.",
+    events=emits(b"incrby"),
+    script_cost=costs.no_cost,
+    increments=always,
 )
 def decrby(ctx: Context, argv: Argv) -> Reply:
     delta = parse_int(argv[2])
@@ -94,6 +107,8 @@ def decrby(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     syntax="key increment",
     summary="Increment the number at a key by a floating-point amount, with 80-bit precision.",
+    script_cost=costs.fixed(800),
+    increments=always,
 )
 def incrbyfloat(ctx: Context, argv: Argv) -> Reply:
     key = argv[1]
@@ -125,6 +140,8 @@ def _register_crdt_alias(name: bytes) -> None:
         version=2,
         syntax=base.syntax,
         summary=f"{base.name} for eventual databases only. Increments from all nodes are summed.",
+        script_cost=costs.fixed(500),
+        increments=always,
     )
     def run(ctx: Context, argv: Argv) -> Reply:
         _require_eventual(ctx, f"C{base.name}", base.name)
@@ -146,6 +163,7 @@ for _name in (b"INCR", b"DECR", b"INCRBY"):
     version=2,
     syntax="key",
     summary="Get the counter at a key of an eventual database. Returns 0 if the key is missing.",
+    script_cost=costs.fixed(500),
 )
 def cget(ctx: Context, argv: Argv) -> Reply:
     _require_eventual(ctx, "CGET", "GET")

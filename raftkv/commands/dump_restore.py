@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
+from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import Argv, Context, command, lookup
+from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -30,6 +33,7 @@ _FREQ_MAX: Final = 255
     syntax="key",
     complexity="O(N) for N elements",
     summary="Serialize a value for RESTORE, in raftkv or in Redis 5 and later.",
+    script_cost=costs.copy_of(60),
 )
 def dump(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.get(argv[1])
@@ -76,6 +80,10 @@ def _build_stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
     return found
 
 
+def _restore_cost(run: ExecutedCommand) -> int:
+    return 2000 + sum(map(len, run.argv)) * 15
+
+
 @command(
     "RESTORE",
     arity=-4,
@@ -88,6 +96,10 @@ def _build_stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
     complexity="O(N) for N elements, O(N log N) for sorted sets",
     summary="Create a key from a DUMP payload of raftkv or Redis up to 7.2. ttl is in milliseconds (0 for no expiry), or a "
     "Unix time with ABSTTL. IDLETIME and FREQ have no effect.",
+    key_flags="OW update",
+    events=emits_or_deletes(),
+    script_cost=_restore_cost,
+    growth=Growth.AMPLIFYING,
 )
 def restore(ctx: Context, argv: Argv) -> Reply:
     key, payload = argv[1], argv[3]

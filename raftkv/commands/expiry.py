@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, invalid_expire, parse_int, printable_arg
+from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -67,6 +69,9 @@ def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
     since="1.0.0",
     syntax="key seconds [NX | XX | GT | LT]",
     summary="Set a key's time to live in seconds.",
+    key_flags="RW update",
+    events=emits_or_deletes(),
+    script_cost=costs.no_cost,
 )
 def expire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=ctx.now_ms)
@@ -81,6 +86,9 @@ def expire(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     syntax="key milliseconds [NX | XX | GT | LT]",
     summary="Set a key's time to live in milliseconds.",
+    key_flags="RW update",
+    events=emits_or_deletes(b"expire"),
+    script_cost=costs.no_cost,
 )
 def pexpire(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=ctx.now_ms)
@@ -95,6 +103,9 @@ def pexpire(ctx: Context, argv: Argv) -> Reply:
     since="1.2.0",
     syntax="key unix-time-seconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in seconds.",
+    key_flags="RW update",
+    events=emits_or_deletes(b"expire"),
+    script_cost=costs.no_cost,
 )
 def expireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1000, base_ms=0)
@@ -109,6 +120,9 @@ def expireat(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     syntax="key unix-time-milliseconds [NX | XX | GT | LT]",
     summary="Set a key's expiry time as a Unix timestamp in milliseconds.",
+    key_flags="RW update",
+    events=emits_or_deletes(b"expire"),
+    script_cost=costs.no_cost,
 )
 def pexpireat(ctx: Context, argv: Argv) -> Reply:
     return _expire(ctx, argv, unit_ms=1, base_ms=0)
@@ -131,6 +145,7 @@ def _deadline_reply(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> 
     since="1.0.0",
     syntax="key",
     summary="Get a key's time to live in seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
+    script_cost=costs.no_cost,
 )
 def ttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=ctx.now_ms)
@@ -145,6 +160,7 @@ def ttl(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     syntax="key",
     summary="Get a key's time to live in milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
+    script_cost=costs.no_cost,
 )
 def pttl(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=ctx.now_ms)
@@ -159,6 +175,7 @@ def pttl(ctx: Context, argv: Argv) -> Reply:
     since="7.0.0",
     syntax="key",
     summary="Get a key's expiry time in Unix seconds. Returns -1 if it has no TTL, -2 if it does not exist.",
+    script_cost=costs.no_cost,
 )
 def expiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1000, base_ms=0)
@@ -173,6 +190,7 @@ def expiretime(ctx: Context, argv: Argv) -> Reply:
     since="7.0.0",
     syntax="key",
     summary="Get a key's expiry time in Unix milliseconds. Returns -1 if it has no TTL, -2 if it does not exist.",
+    script_cost=costs.no_cost,
 )
 def pexpiretime(ctx: Context, argv: Argv) -> Reply:
     return _deadline_reply(ctx, argv[1], unit_ms=1, base_ms=0)
@@ -187,6 +205,8 @@ def pexpiretime(ctx: Context, argv: Argv) -> Reply:
     since="2.2.0",
     syntax="key",
     summary="Remove a key's TTL. Returns 1 if it had one.",
+    key_flags="RW update",
+    script_cost=costs.no_cost,
 )
 def persist(ctx: Context, argv: Argv) -> Reply:
     return int(ctx.db.persist(argv[1]))

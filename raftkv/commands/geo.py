@@ -7,8 +7,11 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_float, parse_int, printable_arg, syntax_error
+from raftkv.commands.events import emits, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.commands.zsets.members import zadd, zset_at
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Coordinate, Reply
@@ -79,6 +82,9 @@ def _member_location(zset: ZSet, member: bytes) -> Location:
     syntax="key [NX | XX] [CH] longitude latitude member [longitude latitude member ...]",
     complexity="O(log N) for each member",
     summary="Add members with coordinates to a geospatial index (a sorted set). Returns the number added, or with CH added or moved.",
+    key_flags="RW update",
+    events=emits(b"zadd"),
+    script_cost=costs.fixed(1000, per_arg=500),
 )
 def geoadd(ctx: Context, argv: Argv) -> Reply:
     at = 2
@@ -103,6 +109,7 @@ def geoadd(ctx: Context, argv: Argv) -> Reply:
     syntax="key [member [member ...]]",
     complexity="O(N) for N members",
     summary="Get the longitude and latitude of members.",
+    script_cost=costs.fixed(1000, per_arg=500),
 )
 def geopos(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
@@ -120,6 +127,7 @@ def geopos(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="key member1 member2 [M | KM | FT | MI]",
     summary="Get the great-circle distance between two members.",
+    script_cost=costs.fixed(1000, per_arg=500),
 )
 def geodist(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 5:
@@ -147,6 +155,7 @@ def _format_distance(distance: float) -> bytes:
     syntax="key [member [member ...]]",
     complexity="O(N) for N members",
     summary="Get the standard 11-character geohash of members.",
+    script_cost=costs.fixed(1000, per_arg=500),
 )
 def geohash_(ctx: Context, argv: Argv) -> Reply:
     zset = zset_at(ctx, argv[1]) or ZSet()
@@ -308,6 +317,11 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
     return _search_reply(ctx, search, zset)
 
 
+def _search_cost(run: ExecutedCommand) -> int:
+    found = run.reply if isinstance(run.reply, int) else costs.reply_length(run.reply)
+    return 30_000 + found * 300 + run.examined * (3000 if isinstance(run.reply, int) else 600)
+
+
 @command(
     "GEOSEARCH",
     arity=-7,
@@ -319,6 +333,7 @@ def _geosearch(ctx: Context, argv: Argv, source: int) -> Reply:
     syntax=f"key {_SEARCH_AREA} {_ORDER} {_WITH}",
     complexity=_COMPLEXITY,
     summary="Find the members within a circle or box centered on a member or on coordinates.",
+    script_cost=_search_cost,
 )
 def geosearch(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 1)
@@ -335,6 +350,10 @@ def geosearch(ctx: Context, argv: Argv) -> Reply:
     syntax=f"destination source {_SEARCH_AREA} {_ORDER} [STOREDIST]",
     complexity=_COMPLEXITY,
     summary="Store the result of GEOSEARCH, scored by location or, with STOREDIST, by distance. Returns the number stored.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=_search_cost,
+    growth=Growth.AMPLIFYING,
 )
 def geosearchstore(ctx: Context, argv: Argv) -> Reply:
     return _geosearch(ctx, argv, 2)
@@ -390,6 +409,11 @@ def _register_georadius(name: str, center_syntax: str, arity: int, *, by_member:
         syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC] {_STORE}",
         complexity=_COMPLEXITY,
         summary=summary,
+        key_flags=("RO access", "OW update"),
+        keyword_keys=tuple(KeywordKeys("OW update", word, start=-arity) for word in ("STORE", "STOREDIST")),
+        events=emits_or_deletes(b"georadiusstore"),
+        script_cost=_search_cost,
+        growth=Growth.AMPLIFYING,
     )
     def radius(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=True)
@@ -405,6 +429,7 @@ def _register_georadius(name: str, center_syntax: str, arity: int, *, by_member:
         syntax=f"key {center_syntax} {_WITH} [COUNT count [ANY]] [ASC | DESC]",
         complexity=_COMPLEXITY,
         summary=f"Read-only variant of {name}, without STORE.",
+        script_cost=_search_cost,
     )
     def radius_ro(ctx: Context, argv: Argv) -> Reply:
         return _georadius(ctx, argv, by_member=by_member, may_store=False)

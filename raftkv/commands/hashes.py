@@ -8,12 +8,14 @@ from __future__ import annotations
 from itertools import islice
 from typing import TypeAlias
 
-from raftkv.commands import longdouble
+from raftkv.commands import costs, longdouble
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int
+from raftkv.commands.events import emits
 from raftkv.commands.hash_scan import scan_page
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
+from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Pairs, Reply
 
@@ -45,6 +47,8 @@ def _put(ctx: Context, key: bytes, fields: Hash | None, changes: Hash) -> int:
     group="hash",
     since="2.0.0",
     summary="Set fields of a hash. Returns the number of fields added.",
+    key_flags="RW update",
+    script_cost=costs.no_cost,
     syntax="key field value [field value ...]",
     complexity="O(N) for N fields named",
 )
@@ -63,6 +67,9 @@ def hset(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Like HSET, but return OK.",
+    key_flags="RW update",
+    events=emits(b"hset"),
+    script_cost=costs.no_cost,
     syntax="key field value [field value ...]",
     complexity="O(N) for N fields named",
 )
@@ -79,6 +86,10 @@ def hmset(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Set a hash field only if it does not exist. Returns 1 if it was set.",
+    key_flags="RW insert",
+    events=emits(b"hset"),
+    script_cost=costs.no_cost,
+    if_absent=always,
     syntax="key field value",
 )
 def hsetnx(ctx: Context, argv: Argv) -> Reply:
@@ -97,6 +108,8 @@ def hsetnx(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Delete fields from a hash. Returns the number deleted.",
+    key_flags="RW delete",
+    script_cost=costs.no_cost,
     syntax="key field [field ...]",
     complexity="O(N) for N fields named",
 )
@@ -122,6 +135,8 @@ def hdel(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Increment the integer in a hash field. A missing field counts as 0.",
+    script_cost=costs.no_cost,
+    increments=always,
     syntax="key field increment",
 )
 def hincrby(ctx: Context, argv: Argv) -> Reply:
@@ -144,6 +159,8 @@ def hincrby(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.6.0",
     summary="Increment the number in a hash field by a floating-point amount, with 80-bit precision.",
+    script_cost=costs.fixed(800),
+    increments=always,
     syntax="key field increment",
 )
 def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
@@ -167,6 +184,7 @@ def hincrbyfloat(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get the value of a hash field, or nil if it does not exist.",
+    script_cost=costs.no_cost,
     syntax="key field",
 )
 def hget(ctx: Context, argv: Argv) -> Reply:
@@ -182,6 +200,7 @@ def hget(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get the values of several hash fields, with nil for each missing field.",
+    script_cost=costs.no_cost,
     syntax="key field [field ...]",
     complexity="O(N) for N fields requested",
 )
@@ -198,6 +217,7 @@ def hmget(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get all fields and values of a hash.",
+    script_cost=costs.no_cost,
     syntax="key",
     complexity="O(N) for N fields",
 )
@@ -214,6 +234,7 @@ def hgetall(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get the field names of a hash.",
+    script_cost=costs.no_cost,
     syntax="key",
     complexity="O(N) for N fields",
 )
@@ -229,6 +250,7 @@ def hkeys(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get the values of a hash.",
+    script_cost=costs.no_cost,
     syntax="key",
     complexity="O(N) for N fields",
 )
@@ -244,6 +266,8 @@ def hvals(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Get the number of fields in a hash.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key",
 )
 def hlen(ctx: Context, argv: Argv) -> Reply:
@@ -258,6 +282,8 @@ def hlen(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.0.0",
     summary="Check whether a hash field exists. Returns 1 or 0.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key field",
 )
 def hexists(ctx: Context, argv: Argv) -> Reply:
@@ -272,6 +298,8 @@ def hexists(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="3.2.0",
     summary="Get the length of a hash field's value in bytes.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key field",
 )
 def hstrlen(ctx: Context, argv: Argv) -> Reply:
@@ -286,6 +314,7 @@ def hstrlen(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="6.2.0",
     summary="Get random fields of a hash. A positive count returns distinct fields; a negative count allows repeats.",
+    script_cost=costs.by_first_key(500, 1),
     syntax="key [count [WITHVALUES]]",
     complexity="O(N + M) for M draws from N fields",
 )
@@ -314,6 +343,7 @@ def hrandfield(ctx: Context, argv: Argv) -> Reply:
     group="hash",
     since="2.8.0",
     summary="Iterate over the fields and values of a hash. Cursor 0 starts and ends the iteration.",
+    script_cost=costs.by_first_key(500, 12),
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(N) per call and O(N) for a full iteration, for N fields",
 )

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.commands import costs
+from raftkv.commands.events import emits, no_events
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store import hyperloglog
@@ -49,6 +52,9 @@ def _merged(ctx: Context, keys: list[bytes]) -> tuple[bytes, bool]:
     syntax="key [element [element ...]]",
     complexity="O(N) for N elements",
     summary="Add elements to a HyperLogLog. Returns 1 if it was created or its estimate may have changed.",
+    key_flags="RW insert",
+    script_cost=costs.fixed(1000, per_arg=500),
+    growth=Growth.AMPLIFYING,
 )
 def pfadd(ctx: Context, argv: Argv) -> Reply:
     value = _sketch(ctx, argv[1])
@@ -70,6 +76,8 @@ def pfadd(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N) for N keys",
     summary="Estimate the number of distinct elements in the union of HyperLogLogs.",
+    key_flags="RW access",
+    script_cost=costs.fixed(0, per_arg=70_000),
 )
 def pfcount(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 2:
@@ -89,6 +97,10 @@ def pfcount(ctx: Context, argv: Argv) -> Reply:
     syntax="destkey [sourcekey [sourcekey ...]]",
     complexity="O(N) for N keys",
     summary="Merge HyperLogLogs into the destination, keeping the destination's own elements.",
+    key_flags=("RW access insert", "RO access"),
+    events=emits(b"pfadd"),
+    script_cost=costs.fixed(0, per_arg=200_000),
+    growth=Growth.AMPLIFYING,
 )
 def pfmerge(ctx: Context, argv: Argv) -> Reply:
     registers, dense = _merged(ctx, argv[1:])
@@ -122,6 +134,10 @@ def _decode(value: bytes) -> bytes:
     syntax="(DECODE | ENCODING | GETREG | TODENSE) key",
     complexity="O(1): there are 16384 registers",
     summary="Inspect the encoding, runs or registers of a HyperLogLog. GETREG and TODENSE convert it to dense.",
+    key_flags="RW access",
+    events=no_events,
+    script_cost=costs.fixed(0, per_arg=70_000),
+    growth=Growth.AMPLIFYING,
 )
 def pfdebug(ctx: Context, argv: Argv) -> Reply:
     word, key = argv[1].upper(), argv[2]
@@ -150,6 +166,7 @@ def pfdebug(ctx: Context, argv: Argv) -> Reply:
     since="2.8.9",
     version=2,
     summary="Test the sparse and dense HyperLogLog encodings on a known set. Returns an error if the estimate is wrong.",
+    script_cost=costs.fixed(50_000_000),
 )
 def pfselftest(_ctx: Context, _argv: Argv) -> Reply:
     sparse, dense = Sketch(None), Sketch(None)

@@ -12,8 +12,10 @@ from collections.abc import Iterable
 from itertools import chain, islice
 from typing import Any, Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import is_canonical_int, parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand
 from raftkv.documents.document import TYPE_NAME
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -67,6 +69,8 @@ def _encoding(value: Any) -> bytes:
     syntax="key",
     complexity="O(N) with N at most 512",
     summary="Get the encoding that Redis would use for a value.",
+    key_flags="RO",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[2])
@@ -82,6 +86,8 @@ def object_encoding(ctx: Context, argv: Argv) -> Reply:
     since="2.2.3",
     syntax="key",
     summary="Always 1 for a key that exists: values are not shared.",
+    key_flags="RO",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def object_refcount(ctx: Context, argv: Argv) -> Reply:
     return 1 if argv[2] in ctx.db else None
@@ -96,6 +102,8 @@ def object_refcount(ctx: Context, argv: Argv) -> Reply:
     since="2.2.3",
     syntax="key",
     summary="Get the seconds since a key was last accessed. Returns 0 inside a write, or if no memory limit or eviction policy is set.",
+    key_flags="RO",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def object_idletime(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
@@ -117,6 +125,8 @@ def object_idletime(ctx: Context, argv: Argv) -> Reply:
     since="4.0.0",
     syntax="key",
     summary="Get a key's logarithmic access counter. Requires an LFU policy, and fails inside a write.",
+    key_flags="RO",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def object_freq(ctx: Context, argv: Argv) -> Reply:
     if argv[2] not in ctx.db:
@@ -136,6 +146,7 @@ def object_freq(ctx: Context, argv: Argv) -> Reply:
     group="generic",
     since="6.2.0",
     summary="List the OBJECT subcommands.",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def object_help(ctx: Context, _argv: Argv) -> Reply:
     if ctx.keyspace.local:
@@ -196,6 +207,12 @@ def _estimate_memory(key: bytes, value: Any, samples: int) -> int:
     return _part_bytes(key) + _EMPTY_BYTES[kind] + measured * count // taken + _INDEX_BYTES[kind] * count
 
 
+def _memory_usage_cost(run: ExecutedCommand) -> int:
+    size = costs.size_of(run.db, run.argv[2]) if len(run.argv) > 2 else 0
+    is_string = len(run.argv) > 2 and isinstance(run.db.raw(run.argv[2]), bytes)
+    return 2000 + (0 if is_string else min(costs.integer_option(run.argv, b"SAMPLES", 5) or size, size) * 30)
+
+
 @command(
     "MEMORY USAGE",
     arity=-3,
@@ -206,6 +223,8 @@ def _estimate_memory(key: bytes, value: Any, samples: int) -> int:
     syntax="key [SAMPLES count]",
     complexity="O(N) for N samples; 0 samples: all elements",
     summary="Estimate the memory that a key and its value use on this node, in bytes.",
+    key_flags="RO",
+    script_cost=_memory_usage_cost,
 )
 def memory_usage(ctx: Context, argv: Argv) -> Reply:
     samples = _SAMPLES_DEFAULT if ctx.keyspace.local else _SAMPLES_IN_THE_LOG

@@ -5,10 +5,14 @@ Semantics and error messages follow Redis 7.0: https://redis.io/docs/latest/comm
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.keyspace import Database, copy_value, type_name
@@ -45,6 +49,9 @@ def _delete(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Delete keys of any type. Returns the number deleted.",
+    key_flags="RM delete",
+    script_cost=costs.no_cost,
+    removes=Removes.KEYS,
 )
 def del_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -60,6 +67,10 @@ def del_(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Alias of DEL. Memory is freed immediately.",
+    key_flags="RM delete",
+    events=emits(b"del"),
+    script_cost=costs.no_cost,
+    removes=Removes.KEYS,
 )
 def unlink(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -75,6 +86,11 @@ def unlink(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Alias of DEL, for compatibility with kvlite and Bolt.",
+    key_flags="RM delete",
+    alias_of="DEL",
+    events=emits(b"del"),
+    script_cost=costs.no_cost,
+    removes=Removes.KEYS,
 )
 def mdel(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -91,6 +107,10 @@ def mdel(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Alias of DEL, for compatibility with kvlite.",
+    key_flags="RM delete",
+    alias_of="DEL",
+    events=emits(b"del"),
+    removes=Removes.KEYS,
 )
 def delete_(ctx: Context, argv: Argv) -> Reply:
     return _delete(ctx, argv)
@@ -106,6 +126,8 @@ def delete_(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Count how many of the given keys exist. A key given twice counts twice.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
 )
 def exists(ctx: Context, argv: Argv) -> Reply:
     db = ctx.db
@@ -122,6 +144,8 @@ def exists(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Like EXISTS, but also mark the keys as accessed.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
 )
 def touch(ctx: Context, argv: Argv) -> Reply:
     return sum(ctx.db.get(key) is not None for key in argv[1:])
@@ -136,6 +160,8 @@ def touch(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key",
     summary="Get the type of a key: string, list, set, zset, hash, stream or ReJSON-RL, or none if it does not exist.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
 )
 def type_(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[1])
@@ -158,6 +184,11 @@ def _require_source(ctx: Context, key: bytes) -> None:
         raise CommandError(msg)
 
 
+def _rename_events(write: Write) -> Iterator[Event]:
+    yield GENERIC, b"rename_from", (write.db_index, write.argv[1])
+    yield GENERIC, b"rename_to", (write.db_index, write.argv[2])
+
+
 @command(
     "RENAME",
     arity=3,
@@ -167,6 +198,10 @@ def _require_source(ctx: Context, key: bytes) -> None:
     since="1.0.0",
     syntax="key newkey",
     summary="Rename a key, overwriting the destination.",
+    key_flags=("RW access delete", "OW update"),
+    events=_rename_events,
+    script_cost=costs.fixed(300, per_arg=50),
+    growth=Growth.RENAME,
 )
 def rename(ctx: Context, argv: Argv) -> Reply:
     _require_source(ctx, argv[1])
@@ -184,6 +219,11 @@ def rename(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key newkey",
     summary="Rename a key only if the new name does not exist. Returns 1 if it was renamed.",
+    key_flags=("RW access delete", "OW insert"),
+    events=_rename_events,
+    script_cost=costs.fixed(300, per_arg=50),
+    growth=Growth.RENAME,
+    if_absent=always,
 )
 def renamenx(ctx: Context, argv: Argv) -> Reply:
     _require_source(ctx, argv[1])
@@ -203,6 +243,11 @@ def renamenx(ctx: Context, argv: Argv) -> Reply:
     syntax="source destination [DB destination-db] [REPLACE]",
     complexity="O(N) for N elements, O(1) for a string",
     summary="Copy a value to another key. Returns 1 if it was copied, 0 if the destination exists.",
+    key_flags=("RO access", "OW update"),
+    events=emits(b"copy_to"),
+    script_cost=costs.copy_of(4),
+    growth=Growth.AMPLIFYING,
+    cross_database=has_option(b"DB", 3),
 )
 def copy(ctx: Context, argv: Argv) -> Reply:
     source, target, replace = ctx.db, ctx.db, False
@@ -231,6 +276,11 @@ def copy(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ databases
+def _move_events(write: Write) -> Iterator[Event]:
+    yield GENERIC, b"move_from", (write.db_index, write.argv[1])
+    yield GENERIC, b"move_to", (int(write.argv[2]), write.argv[1])
+
+
 @command(
     "MOVE",
     arity=3,
@@ -240,6 +290,10 @@ def copy(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key db",
     summary="Move a key to another database. Returns 1 if it was moved, 0 if it already exists there.",
+    events=_move_events,
+    script_cost=costs.fixed(300, per_arg=50),
+    growth=Growth.RENAME,
+    cross_database=always,
 )
 def move(ctx: Context, argv: Argv) -> Reply:
     key, target = argv[1], ctx.keyspace[_database_index(argv[2])]
@@ -260,6 +314,10 @@ def move(ctx: Context, argv: Argv) -> Reply:
     syntax="index1 index2",
     complexity="O(1), plus recomputing the digests of both databases",
     summary="Swap two databases atomically for all clients.",
+    acl_categories="keyspace dangerous",
+    events=no_events,
+    script_cost=costs.fixed(300_000),
+    cross_database=always,
 )
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
@@ -275,6 +333,8 @@ def swapdb(ctx: Context, argv: Argv) -> Reply:
     group="server",
     since="1.0.0",
     summary="Count the keys in the selected database, including expired keys that have not been removed yet.",
+    acl_categories="keyspace",
+    script_cost=costs.no_cost,
 )
 def dbsize(ctx: Context, _argv: Argv) -> Reply:
     return ctx.db.size
@@ -295,6 +355,10 @@ def _check_flush(argv: Argv) -> None:
     syntax="[ASYNC | SYNC]",
     complexity="O(N)",
     summary="Delete all keys of the selected database.",
+    acl_categories="keyspace",
+    events=no_events,
+    script_cost=costs.fixed(300_000),
+    removes=Removes.DATABASE,
 )
 def flushdb(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)
@@ -312,6 +376,10 @@ def flushdb(ctx: Context, argv: Argv) -> Reply:
     syntax="[ASYNC | SYNC]",
     complexity="O(N)",
     summary="Alias of FLUSHDB, for compatibility with kvlite.",
+    acl_categories="keyspace",
+    alias_of="FLUSHDB",
+    events=no_events,
+    removes=Removes.DATABASE,
 )
 def clear(ctx: Context, argv: Argv) -> Reply:
     return flushdb(ctx, argv)
@@ -326,6 +394,10 @@ def clear(ctx: Context, argv: Argv) -> Reply:
     syntax="[ASYNC | SYNC]",
     complexity="O(N)",
     summary="Delete all keys of all databases.",
+    acl_categories="keyspace",
+    events=no_events,
+    script_cost=costs.fixed(300_000),
+    removes=Removes.ALL_DATABASES,
 )
 def flushall(ctx: Context, argv: Argv) -> Reply:
     _check_flush(argv)

@@ -15,8 +15,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import NOT_AN_INTEGER, STRING_BYTES_MAX, parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 
@@ -168,6 +170,10 @@ def _operands(ctx: Context, argv: Argv) -> tuple[bytes, bytes]:
     return values[0] or b"", values[1] or b""
 
 
+def _lcs_cost(run: ExecutedCommand) -> int:
+    return 1000 + run.size_before * (costs.size_of(run.db, run.argv[2]) // 64 + 100)
+
+
 @command(
     "LCS",
     arity=-3,
@@ -178,6 +184,7 @@ def _operands(ctx: Context, argv: Argv) -> tuple[bytes, bytes]:
     syntax="key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
     complexity="O(N M / 64 + N + M) for strings of N and M bytes",
     summary="Find the longest common subsequence of two strings. LEN returns its length, IDX the matching ranges.",
+    script_cost=_lcs_cost,
 )
 def lcs(ctx: Context, argv: Argv) -> Reply:
     a, b = _operands(ctx, argv)

@@ -14,9 +14,12 @@ from itertools import islice
 from operator import indexOf
 from typing import Final, TypeAlias
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, INT64_MIN, parse_int, syntax_error
+from raftkv.commands.events import emits, list_move_events, multi_pop_events
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 
@@ -38,6 +41,8 @@ RANK_IS_ZERO: Final = (
     group="list",
     since="1.0.0",
     summary="Prepend elements to a list, one at a time. Returns the new length.",
+    key_flags="RW insert",
+    script_cost=costs.no_cost,
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -64,6 +69,8 @@ def lpush(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Append elements to a list. Returns the new length.",
+    key_flags="RW insert",
+    script_cost=costs.no_cost,
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -90,6 +97,9 @@ def rpush(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="2.2.0",
     summary="Like LPUSH, but only if the list exists. Returns 0 otherwise.",
+    key_flags="RW insert",
+    events=emits(b"lpush"),
+    script_cost=costs.no_cost,
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -105,6 +115,9 @@ def lpushx(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="2.2.0",
     summary="Like RPUSH, but only if the list exists. Returns 0 otherwise.",
+    key_flags="RW insert",
+    events=emits(b"rpush"),
+    script_cost=costs.no_cost,
     syntax="key element [element ...]",
     complexity="O(1) for each element",
 )
@@ -121,6 +134,8 @@ def rpushx(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Remove and return the first element of a list, or the first count elements.",
+    key_flags="RW access delete",
+    script_cost=costs.no_cost,
     syntax="key [count]",
     complexity="O(N) for N elements taken",
 )
@@ -136,6 +151,8 @@ def lpop(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Remove and return the last element of a list, or the last count elements.",
+    key_flags="RW access delete",
+    script_cost=costs.no_cost,
     syntax="key [count]",
     complexity="O(N) for N elements taken",
 )
@@ -179,6 +196,9 @@ def _take(items: Elements, count: int, *, left: bool) -> list[bytes]:
     group="list",
     since="7.0.0",
     summary="Pop elements from the first non-empty list. Returns its key and the elements.",
+    key_flags="RW access delete",
+    events=multi_pop_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="numkeys key [key ...] <LEFT | RIGHT> [COUNT count]",
     complexity="O(K + M) for K keys and M elements taken",
 )
@@ -225,11 +245,19 @@ def pop_first(ctx: Context, keys: list[bytes], count: int, *, left: bool) -> tup
     group="list",
     since="1.0.0",
     summary="Get the length of a list.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key",
 )
 def llen(ctx: Context, argv: Argv) -> Reply:
     items: Elements | None = ctx.db.typed(argv[1], deque)
     return 0 if items is None else len(items)
+
+
+def _index_cost(run: ExecutedCommand) -> int:
+    """Return the cost of reaching a list index from the nearer end."""
+    start = abs(costs.integer_at(run.argv, 2))
+    return 100 + max(min(start, run.size_before - start), 0) // (1 if run.argv[0].upper() == b"LRANGE" else 16)
 
 
 @command(
@@ -240,6 +268,7 @@ def llen(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Get an inclusive range of list elements. Negative indexes count from the end.",
+    script_cost=_index_cost,
     syntax="key start stop",
     complexity="O(S + N) for N elements, S positions from the nearer end",
 )
@@ -279,6 +308,7 @@ def _slice(items: Elements, start: int, end: int) -> list[bytes]:
     group="list",
     since="1.0.0",
     summary="Get the list element at an index, or nil if it is out of range. Negative indexes count from the end.",
+    script_cost=_index_cost,
     syntax="key index",
     complexity="O(N) at a distance of N from the nearer end",
 )
@@ -290,6 +320,12 @@ def lindex(ctx: Context, argv: Argv) -> Reply:
     return items[at] if -len(items) <= at < len(items) else None
 
 
+def _lpos_cost(run: ExecutedCommand) -> int:
+    """Return the cost of LPOS, which stops at the first match unless options are given."""
+    found = len(run.argv) == 3 and isinstance(run.reply, int)
+    return 200 + (run.reply if found else run.size_before) * 5
+
+
 @command(
     "LPOS",
     arity=-3,
@@ -298,6 +334,7 @@ def lindex(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="6.0.6",
     summary="Find the index of a matching list element, or the indexes of several matches.",
+    script_cost=_lpos_cost,
     syntax="key element [RANK rank] [COUNT num-matches] [MAXLEN len]",
     complexity="O(N) for N elements examined, MAXLEN at most",
 )
@@ -362,6 +399,8 @@ def _matches(walk: Iterable[bytes], element: bytes) -> Iterator[int]:
     group="list",
     since="1.0.0",
     summary="Set the list element at an index. Negative indexes count from the end.",
+    key_flags="RW update",
+    script_cost=_index_cost,
     syntax="key index element",
     complexity="O(N) at a distance of N from the nearer end",
 )
@@ -385,6 +424,8 @@ def lset(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Trim a list to an inclusive range.",
+    key_flags="RW delete",
+    script_cost=costs.by_size_change(400, 5),
     syntax="key start stop",
     complexity="O(N) for N elements dropped",
 )
@@ -405,6 +446,10 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
     return OK
 
 
+def _edit_cost(run: ExecutedCommand) -> int:
+    return 200 + run.examined * 4
+
+
 @command(
     "LREM",
     arity=4,
@@ -413,6 +458,8 @@ def ltrim(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.0.0",
     summary="Remove matching list elements: the first count, the last -count, or all if count is 0. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=_edit_cost,
     syntax="key count element",
     complexity="O(N) for N elements in the list",
 )
@@ -457,6 +504,8 @@ def _delete_at(items: Elements, offsets: list[int]) -> None:
     group="list",
     since="2.2.0",
     summary="Insert an element before or after the first occurrence of a pivot. Returns the new length, or -1 if the pivot is not found.",
+    key_flags="RW insert",
+    script_cost=_edit_cost,
     syntax="key <BEFORE | AFTER> pivot element",
     complexity="O(N) for a pivot N positions from the head",
 )
@@ -485,6 +534,9 @@ def linsert(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="6.2.0",
     summary="Pop an element from one end of a list and push it onto one end of the same or another list.",
+    key_flags=("RW access delete", "RW insert"),
+    events=list_move_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination <LEFT | RIGHT> <LEFT | RIGHT>",
 )
 def lmove(ctx: Context, argv: Argv) -> Reply:
@@ -500,6 +552,9 @@ def lmove(ctx: Context, argv: Argv) -> Reply:
     group="list",
     since="1.2.0",
     summary="Equivalent to LMOVE with RIGHT LEFT.",
+    key_flags=("RW access delete", "RW insert"),
+    events=list_move_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination",
 )
 def rpoplpush(ctx: Context, argv: Argv) -> Reply:

@@ -1,6 +1,7 @@
 """The command table. Each command is declared once, and everything else about it is derived from that declaration.
 
-Arity checks, routing, key extraction, COMMAND and its subcommands, ACL categories, completion, hints and
+Arity checks, routing, key extraction, COMMAND and its subcommands, ACL checks, keyspace events, version gating, script
+costs, memory accounting, behaviour in eventual databases, completion, the fuzzer, the Python client's retry table and
 ``docs/reference/commands.md`` all read the same :class:`Command`.
 """
 
@@ -12,6 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias
 
 from raftkv.commands.args import printable_arg
+from raftkv.commands.traits import Condition, Cost, EventRule, Growth, KeywordKeys, Removes, never
 from raftkv.commands.unsupported import alternative_to
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
@@ -181,6 +183,37 @@ class Command:
     version: int = V1
     """The cluster version that the command needs in a log entry (:mod:`raftkv.versions`)."""
 
+    key_flags: tuple[str, ...] = ()
+    """How the command uses its first key and, if different, its other keys (:mod:`raftkv.commands.key_specs`). The
+    default is ``RW access update`` for a write and ``RO access`` for a read.
+    """
+    call_key_flags: Callable[[Argv], str] | None = None
+    """Returns the key flags of one call, if they depend on the arguments."""
+    keyword_keys: tuple[KeywordKeys, ...] = ()
+    """Describes to clients the keys that follow a keyword. ``key_finder`` must find them too."""
+    acl_categories: str = ""
+    """The ACL categories that replace the one of the group. Subcommands inherit them."""
+    alias_of: str = ""
+    """The Redis command that this one is another name for. ACL rules for that command cover this one too."""
+    reads_any_key: Condition = never
+    """Whether a call may reveal keys that it does not name, and so needs read access to all keys."""
+
+    events: EventRule | None = None
+    """The rule for keyspace events, or None for the default (:mod:`raftkv.commands.events`)."""
+    script_cost: Cost | None = None
+    """What a script is charged for the command, or None for the default (:mod:`raftkv.commands.costs`)."""
+    growth: Growth | None = None
+    """How the command adds to the data. None is treated as proportional growth."""
+
+    increments: Condition = never
+    """Whether a call adds to a number at its first key. An eventual database sums concurrent increments."""
+    if_absent: Condition = never
+    """Whether a call writes only if its target is absent, which an eventual database cannot guarantee."""
+    cross_database: Condition = never
+    """Whether a call moves data between databases, which an eventual database refuses."""
+    removes: Removes | None = None
+    """What the command deletes, if it does nothing else."""
+
     @property
     def full_name(self) -> str:
         """The name including the parent command, such as ``CLUSTER INFO`` or ``GET``."""
@@ -210,7 +243,7 @@ class Command:
 
     def categories(self) -> list[str]:
         """Return the sorted ACL categories, without ``@``, derived from the flags and group as in Redis."""
-        found = set(_CATEGORIES.get(self.parent or self.name, (_GROUP_CATEGORY.get(self.group, self.group),))) - {""}
+        found = set((self.acl_categories or _GROUP_CATEGORY.get(self.group, self.group)).split())
         if "write" in self.flags:
             found.add("write")
         if "readonly" in self.flags and self.group not in {"scripting", "cluster"}:
@@ -227,15 +260,6 @@ class Command:
         return sorted(found)
 
 
-_CATEGORIES: Final[dict[str, tuple[str, ...]]] = {
-    **dict.fromkeys(("SORT", "SORT_RO"), ("list", "set", "sortedset")),
-    **dict.fromkeys(("ASKING", "COMMAND", "READONLY", "READWRITE"), ("connection",)),
-    **dict.fromkeys(("DBSIZE", "FLUSHALL", "FLUSHDB", "CLEAR"), ("keyspace",)),
-    **dict.fromkeys(("LASTSAVE", "ROLE"), ("admin",)),
-    "SWAPDB": ("keyspace", "dangerous"),
-    "RAFT.WATCH": ("read",),
-}
-"""The ACL categories of commands whose categories do not follow from their group."""
 _GROUP_CATEGORY: Final = {
     "sorted-set": "sortedset",
     "generic": "keyspace",
@@ -267,8 +291,21 @@ def command(
     key_finder: KeyFinder | None = None,
     blocking: Blocking | None = None,
     version: int = V1,
+    key_flags: str | tuple[str, ...] = (),
+    call_key_flags: Callable[[Argv], str] | None = None,
+    keyword_keys: tuple[KeywordKeys, ...] = (),
+    acl_categories: str = "",
+    alias_of: str = "",
+    reads_any_key: Condition = never,
+    events: EventRule | None = None,
+    script_cost: Cost | None = None,
+    growth: Growth | None = None,
+    increments: Condition = never,
+    if_absent: Condition = never,
+    cross_database: Condition = never,
+    removes: Removes | None = None,
 ) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Return a decorator that registers a command handler.
+    """Return a decorator that registers a command handler. :class:`Command` describes the arguments.
 
     A two-word ``name`` such as ``"CLUSTER INFO"`` registers a subcommand. Its container command is created
     automatically, with a handler that rejects unknown subcommands. Registering a name twice raises ValueError at import
@@ -278,6 +315,8 @@ def command(
 
     def declare(function: Callable[..., Any]) -> Callable[..., Any]:
         flag_set = frozenset(flags.split())
+        write = bool(flag_set & {"write", "logged"})
+        container = _container(parent, group, since, scope, version, write=write) if parent else None
         declared = Command(
             name=last,
             function=function,
@@ -293,10 +332,23 @@ def command(
             key_finder=key_finder,
             blocking=blocking,
             parent=parent,
-            write=bool(flag_set & {"write", "logged"}),
+            write=write,
             version=version,
+            key_flags=(key_flags,) if isinstance(key_flags, str) else key_flags,
+            call_key_flags=call_key_flags,
+            keyword_keys=keyword_keys,
+            acl_categories=acl_categories or (container.acl_categories if container else ""),
+            alias_of=alias_of,
+            reads_any_key=reads_any_key,
+            events=events,
+            script_cost=script_cost,
+            growth=growth,
+            increments=increments,
+            if_absent=if_absent,
+            cross_database=cross_database,
+            removes=removes,
         )
-        table = _container(parent, group, since, scope, version, write=declared.write).subcommands if parent else TABLE
+        table = container.subcommands if container else TABLE
         for spelling in (last.upper().encode(), last.lower().encode()):
             if spelling in table and table[spelling] is not declared:
                 msg = f"command {name} is declared twice"

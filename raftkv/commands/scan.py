@@ -13,11 +13,13 @@ from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Any, Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.glob import Matcher, compile_glob, is_literal
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import COUNT_DEFAULT, parse_cursor
+from raftkv.commands.traits import ExecutedCommand
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database, type_name
 from raftkv.store.slots import SLOTS
@@ -25,6 +27,10 @@ from raftkv.versions import V4
 
 _DRAWS: Final = 100
 """The number of expired keys that RANDOMKEY may draw before it falls back to the first live key."""
+
+
+def _whole_database_cost(run: ExecutedCommand) -> int:
+    return SLOTS * 6 + run.db.size * 160
 
 
 @command(
@@ -36,6 +42,7 @@ _DRAWS: Final = 100
     syntax="pattern",
     complexity="O(N) with N the number of keys",
     summary="List all keys that match a pattern. SCAN does the same incrementally.",
+    script_cost=_whole_database_cost,
 )
 def keys(ctx: Context, argv: Argv) -> Reply:
     pattern = argv[1]
@@ -73,6 +80,15 @@ def _parse_options(args: list[bytes]) -> _Options:
     return _Options(count, match, wanted)
 
 
+def _scan_cost(run: ExecutedCommand) -> int:
+    if not isinstance(run.reply, list) or not run.db.size:
+        return 500
+    slots = max((int(run.reply[0]) or SLOTS) - costs.integer_at(run.argv, 1), 0)
+    return (
+        500 + slots * 30 + min(costs.integer_option(run.argv, b"COUNT", 10) + run.db.size // SLOTS, run.db.size) * 150
+    )
+
+
 @command(
     "SCAN",
     arity=-2,
@@ -82,6 +98,7 @@ def _parse_options(args: list[bytes]) -> _Options:
     syntax="cursor [MATCH pattern] [COUNT count] [TYPE type]",
     complexity="O(COUNT) per call, O(N) for a full iteration",
     summary="Iterate over the keys of the database. Cursor 0 starts and ends the iteration.",
+    script_cost=_scan_cost,
 )
 def scan(ctx: Context, argv: Argv) -> Reply:
     slot = parse_cursor(argv[1])
@@ -117,6 +134,7 @@ def _filtered(db: Database, names: list[bytes], options: _Options) -> list[bytes
     since="1.0.0",
     complexity="O(slots)",
     summary="Get a random key, or nil if the database is empty.",
+    script_cost=_whole_database_cost,
 )
 def randomkey(ctx: Context, _argv: Argv) -> Reply:
     db = ctx.db

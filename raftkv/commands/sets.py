@@ -8,13 +8,17 @@ Source: https://redis.io/docs/latest/commands/?group=set, version 7.0.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import chain, islice
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.events import SET, del_if_missing, emits_or_deletes
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
+from raftkv.commands.traits import Event, ExecutedCommand, Growth, Write
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.store.sets import IndexedSet
@@ -30,6 +34,8 @@ from raftkv.util.chunking import unique
     group="set",
     since="1.0.0",
     summary="Add members to a set. Returns the number added.",
+    key_flags="RW insert",
+    script_cost=costs.no_cost,
     syntax="key member [member ...]",
     complexity="O(1) for each member",
 )
@@ -54,6 +60,8 @@ def sadd(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Remove members from a set. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=costs.no_cost,
     syntax="key member [member ...]",
     complexity="O(N) for N members named",
 )
@@ -76,6 +84,8 @@ def srem(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Check whether a member is in a set. Returns 1 or 0.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key member",
 )
 def sismember(ctx: Context, argv: Argv) -> Reply:
@@ -91,6 +101,7 @@ def sismember(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="6.2.0",
     summary="Check whether several members are in a set. Returns 1 or 0 for each.",
+    script_cost=costs.no_cost,
     syntax="key member [member ...]",
     complexity="O(N) for N members requested",
 )
@@ -110,6 +121,7 @@ def smismember(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Get all members of a set.",
+    script_cost=costs.no_cost,
     syntax="key",
     complexity="O(N) for N members",
 )
@@ -125,11 +137,21 @@ def smembers(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Get the number of members in a set.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key",
 )
 def scard(ctx: Context, argv: Argv) -> Reply:
     members: IndexedSet | None = ctx.db.typed(argv[1], IndexedSet)
     return 0 if members is None else len(members)
+
+
+def _smove_events(write: Write) -> Iterator[Event]:
+    source, destination = (write.db_index, write.argv[1]), (write.db_index, write.argv[2])
+    yield SET, b"srem", source
+    yield from del_if_missing(write, source)
+    if destination in write.changed:
+        yield SET, b"sadd", destination
 
 
 @command(
@@ -140,6 +162,9 @@ def scard(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Move a member from one set to another. Returns 1 if it was in the source.",
+    key_flags=("RW access delete", "RW insert"),
+    events=_smove_events,
+    script_cost=costs.fixed(300, per_arg=50),
     syntax="source destination member",
 )
 def smove(ctx: Context, argv: Argv) -> Reply:
@@ -161,6 +186,10 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     return 1
 
 
+def _sscan_cost(run: ExecutedCommand) -> int:
+    return 500 + min(costs.integer_option(run.argv, b"COUNT", 10), run.size_before) * 20
+
+
 @command(
     "SSCAN",
     arity=-3,
@@ -169,6 +198,7 @@ def smove(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="2.8.0",
     summary="Iterate over the members of a set. Cursor 0 starts and ends the iteration.",
+    script_cost=_sscan_cost,
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(COUNT) for each call",
 )
@@ -191,6 +221,8 @@ def sscan(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Remove and return a random member of a set, or count members.",
+    key_flags="RW access delete",
+    script_cost=costs.fixed(400, per_item=200),
     syntax="key [count]",
     complexity="O(1) without count, O(count) with it",
 )
@@ -225,6 +257,7 @@ def spop(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Get random members of a set. A positive count returns distinct members; a negative count allows repeats.",
+    script_cost=costs.fixed(400, per_item=200),
     syntax="key [count]",
     complexity="O(1) without count, O(count) with it",
 )
@@ -295,6 +328,7 @@ def _store(ctx: Context, target: bytes, members: list[bytes]) -> int:
     group="set",
     since="1.0.0",
     summary="Get the intersection of sets.",
+    script_cost=costs.intersection(20),
     syntax="key [key ...]",
     complexity="O(N K) for K sets, the smallest of N members",
 )
@@ -310,6 +344,7 @@ def sinter(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Get the union of sets.",
+    script_cost=costs.by_all_keys(500, 15),
     syntax="key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -325,6 +360,7 @@ def sunion(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Get the members of the first set that are in none of the other sets.",
+    script_cost=costs.difference(15),
     syntax="key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -340,6 +376,10 @@ def sdiff(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Store the intersection of sets, overwriting the destination. Returns its size.",
+    key_flags=("RW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.intersection(20),
+    growth=Growth.AMPLIFYING,
     syntax="destination key [key ...]",
     complexity="O(N K) for K sets, the smallest of N members",
 )
@@ -355,6 +395,10 @@ def sinterstore(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Store the union of sets, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.by_all_keys(500, 15),
+    growth=Growth.AMPLIFYING,
     syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -370,6 +414,10 @@ def sunionstore(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="1.0.0",
     summary="Store the difference of sets, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.difference(15),
+    growth=Growth.AMPLIFYING,
     syntax="destination key [key ...]",
     complexity="O(N) for N members in all sets together",
 )
@@ -385,6 +433,7 @@ def sdiffstore(ctx: Context, argv: Argv) -> Reply:
     group="set",
     since="7.0.0",
     summary="Count the members in the intersection of sets, up to an optional limit.",
+    script_cost=costs.intersection(20),
     syntax="numkeys key [key ...] [LIMIT limit]",
     complexity="O(N K) for K sets, the smallest of N members",
 )

@@ -15,7 +15,9 @@ from itertools import count, islice
 from typing import Any, Final
 
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
+from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database, type_name
@@ -84,7 +86,7 @@ def sort_keys(argv: Argv) -> list[bytes]:
     return argv[1:2] + [value for word, value in _option_pairs(argv) if word == b"STORE"][-1:]
 
 
-def reads_other_keys(argv: Argv) -> bool:
+def _reads_other_keys(argv: Argv) -> bool:
     """Return whether a BY or GET pattern derives key names from the elements."""
     return any(word in {b"BY", b"GET"} and b"*" in value for word, value in _option_pairs(argv))
 
@@ -191,6 +193,11 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     return len(found)
 
 
+def _sort_cost(run: ExecutedCommand) -> int:
+    patterns = sum(word.upper() in {b"BY", b"GET"} for word in run.argv[2:])
+    return 1000 + run.size_before * (180 + 150 * patterns)
+
+
 @command(
     "SORT",
     arity=-2,
@@ -204,6 +211,13 @@ def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     complexity="O(N log N) for N elements",
     summary="Sort a list, set or sorted set, optionally by the values of other keys. ALPHA compares bytewise. Without "
     "STORE, prefer SORT_RO, which needs no log entry.",
+    key_flags=("RO access", "OW update"),
+    keyword_keys=(KeywordKeys("RO access"), KeywordKeys("OW update")),
+    acl_categories="list set sortedset",
+    reads_any_key=_reads_other_keys,
+    events=emits_or_deletes(b"sortstore", LIST),
+    script_cost=_sort_cost,
+    growth=Growth.AMPLIFYING,
 )
 def sort(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=True)
@@ -221,6 +235,10 @@ def sort(ctx: Context, argv: Argv) -> Reply:
     syntax="key [BY pattern] [LIMIT offset count] [GET pattern [GET pattern ...]] [ASC | DESC] [ALPHA]",
     complexity="O(N log N) for N elements",
     summary="Read-only variant of SORT, without STORE.",
+    keyword_keys=(KeywordKeys("RO access"),),
+    acl_categories="list set sortedset",
+    reads_any_key=_reads_other_keys,
+    script_cost=_sort_cost,
 )
 def sort_ro(ctx: Context, argv: Argv) -> Reply:
     return _sorted(ctx, argv, may_store=False)

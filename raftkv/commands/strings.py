@@ -6,11 +6,15 @@ Relative times are added to the log entry's timestamp (``ctx.now_ms``), so all r
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import STRING_BYTES_MAX, parse_expiry, parse_int, syntax_error
+from raftkv.commands.events import GENERIC, STRING, emits
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Event, Growth, Write, always, has_option
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import OK, Reply
 
@@ -33,6 +37,7 @@ _TIME_OPTIONS: Final = frozenset((b"EX", b"PX", b"EXAT", b"PXAT"))
     since="1.0.0",
     syntax="key",
     summary="Get the string at a key, or nil if the key does not exist.",
+    script_cost=costs.no_cost,
 )
 def get(ctx: Context, argv: Argv) -> Reply:
     # Hot path: one lookup and one type check, without helper calls.
@@ -84,6 +89,18 @@ def _parse_options(args: list[bytes], *, allowed_flags: frozenset[bytes]) -> _Op
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 
 
+def _set_events(write: Write) -> Iterator[Event]:
+    expires = not {b"EX", b"PX", b"EXAT", b"PXAT"}.isdisjoint(map(bytes.upper, write.argv[3:]))
+    for key in write.changed:
+        yield STRING, b"set", key
+        if expires:
+            yield GENERIC, b"expire", key
+
+
+def _set_key_flags(argv: Argv) -> str:
+    return "RW access update" if b"GET" in map(bytes.upper, argv[3:]) else "OW update"
+
+
 @command(
     "SET",
     arity=-3,
@@ -93,6 +110,11 @@ _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
     since="1.0.0",
     syntax=_SET_SYNTAX,
     summary="Set a key to a string, overwriting any type, with an optional TTL and condition.",
+    key_flags="RW access update variable_flags",
+    call_key_flags=_set_key_flags,
+    events=_set_events,
+    script_cost=costs.no_cost,
+    if_absent=has_option(b"NX", 3),
 )
 def set_(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
@@ -128,12 +150,22 @@ def _set_with_options(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key value",
     summary="Set a key only if it does not exist. Returns 1 if it was set.",
+    key_flags="OW insert",
+    events=emits(b"set"),
+    script_cost=costs.no_cost,
+    if_absent=always,
 )
 def setnx(ctx: Context, argv: Argv) -> Reply:
     if argv[1] in ctx.db:
         return 0
     ctx.db.set(argv[1], argv[2])
     return 1
+
+
+def _setex_events(write: Write) -> Iterator[Event]:
+    for key in write.changed:
+        yield STRING, b"set", key
+        yield GENERIC, b"expire" if write.exists(key) else b"del", key
 
 
 @command(
@@ -145,6 +177,9 @@ def setnx(ctx: Context, argv: Argv) -> Reply:
     since="2.0.0",
     syntax="key seconds value",
     summary="Set a key to a string with a TTL in seconds.",
+    key_flags="OW update",
+    events=_setex_events,
+    script_cost=costs.no_cost,
 )
 def setex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"EX", ctx.now_ms, "setex")
@@ -162,6 +197,9 @@ def setex(ctx: Context, argv: Argv) -> Reply:
     since="2.6.0",
     syntax="key milliseconds value",
     summary="Set a key to a string with a TTL in milliseconds.",
+    key_flags="OW update",
+    events=_setex_events,
+    script_cost=costs.no_cost,
 )
 def psetex(ctx: Context, argv: Argv) -> Reply:
     at_ms = parse_expiry(argv[2], b"PX", ctx.now_ms, "psetex")
@@ -179,6 +217,8 @@ def psetex(ctx: Context, argv: Argv) -> Reply:
     since="1.0.0",
     syntax="key value",
     summary="Set a key to a string and return its previous value.",
+    events=emits(b"set"),
+    script_cost=costs.no_cost,
 )
 def getset(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
@@ -195,12 +235,21 @@ def getset(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     syntax="key",
     summary="Get the string at a key and delete the key.",
+    key_flags="RW access delete",
+    events=emits(b"del", GENERIC),
+    script_cost=costs.no_cost,
 )
 def getdel(ctx: Context, argv: Argv) -> Reply:
     old = ctx.db.typed(argv[1], bytes)
     if old is not None:
         ctx.db.delete(argv[1])
     return old
+
+
+def _getex_events(write: Write) -> Iterator[Event]:
+    for key in write.changed:
+        event = b"persist" if write.argv[2].upper() == b"PERSIST" else b"expire" if write.exists(key) else b"del"
+        yield GENERIC, event, key
 
 
 @command(
@@ -212,6 +261,8 @@ def getdel(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     syntax=_GETEX_SYNTAX,
     summary="Get the string at a key and optionally set or remove its TTL.",
+    events=_getex_events,
+    script_cost=costs.no_cost,
 )
 def getex(ctx: Context, argv: Argv) -> Reply:
     options = _parse_options(argv[2:], allowed_flags=frozenset((b"PERSIST",)))
@@ -237,11 +288,17 @@ def getex(ctx: Context, argv: Argv) -> Reply:
     syntax="key [key ...]",
     complexity="O(N)",
     summary="Get the strings at several keys, with nil for each key that is missing or holds another type.",
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def mget(ctx: Context, argv: Argv) -> Reply:
     find = ctx.db.get
     values = [find(key) for key in argv[1:]]
     return [value if type(value) is bytes else None for value in values]
+
+
+def _mset_events(write: Write) -> Iterator[Event]:
+    for key in write.argv[1::2]:  # a key that is listed twice is set twice
+        yield STRING, b"set", (write.db_index, key)
 
 
 @command(
@@ -254,6 +311,9 @@ def mget(ctx: Context, argv: Argv) -> Reply:
     syntax="key value [key value ...]",
     complexity="O(N)",
     summary="Set several keys atomically.",
+    key_flags="OW update",
+    events=_mset_events,
+    script_cost=costs.fixed(300, per_arg=50),
 )
 def mset(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "mset")
@@ -273,6 +333,10 @@ def mset(ctx: Context, argv: Argv) -> Reply:
     syntax="key value [key value ...]",
     complexity="O(N)",
     summary="Set several keys atomically, only if none of them exists. Returns 1 if they were set.",
+    key_flags="OW insert",
+    events=_mset_events,
+    script_cost=costs.fixed(300, per_arg=50),
+    if_absent=always,
 )
 def msetnx(ctx: Context, argv: Argv) -> Reply:
     _check_pairs(argv, "msetnx")
@@ -307,6 +371,8 @@ def _check_length(length: int) -> None:
     syntax="key value",
     complexity="O(N) in the length of the whole string, which is copied",
     summary="Append bytes to a string. Returns the new length.",
+    key_flags="RW insert",
+    script_cost=costs.string_write,
 )
 def append(ctx: Context, argv: Argv) -> Reply:
     key, tail = argv[1], argv[2]
@@ -328,6 +394,8 @@ def append(ctx: Context, argv: Argv) -> Reply:
     since="2.2.0",
     syntax="key",
     summary="Get the length of a string in bytes.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
 )
 def strlen(ctx: Context, argv: Argv) -> Reply:
     return len(ctx.db.typed(argv[1], bytes) or b"")
@@ -343,6 +411,7 @@ def strlen(ctx: Context, argv: Argv) -> Reply:
     syntax="key start end",
     complexity="O(N) in the length of the reply",
     summary="Get an inclusive byte range of a string. Negative offsets count from the end.",
+    script_cost=costs.no_cost,
 )
 @command(
     "SUBSTR",
@@ -354,6 +423,7 @@ def strlen(ctx: Context, argv: Argv) -> Reply:
     syntax="key start end",
     complexity="O(N) in the length of the reply",
     summary="Former name of GETRANGE.",
+    script_cost=costs.no_cost,
 )
 def getrange(ctx: Context, argv: Argv) -> Reply:
     start, end = parse_int(argv[2]), parse_int(argv[3])
@@ -376,6 +446,9 @@ def getrange(ctx: Context, argv: Argv) -> Reply:
     syntax="key offset value",
     complexity="O(N) in the length of the whole string, which is copied",
     summary="Overwrite part of a string at an offset, padding with zero bytes if needed. Returns the new length.",
+    key_flags="RW update",
+    script_cost=costs.string_write,
+    growth=Growth.AMPLIFYING,
 )
 def setrange(ctx: Context, argv: Argv) -> Reply:
     key, patch = argv[1], argv[3]

@@ -23,6 +23,7 @@ from raftkv.commands.json.args import (
 )
 from raftkv.commands.json.reads import as_number
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth
 from raftkv.documents import text
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import Edit
@@ -98,6 +99,7 @@ def _calculate(ctx: Context, argv: Argv, operation: Callable[[Any, Any], Any]) -
     version=3,
     syntax="key path value",
     summary="Increment the numbers at a path. Returns the new values.",
+    growth=Growth.AMPLIFYING,
 )
 def json_numincrby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.add)
@@ -113,6 +115,7 @@ def json_numincrby(ctx: Context, argv: Argv) -> Reply:
     version=3,
     syntax="key path value",
     summary="Multiply the numbers at a path. Returns the new values.",
+    growth=Growth.AMPLIFYING,
 )
 def json_nummultby(ctx: Context, argv: Argv) -> Reply:
     return _calculate(ctx, argv, operator.mul)
@@ -129,6 +132,7 @@ def json_nummultby(ctx: Context, argv: Argv) -> Reply:
     syntax="key [path] value",
     complexity="O(N) for N bytes",
     summary="Append a quoted JSON string to the strings at a path. Returns the new lengths in bytes.",
+    growth=Growth.AMPLIFYING,
 )
 def json_strappend(ctx: Context, argv: Argv) -> Reply:
     path, tail = optional_path(argv[:-1]), text.parse(argv[-1])
@@ -192,6 +196,7 @@ def _insert(ctx: Context, argv: Argv, index: int | None, texts: list[bytes]) -> 
     syntax="key path value [value ...]",
     complexity="O(N) for N new values",
     summary="Append values to the arrays at a path. Returns the new lengths.",
+    growth=Growth.AMPLIFYING,
 )
 def json_arrappend(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, None, argv[3:])
@@ -208,6 +213,7 @@ def json_arrappend(ctx: Context, argv: Argv) -> Reply:
     syntax="key path index value [value ...]",
     complexity="O(N) for N elements",
     summary="Insert values before an index in the arrays at a path. Returns the new lengths.",
+    growth=Growth.AMPLIFYING,
 )
 def json_arrinsert(ctx: Context, argv: Argv) -> Reply:
     return _insert(ctx, argv, parse_int(argv[3]), argv[4:])

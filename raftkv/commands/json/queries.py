@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
 from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
 from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.indexes import Collections, Definition
@@ -33,6 +34,8 @@ def _collections(ctx: Context) -> Collections:
     syntax="collection path [PREFIX prefix]",
     complexity="O(N log N) for N keys of the database",
     summary="Index a path in the documents whose keys start with the prefix (by default the collection name and a colon). Returns 1 if the index is new.",
+    reads_any_key=always,
+    growth=Growth.AMPLIFYING,
 )
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
@@ -55,6 +58,7 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     syntax="collection [path]",
     complexity="O(N) for N entries",
     summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
+    reads_any_key=always,
 )
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
@@ -76,6 +80,7 @@ def json_index_del(ctx: Context, argv: Argv) -> Reply:
     syntax="[collection]",
     complexity="O(N) for N indexes",
     summary="List the indexes of the database or of one collection, with their sizes.",
+    reads_any_key=always,
 )
 def json_index_list(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 3:
@@ -103,6 +108,7 @@ def json_index_list(ctx: Context, argv: Argv) -> Reply:
     since="raftkv 0.1.0",
     version=3,
     summary="List the JSON.INDEX subcommands.",
+    reads_any_key=always,
 )
 def json_index_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
@@ -155,6 +161,7 @@ def _parse_find(args: Argv) -> _FindOptions:
     syntax="collection query [LIMIT count] [AFTER last] [RETURN path | NOCONTENT | COUNT | EXPLAIN]",
     complexity="O(log N + M) for M entries of an index, else O(N) for N documents",
     summary="Find the documents of a collection that match a condition. Returns keys and documents in key order.",
+    reads_any_key=always,
 )
 def json_find(ctx: Context, argv: Argv) -> Reply:
     test, opts, work = parse_condition(argv[2]), _parse_find(argv[3:]), WorkBudget()

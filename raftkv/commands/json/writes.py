@@ -10,6 +10,7 @@ from copy import deepcopy
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import syntax_error
+from raftkv.commands.events import emits
 from raftkv.commands.json.args import (
     DocumentEditor,
     arity_error,
@@ -19,6 +20,7 @@ from raftkv.commands.json.args import (
     replace_edit,
 )
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth
 from raftkv.documents import text
 from raftkv.documents.budget import WorkBudget
 from raftkv.documents.document import ABSENT, Document, Edit
@@ -98,6 +100,7 @@ def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = 
     syntax="key path value [NX | XX]",
     complexity="O(N) for N values, old and new",
     summary="Create a document, replace the values at a path, or add an object member. Returns nil if nothing was set.",
+    growth=Growth.AMPLIFYING,
 )
 def json_set(ctx: Context, argv: Argv) -> Reply:
     options = [word.upper() for word in argv[4:]]
@@ -146,6 +149,7 @@ def _dry_run(ctx: Context, assignments: list[_Assignment], work: WorkBudget) -> 
     syntax="key path value [key path value ...]",
     complexity="O(N) for N values, old and new",
     summary="Perform several JSON.SET operations in order, all or nothing.",
+    growth=Growth.AMPLIFYING,
 )
 def json_mset(ctx: Context, argv: Argv) -> Reply:
     if len(argv) % 3 != 1:
@@ -190,6 +194,7 @@ def _merge_edits(at: Edit) -> Iterator[Edit]:
     syntax="key path value",
     complexity="O(N) for N values, old and new",
     summary="Apply a JSON merge patch (RFC 7396). A null deletes a member; other values are merged or replace it.",
+    growth=Growth.AMPLIFYING,
 )
 def json_merge(ctx: Context, argv: Argv) -> Reply:
     assignment = _Assignment(argv[1], parse_path(argv[2]), argv[3], text.parse(argv[3]))
@@ -213,6 +218,7 @@ def json_merge(ctx: Context, argv: Argv) -> Reply:
     syntax="key [path]",
     complexity="O(N) for N values",
     summary="Alias of JSON.DEL.",
+    events=emits(b"json.del"),
 )
 @command(
     "JSON.DEL",

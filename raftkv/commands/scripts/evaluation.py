@@ -4,10 +4,13 @@ as reads.
 
 from __future__ import annotations
 
+from raftkv.commands import costs
+from raftkv.commands.events import no_events
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 
@@ -72,6 +75,8 @@ def _is_read_only(script: Script, *, read_only: bool) -> bool:
     key_finder=keys_of_script,
     complexity=_COST,
     summary="Run a Lua script atomically.",
+    events=no_events,
+    growth=Growth.SCRIPT,
 )
 def eval_(ctx: Context, argv: Argv) -> Reply:
     count = number_of_keys(argv)
@@ -130,6 +135,8 @@ def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     key_finder=keys_of_script,
     complexity=_COST,
     summary="Run a script from the cluster-wide script cache by its SHA-1.",
+    events=no_events,
+    growth=Growth.SCRIPT,
 )
 def evalsha(ctx: Context, argv: Argv) -> Reply:
     return _run_cached(ctx, argv, read_only=False)
@@ -255,6 +262,7 @@ def script_debug(_ctx: Context, argv: Argv) -> Reply:
     since="5.0.0",
     version=2,
     summary="List the SCRIPT subcommands.",
+    script_cost=costs.fixed(800),
 )
 def script_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

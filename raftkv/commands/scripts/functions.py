@@ -7,13 +7,16 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int
+from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.json.compat import record_json_use
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
 from raftkv.commands.scripts.runtime import keys_of_script, number_of_keys
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply, SetReply
 from raftkv.scripting import parse_library_shebang
@@ -78,6 +81,8 @@ def _call(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     key_finder=keys_of_script,
     complexity="Depends on the function",
     summary="Call a library function atomically.",
+    events=no_events,
+    growth=Growth.SCRIPT,
 )
 def fcall(ctx: Context, argv: Argv) -> Reply:
     return _call(ctx, argv, read_only=False)
@@ -281,6 +286,7 @@ def function_restore(ctx: Context, argv: Argv) -> Reply:
     since="7.0.0",
     version=2,
     summary="List the FUNCTION subcommands.",
+    script_cost=costs.fixed(800),
 )
 def function_help(_ctx: Context, _argv: Argv) -> Reply:
     return list(_HELP)

@@ -8,17 +8,10 @@ from hashlib import sha1
 from typing import Any, Final, NamedTuple
 
 from raftkv.commands.args import parse_int
+from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context, Monitor
-from raftkv.commands.scripts.costs import (
-    COSTS,
-    DEFAULT_COST,
-    JSON_WORK_STEPS,
-    PUBLISH_STEPS,
-    Cost,
-    ExecutedCommand,
-    size_of,
-)
+from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
@@ -58,7 +51,7 @@ class ScriptRuntime:
         self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._acl_check, _log_from_script)
         self._scripts: dict[bytes, Script] = {}
         self._direct = {
-            name: (command.function, command.arity, command.write, self._cost_of(name))
+            name: (command.function, command.arity, command.write, self._cost_of(command))
             for name, command in TABLE.items()
             if command.scope == "data"
             and not command.subcommands
@@ -77,8 +70,8 @@ class ScriptRuntime:
         self.functions: Any = None
         """The cached index of loaded functions, maintained by :mod:`raftkv.commands.scripts.function_index`."""
 
-    def _cost_of(self, name: bytes) -> Cost | None:
-        return None if self.legacy else COSTS.get(name.upper(), DEFAULT_COST)
+    def _cost_of(self, command: Command) -> Cost | None:
+        return None if self.legacy or command.script_cost is no_cost else command.script_cost or DEFAULT_COST
 
     def script(self, text: bytes) -> Script:
         """Compile a script, or return it from the cache. Raises CommandError if the text is not a valid script."""
@@ -135,7 +128,7 @@ class ScriptRuntime:
             if _is_too_new(ctx, argv[0]):
                 raise CommandError("Unknown Redis command called from script")
             command = _find(argv)
-            found = command.function, command.arity, command.write, self._cost_of(argv[0])
+            found = command.function, command.arity, command.write, self._cost_of(command)
         function, arity, writes, cost = found
         count = len(argv)
         if (count != arity) if arity >= 0 else (count < -arity):

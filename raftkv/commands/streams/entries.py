@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import check_trim, parse_end, parse_id, parse_new_id, parse_start, parse_trim
@@ -45,6 +46,8 @@ def create_stream(ctx: Context, key: bytes) -> Stream:
     syntax="key [NOMKSTREAM] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> field value [field value ...]",
     complexity="O(1), and O(N) for N entries that are trimmed",
     summary="Append an entry to a stream. Returns its ID, which * generates from the log timestamp.",
+    key_flags="RW update",
+    script_cost=costs.by_size_change(800, 20),
 )
 def xadd(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=True)
@@ -98,6 +101,8 @@ def _new_id(ctx: Context, last_id: Id, given: tuple[Id, bool] | None) -> Id:
     version=2,
     syntax="key",
     summary="Get the number of entries in a stream.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
 )
 def xlen(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -131,6 +136,7 @@ def _range(ctx: Context, argv: Argv, *, reverse: bool) -> Reply:
     syntax="key start end [COUNT count]",
     complexity="O(log N + M) for M of N entries",
     summary="Get the entries in a range of IDs. ( makes a bound exclusive; - and + are the smallest and largest IDs.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=False)
@@ -147,6 +153,7 @@ def xrange(ctx: Context, argv: Argv) -> Reply:
     syntax="key end start [COUNT count]",
     complexity="O(log N + M) for M of N entries",
     summary="Like XRANGE, but return the newest entry first.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xrevrange(ctx: Context, argv: Argv) -> Reply:
     return _range(ctx, argv, reverse=True)
@@ -164,6 +171,8 @@ def xrevrange(ctx: Context, argv: Argv) -> Reply:
     syntax="key id [id ...]",
     complexity="O(log N) for each id, of N entries",
     summary="Delete stream entries by ID. Returns the number deleted.",
+    key_flags="RW delete",
+    script_cost=costs.fixed(100, per_arg=100),
 )
 def xdel(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -186,6 +195,8 @@ def xdel(ctx: Context, argv: Argv) -> Reply:
     syntax="key <MAXLEN | MINID> [= | ~] threshold [LIMIT count]",
     complexity="O(N) for N entries that are removed",
     summary="Remove the oldest entries, down to a length (MAXLEN) or below an ID (MINID). ~ may keep a few more.",
+    key_flags="RW delete",
+    script_cost=costs.by_size_change(1200, 40),
 )
 def xtrim(ctx: Context, argv: Argv) -> Reply:
     trim = parse_trim(argv, adds=False)
@@ -207,6 +218,8 @@ def xtrim(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]",
     summary="Set the last ID of a stream, which new IDs must exceed. Intended for tools that copy streams.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xsetid(ctx: Context, argv: Argv) -> Reply:
     last_id, added, deleted_id = parse_id(argv[2]), None, ID_MIN

@@ -10,7 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import (
     counter_reply,
@@ -86,6 +88,8 @@ def _start(raw: bytes, stream: Stream | None, *, strict: bool) -> Id:
     version=2,
     syntax="key group <id | $> [MKSTREAM] [ENTRIESREAD entries-read]",
     summary="Create a consumer group that reads the entries after an ID. $ means the stream's last ID.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xgroup_create(ctx: Context, argv: Argv) -> Reply:
     mkstream, read = _parse_options(argv, creating=True)
@@ -110,6 +114,8 @@ def xgroup_create(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="key group <id | $> [ENTRIESREAD entries-read]",
     summary="Set the last delivered ID of a consumer group.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     _, read = _parse_options(argv, creating=False)
@@ -130,6 +136,8 @@ def xgroup_setid(ctx: Context, argv: Argv) -> Reply:
     syntax="key group",
     complexity="O(N) for N pending entries",
     summary="Delete a consumer group and its pending entries list. Returns 1 if it existed.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
     gone = _stream_of(ctx, argv).groups.pop(argv[3], None)
@@ -148,6 +156,8 @@ def xgroup_destroy(ctx: Context, argv: Argv) -> Reply:
     version=2,
     syntax="key group consumer",
     summary="Create a consumer in a group. Returns 1 if it is new. XREADGROUP also creates consumers.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
@@ -169,6 +179,8 @@ def xgroup_createconsumer(ctx: Context, argv: Argv) -> Reply:
     syntax="key group consumer",
     complexity="O(N) for N entries that are pending for it",
     summary="Delete a consumer from a group. Returns the number of its pending entries, which are no longer pending.",
+    key_flags="RW update",
+    script_cost=costs.fixed(800),
 )
 def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     _, group = _group_of(ctx, argv)
@@ -186,6 +198,7 @@ def xgroup_delconsumer(ctx: Context, argv: Argv) -> Reply:
     since="5.0.0",
     version=2,
     summary="List the XGROUP subcommands.",
+    script_cost=costs.fixed(800),
 )
 def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
     return [
@@ -217,6 +230,9 @@ def xgroup_help(_ctx: Context, _argv: Argv) -> Reply:
     syntax="key group id [id ...]",
     complexity="O(log N) for each id, of N pending entries",
     summary="Acknowledge entries, removing them from the group's pending list. Returns the number acknowledged.",
+    key_flags="RW update",
+    events=no_events,
+    script_cost=costs.fixed(100, per_arg=100),
 )
 def xack(ctx: Context, argv: Argv) -> Reply:
     stream: Stream | None = ctx.db.typed(argv[1], Stream)
@@ -254,6 +270,7 @@ def _summary(group: Group) -> Reply:
     syntax="key group [[IDLE min-idle-time] start end count [consumer]]",
     complexity="O(log N + M) for M of N pending entries examined",
     summary="Inspect delivered but unacknowledged entries: a summary, or each entry's consumer, idle time and delivery count.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xpending(ctx: Context, argv: Argv) -> Reply:
     if len(argv) == 3:
@@ -343,6 +360,9 @@ def _parse_ids(args: list[bytes]) -> list[Id]:
     "[JUSTID] [LASTID id]",
     complexity="O(log N) for each id, of N pending entries",
     summary="Transfer pending entries to another consumer if they have been idle for at least min-idle-time milliseconds.",
+    key_flags="RW update",
+    events=no_events,
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xclaim(ctx: Context, argv: Argv) -> Reply:
     stream, group = group_at(ctx, argv[1], argv[2])
@@ -394,6 +414,9 @@ def _parse_autoclaim(options: list[bytes]) -> tuple[int, bool]:
     syntax="key group consumer min-idle-time start [COUNT count] [JUSTID]",
     complexity="O(1) if count is small",
     summary="Claim idle pending entries, starting at an ID. Returns the next cursor, the claimed entries and the IDs of deleted entries.",
+    key_flags="RW delete",
+    events=no_events,
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xautoclaim(ctx: Context, argv: Argv) -> Reply:
     idle_ms = parse_int(argv[4], "Invalid min-idle-time argument for XAUTOCLAIM")

@@ -8,6 +8,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.streams.args import counter_reply, printable_name, subcommand_error
@@ -53,6 +54,7 @@ def _entries_read(ctx: Context, group: Group) -> int | None:
     syntax="key [FULL [COUNT count]]",
     complexity="O(N) for N / 100 entries",
     summary="Get the length, IDs and first and last entries of a stream. FULL adds its groups and consumers.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xinfo_stream(ctx: Context, argv: Argv) -> Reply:
     stream, options, count = _stream(ctx, argv), argv[3:], _FULL_COUNT
@@ -133,6 +135,7 @@ def _full_group(ctx: Context, stream: Stream, name: bytes, limit: int | None) ->
     syntax="key",
     complexity="O(N) for N groups",
     summary="List the consumer groups of a stream, with their lag.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     stream = _stream(ctx, argv)
@@ -160,6 +163,7 @@ def xinfo_groups(ctx: Context, argv: Argv) -> Reply:
     syntax="key group",
     complexity="O(N) for N consumers",
     summary="List the consumers of a group, with their idle times.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     group = _stream(ctx, argv).groups.get(argv[3])
@@ -182,6 +186,7 @@ def xinfo_consumers(ctx: Context, argv: Argv) -> Reply:
     since="5.0.0",
     version=2,
     summary="List the XINFO subcommands.",
+    script_cost=costs.fixed(2500, per_item=100),
 )
 def xinfo_help(_ctx: Context, _argv: Argv) -> Reply:
     return [

@@ -12,10 +12,13 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.events import no_events
 from raftkv.commands.registry import Argv, Blocking, Context, command
 from raftkv.commands.streams.args import group_at, parse_id
 from raftkv.commands.streams.entries import entries_reply
+from raftkv.commands.traits import Growth, KeywordKeys
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, NamedPairs, Reply
 from raftkv.store.consumers import UNKNOWN, Consumer, Group
@@ -162,6 +165,8 @@ def _blocking_spec(*, grouped: bool) -> Blocking:
     syntax="[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]",
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Read the entries after the given IDs from one or more streams. $ means the last ID. BLOCK waits for new entries.",
+    keyword_keys=(KeywordKeys("RO access", "STREAMS", start=1, last=-1, limit=2),),
+    script_cost=costs.fixed(2500, per_item=100),
     blocking=_blocking_spec(grouped=False),
 )
 def xread(ctx: Context, argv: Argv) -> Reply:
@@ -197,6 +202,10 @@ def xread(ctx: Context, argv: Argv) -> Reply:
     complexity="O(log N + M) for each stream, for M of N entries",
     summary="Read entries as a group consumer: new entries with >, or its own pending entries after an ID. "
     "BLOCK waits for new entries.",
+    keyword_keys=(KeywordKeys("RO access", "STREAMS", start=4, last=-1, limit=2),),
+    events=no_events,
+    script_cost=costs.fixed(2500, per_item=100),
+    growth=Growth.AMPLIFYING,
     blocking=_blocking_spec(grouped=True),
 )
 def xreadgroup(ctx: Context, argv: Argv) -> Reply:

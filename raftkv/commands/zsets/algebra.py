@@ -14,9 +14,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, TypeAlias
 
+from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, parse_float, parse_int, syntax_error
+from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import Growth
 from raftkv.commands.zsets.members import members_reply
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
@@ -196,6 +199,7 @@ def stored_keys(argv: Argv) -> list[bytes]:
     since="6.2.0",
     key_finder=counted_keys,
     summary="Get the union of sorted sets, aggregating the scores.",
+    script_cost=costs.by_all_keys(1000, 80),
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
     complexity="O(N + M log M) for N members in all inputs together and M in the result",
 )
@@ -211,6 +215,7 @@ def zunion(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     key_finder=counted_keys,
     summary="Get the intersection of sorted sets, aggregating the scores.",
+    script_cost=costs.intersection(100),
     syntax="numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]",
     complexity="O(N K + M log M) for K inputs, the smallest of N members, and M members in the result",
 )
@@ -226,6 +231,7 @@ def zinter(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     key_finder=counted_keys,
     summary="Get the members of the first sorted set that are in none of the other sets.",
+    script_cost=costs.difference(80),
     syntax="numkeys key [key ...] [WITHSCORES]",
     complexity="O(N + M log M) for N members in all inputs together and M in the result",
 )
@@ -242,6 +248,10 @@ def zdiff(ctx: Context, argv: Argv) -> Reply:
     since="2.0.0",
     key_finder=stored_keys,
     summary="Store the union of sorted sets, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.by_all_keys(1000, 80),
+    growth=Growth.AMPLIFYING,
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N) for N members in all inputs together",
 )
@@ -258,6 +268,10 @@ def zunionstore(ctx: Context, argv: Argv) -> Reply:
     since="2.0.0",
     key_finder=stored_keys,
     summary="Store the intersection of sorted sets, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.intersection(100),
+    growth=Growth.AMPLIFYING,
     syntax="destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM | MIN | MAX>]",
     complexity="O(N K) for K inputs, the smallest of N members",
 )
@@ -274,6 +288,10 @@ def zinterstore(ctx: Context, argv: Argv) -> Reply:
     since="6.2.0",
     key_finder=stored_keys,
     summary="Store the difference of sorted sets, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=costs.difference(80),
+    growth=Growth.AMPLIFYING,
     syntax="destination numkeys key [key ...]",
     complexity="O(N) for N members in all inputs together",
 )
@@ -289,6 +307,7 @@ def zdiffstore(ctx: Context, argv: Argv) -> Reply:
     since="7.0.0",
     key_finder=counted_keys,
     summary="Count the members in the intersection of sorted sets, up to an optional limit.",
+    script_cost=costs.intersection(100),
     syntax="numkeys key [key ...] [LIMIT limit]",
     complexity="O(N K) for K inputs, the smallest of N members",
 )

@@ -8,16 +8,19 @@ Source: https://redis.io/docs/latest/commands/?group=sorted-set, version 7.0.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.commands import costs
 from raftkv.commands.args import format_float, parse_float, parse_int, syntax_error
+from raftkv.commands.events import ZSET, emits, multi_pop_events
 from raftkv.commands.hash_scan import SMALL_MAX, scan_page
 from raftkv.commands.key_finders import counted_keys
 from raftkv.commands.random_draws import check_repeated, draw, parse_count, positions
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scan_args import parse_cursor, parse_scan_options
+from raftkv.commands.traits import Event, Write, always, has_option
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, Pairs, Reply
@@ -139,6 +142,15 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
     return added + updated if options.ch else added
 
 
+_zadd_increments = has_option(b"INCR", 2, 6)
+
+
+def _zadd_events(write: Write) -> Iterator[Event]:
+    event = b"zincr" if _zadd_increments(write.argv) else b"zadd"
+    for key in write.changed:
+        yield ZSET, event, key
+
+
 @command(
     "ZADD",
     arity=-4,
@@ -147,6 +159,10 @@ def _add(ctx: Context, argv: Argv, *, incr: bool) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Add members to a sorted set or update their scores. Returns the number added.",
+    key_flags="RW update",
+    events=_zadd_events,
+    script_cost=costs.fixed(100, per_arg=100),
+    increments=_zadd_increments,
     syntax="key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]",
     complexity="O(log N) for each member added to a set of N",
 )
@@ -162,6 +178,9 @@ def zadd(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Increment the score of a member. A missing member counts as 0.",
+    events=emits(b"zincr"),
+    script_cost=costs.fixed(100, per_arg=100),
+    increments=always,
     syntax="key increment member",
     complexity="O(log N) for N members",
 )
@@ -177,6 +196,8 @@ def zincrby(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Remove members from a sorted set. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=costs.fixed(100, per_arg=100),
     syntax="key member [member ...]",
     complexity="O(M log N) for M arguments and N members",
 )
@@ -200,6 +221,7 @@ def zrem(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Get the score of a member, or nil if it does not exist.",
+    script_cost=costs.no_cost,
     syntax="key member",
 )
 def zscore(ctx: Context, argv: Argv) -> Reply:
@@ -215,6 +237,7 @@ def zscore(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="6.2.0",
     summary="Get the scores of several members, with nil for each missing member.",
+    script_cost=costs.no_cost,
     syntax="key member [member ...]",
     complexity="O(N) for N members requested",
 )
@@ -231,6 +254,8 @@ def zmscore(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Get the number of members in a sorted set.",
+    key_flags="RO",
+    script_cost=costs.no_cost,
     syntax="key",
 )
 def zcard(ctx: Context, argv: Argv) -> Reply:
@@ -246,6 +271,7 @@ def zcard(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.0.0",
     summary="Get the rank of a member, lowest score first, or nil if it does not exist.",
+    script_cost=costs.fixed(100, per_arg=100),
     syntax="key member",
     complexity="O(log N) for N members",
 )
@@ -262,6 +288,7 @@ def zrank(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.0.0",
     summary="Get the rank of a member, highest score first, or nil if it does not exist.",
+    script_cost=costs.fixed(100, per_arg=100),
     syntax="key member",
     complexity="O(log N) for N members",
 )
@@ -279,6 +306,7 @@ def zrevrank(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.0.0",
     summary="Count the members within a score range.",
+    script_cost=costs.fixed(800),
     syntax="key min max",
     complexity="O(log N) for N members",
 )
@@ -297,6 +325,7 @@ def zcount(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.8.9",
     summary="Count the members within a lexicographic range. All scores must be equal.",
+    script_cost=costs.fixed(800),
     syntax="key min max",
     complexity="O(log N) for N members",
 )
@@ -338,6 +367,8 @@ def _pop(ctx: Context, argv: Argv, *, lowest: bool) -> Reply:
     group="sorted-set",
     since="5.0.0",
     summary="Remove and return the member with the lowest score, or count such members.",
+    key_flags="RW access delete",
+    script_cost=costs.fixed(400, per_item=200),
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
 )
@@ -353,6 +384,8 @@ def zpopmin(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="5.0.0",
     summary="Remove and return the member with the highest score, or count such members.",
+    key_flags="RW access delete",
+    script_cost=costs.fixed(400, per_item=200),
     syntax="key [count]",
     complexity="O(log N + M) for M of N members taken",
 )
@@ -384,6 +417,9 @@ def parse_mpop(argv: Argv) -> tuple[list[bytes], bool, int]:
     since="7.0.0",
     key_finder=counted_keys,
     summary="Pop members from the first non-empty sorted set. Returns its key and the members with their scores.",
+    key_flags="RW access delete",
+    events=multi_pop_events,
+    script_cost=costs.fixed(400, per_item=200),
     syntax="numkeys key [key ...] <MIN | MAX> [COUNT count]",
     complexity="O(K + log N + M) for K keys and M of N members taken",
 )
@@ -405,6 +441,7 @@ def zmpop(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="6.2.0",
     summary="Get random members of a sorted set. A positive count returns distinct members; a negative count allows repeats.",
+    script_cost=costs.fixed(400, per_item=200),
     syntax="key [count [WITHSCORES]]",
     complexity="O(M log N) for M draws from N members",
 )
@@ -435,6 +472,7 @@ def members_reply(entries: Sequence[tuple[bytes, float]], *, with_scores: bool) 
     group="sorted-set",
     since="2.8.0",
     summary="Iterate over the members and scores of a sorted set. Cursor 0 starts and ends the iteration.",
+    script_cost=costs.by_first_key(500, 12),
     syntax="key cursor [MATCH pattern] [COUNT count]",
     complexity="O(N) per call and O(N) for a full iteration, for N members",
 )

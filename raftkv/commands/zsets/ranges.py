@@ -11,8 +11,11 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
+from raftkv.commands import costs
 from raftkv.commands.args import parse_int, syntax_error
+from raftkv.commands.events import emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.traits import ExecutedCommand, Growth
 from raftkv.commands.zsets.args import parse_lex_range, parse_score_range
 from raftkv.commands.zsets.members import members_reply, zset_at
 from raftkv.errors import CommandError
@@ -151,6 +154,7 @@ def _range(ctx: Context, argv: Argv, options: _Options) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Get a range of members by rank, by score or lexicographically.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -166,6 +170,7 @@ def zrange(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Get a range of members by rank, highest score first.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key start stop [WITHSCORES]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -181,6 +186,7 @@ def zrevrange(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.0.5",
     summary="Get the members within a score range, lowest score first.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key min max [WITHSCORES] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -196,6 +202,7 @@ def zrangebyscore(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.2.0",
     summary="Get the members within a score range, highest score first.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key max min [WITHSCORES] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -211,6 +218,7 @@ def zrevrangebyscore(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.8.9",
     summary="Get the members within a lexicographic range. All scores must be equal.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key min max [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -226,6 +234,7 @@ def zrangebylex(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.8.9",
     summary="Get the members within a lexicographic range, in reverse order. All scores must be equal.",
+    script_cost=costs.fixed(1500, per_item=10),
     syntax="key max min [LIMIT offset count]",
     complexity="O(log N + M) for M of N members returned",
 )
@@ -234,6 +243,10 @@ def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
 
 
 # -------------------------------------------------------------------- write
+def _zrangestore_cost(run: ExecutedCommand) -> int:
+    return 1500 + (run.reply if isinstance(run.reply, int) else 0) * 150
+
+
 @command(
     "ZRANGESTORE",
     arity=-5,
@@ -242,6 +255,10 @@ def zrevrangebylex(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="6.2.0",
     summary="Store the result of ZRANGE, overwriting the destination. Returns its size.",
+    key_flags=("OW update", "RO access"),
+    events=emits_or_deletes(),
+    script_cost=_zrangestore_cost,
+    growth=Growth.AMPLIFYING,
     syntax="dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]",
     complexity="O(log N + M) for M of N members stored",
 )
@@ -271,6 +288,8 @@ def _remove(ctx: Context, key: bytes, bounds: Bounds) -> Reply:
     group="sorted-set",
     since="2.0.0",
     summary="Remove the members within a rank range. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=costs.by_size_change(1200, 40),
     syntax="key start stop",
     complexity="O(log N + M) for M of N members removed",
 )
@@ -286,6 +305,8 @@ def zremrangebyrank(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="1.2.0",
     summary="Remove the members within a score range. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=costs.by_size_change(1200, 40),
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
 )
@@ -301,6 +322,8 @@ def zremrangebyscore(ctx: Context, argv: Argv) -> Reply:
     group="sorted-set",
     since="2.8.9",
     summary="Remove the members within a lexicographic range, where all scores are equal. Returns the number removed.",
+    key_flags="RW delete",
+    script_cost=costs.by_size_change(1200, 40),
     syntax="key min max",
     complexity="O(log N + M) for M of N members removed",
 )

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
-from raftkv.commands.key_specs import KEYWORD_KEY_SPECS, STREAMS_FROM, key_flags_for_call, key_spec_flags
+from raftkv.commands.key_specs import key_flags_for_call, key_spec_flags
 from raftkv.commands.registry import TABLE, Argv, Command, all_commands, command, lookup
+from raftkv.commands.traits import KeywordKeys
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply, SetReply
 from raftkv.server.commands.common import declare_help, unknown_subcommand
@@ -79,22 +80,13 @@ def _key_specs(one: Command) -> list[Reply]:
     """Return the command's key specs: a single spec for all keys, or one for the first key and one for the rest."""
     first, last, step = one.keys
     uses = key_spec_flags(one)
-    if one.name in STREAMS_FROM:
-        found: Reply = _searched("RO access", ("STREAMS", STREAMS_FROM[one.name]))
-        found[b"find_keys"][b"spec"] |= {
-            b"lastkey": -1,
-            b"limit": 2,
-        }  # the keys are the first half of the remaining arguments
-        return [found]
-    if one.name == "MIGRATE":
-        found = _searched("RW access delete incomplete", ("KEYS", -2))
-        found[b"find_keys"][b"spec"][b"lastkey"] = -1
-        return [_key_range(uses[0], first, last, step), found]
+    if one.keyword_keys:
+        fixed = [_key_range(uses[0], first, last, step)] if first else []
+        return [*fixed, *map(_keyword_keys, one.keyword_keys)]
     if not first:
-        counted_at = 2 if one.group == "scripting" or one.name in {"BLMPOP", "BZMPOP"} else 1
-        return [_counted_keys(uses[0], counted_at)] if one.key_finder is not None else []
-    if one.name in KEYWORD_KEY_SPECS:
-        return [_key_range(uses[0], first, last, step), *(_searched(*found) for found in KEYWORD_KEY_SPECS[one.name])]
+        words = one.syntax.split()
+        counted = one.key_finder is not None and "numkeys" in words
+        return [_counted_keys(uses[0], words.index("numkeys") + 1)] if counted else []
     if len(uses) == 1:
         return [_key_range(uses[0], first, last, step)]
     others = _counted_keys(uses[1], first + 1) if last == first else _key_range(uses[1], first + 1, last, step)
@@ -116,15 +108,14 @@ def _key_spec(use: list[str], at: int, kind: bytes, where: Reply) -> Reply:
     return {b"flags": SetReply(use), b"begin_search": begin, b"find_keys": {b"type": kind, b"spec": where}}
 
 
-def _searched(use: str, keyword: tuple[str, int] | None) -> Reply:
-    """Return the spec for a key that follows a keyword, or for a key that only COMMAND GETKEYS can find."""
-    flags: Reply = SetReply(use.split())
-    if keyword is None:
+def _keyword_keys(keys: KeywordKeys) -> Reply:
+    """Return the spec for keys that follow a keyword, or for keys that only COMMAND GETKEYS can find."""
+    flags: Reply = SetReply(keys.flags.split())
+    if keys.keyword is None:
         unknown: Reply = {b"type": b"unknown", b"spec": {}}
         return {b"flags": flags, b"begin_search": unknown, b"find_keys": unknown}
-    word, start = keyword
-    begin: Reply = {b"type": b"keyword", b"spec": {b"keyword": word.encode(), b"startfrom": start}}
-    where: Reply = {b"lastkey": 0, b"keystep": 1, b"limit": 0}
+    begin: Reply = {b"type": b"keyword", b"spec": {b"keyword": keys.keyword.encode(), b"startfrom": keys.start}}
+    where: Reply = {b"lastkey": keys.last, b"keystep": 1, b"limit": keys.limit}
     return {b"flags": flags, b"begin_search": begin, b"find_keys": {b"type": b"range", b"spec": where}}
 
 
@@ -147,6 +138,7 @@ def info_entry(one: Command) -> list[Reply]:
     "COMMAND",
     arity=-1,
     flags=_FLAGS,
+    acl_categories="connection",
     group="server",
     since="2.8.13",
     scope="server",

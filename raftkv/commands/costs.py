@@ -1,0 +1,120 @@
+"""Cost functions for the ``script_cost`` argument of a declaration, in script steps of about 10 ns.
+
+The interpreter charges a fixed amount per command, plus the size of the arguments and the reply. A cost adds the work
+that those sizes do not reflect, such as the keys that SCAN skips. A cost may depend only on replicated state. The
+numbers are part of cluster version 4, because they determine where a script is stopped. ``python -m
+benchmarks.scripts`` compares them with CPU time.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import TABLE, Argv
+from raftkv.commands.traits import Cost, ExecutedCommand
+from raftkv.documents.document import Document
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Database
+
+PUBLISH_STEPS: Final = 500
+JSON_WORK_STEPS: Final = 150
+"""The script steps charged per unit of work of a JSON command (:mod:`raftkv.documents.budget`)."""
+
+
+def size_of(db: Database, key: bytes) -> int:
+    """Return the length of a string or collection. A document counts as 0, because its size differs between nodes."""
+    value = db.raw(key)
+    return 0 if value is None or isinstance(value, Document) else len(value)
+
+
+def integer_at(argv: Argv, at: int, default: int = 0) -> int:
+    """Return the integer argument at index ``at``, or ``default`` if it is missing or malformed."""
+    word = argv[at] if at < len(argv) else b""
+    return int(word) if len(word) < 20 and word.removeprefix(b"-").isdigit() else default
+
+
+def integer_option(argv: Argv, name: bytes, default: int) -> int:
+    """Return the non-negative integer that follows the option ``name``, or ``default``."""
+    args = [word.upper() for word in argv[2:] if len(word) < 20]
+    return max(integer_at(args, args.index(name) + 1, default), 0) if name in args else default
+
+
+def reply_length(reply: Reply) -> int:
+    """Return the number of items in an array or map reply, or 0 for any other reply."""
+    return len(reply) if isinstance(reply, list | dict) else 0
+
+
+def no_cost(_run: ExecutedCommand) -> int:
+    """The cost of a command that the interpreter's own charge covers. The runtime skips the call."""
+    return 0
+
+
+def fixed(steps: int, *, per_arg: int = 0, per_item: int = 0) -> Cost:
+    """Return a cost function with a constant part, and parts per argument and per item of the reply."""
+    return lambda run: steps + per_arg * len(run.argv) + per_item * reply_length(run.reply)
+
+
+def by_first_key(steps: int, per_unit: float) -> Cost:
+    """Return a cost function proportional to the length of the first key's value."""
+    return lambda run: steps + int(per_unit * run.size_before)
+
+
+def by_all_keys(steps: int, per_unit: float) -> Cost:
+    """Return a cost function proportional to the total length of the values at all keys."""
+    return lambda run: steps + int(per_unit * sum(size_of(run.db, key) for key in _keys(run.argv)))
+
+
+def _keys(argv: Argv) -> list[bytes]:
+    return TABLE[argv[0].upper()].keys_of(argv)
+
+
+def by_size_change(steps: int, per_unit: float) -> Cost:
+    """Return a cost function proportional to how much the command grew or shrank its key."""
+    return lambda run: steps + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
+
+
+def string_write(run: ExecutedCommand) -> int:
+    """Return the cost of a string write, which is done in place but copies the string when it grows."""
+    size = size_of(run.db, run.argv[1])
+    grown = size // 80 + (size - run.size_before) // 8 if size > run.size_before else 0
+    return 100 * len(run.argv) + grown
+
+
+def _source_sizes(run: ExecutedCommand) -> list[int]:
+    """Return the sizes of the inputs of a set operation. The first key of a write is its destination."""
+    command = TABLE[run.argv[0].upper()]
+    return [size_of(run.db, key) for key in command.keys_of(run.argv)[command.write :]]
+
+
+def difference(per_member: int) -> Cost:
+    """Return the cost function of a set difference, which visits at most the first set's size in each set."""
+
+    def cost(run: ExecutedCommand) -> int:
+        sizes = _source_sizes(run)
+        return 1000 + sum(min(size, sizes[0]) for size in sizes) * per_member
+
+    return cost
+
+
+def intersection(per_member: int) -> Cost:
+    """Return the cost function of an intersection, which looks up each member of the smallest set in every set."""
+
+    def cost(run: ExecutedCommand) -> int:
+        sizes = _source_sizes(run)
+        return 1000 + min(sizes, default=0) * len(sizes) * per_member
+
+    return cost
+
+
+def copy_of(per_element: int) -> Cost:
+    """Return the cost function of a command that copies or serializes the value at its first key."""
+
+    def cost(run: ExecutedCommand) -> int:
+        is_string = isinstance(run.db.raw(run.argv[1]), bytes)
+        return 1000 + (run.size_before // 8 if is_string else run.size_before * per_element)
+
+    return cost
+
+
+DEFAULT_COST: Final = fixed(1500)
+"""The cost of a command that declares none. The work that a JSON command meters is added to it."""

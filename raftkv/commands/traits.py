@@ -1,0 +1,108 @@
+"""The types of the optional parts of a command declaration (:func:`raftkv.commands.registry.command`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from raftkv.protocol.replies import Reply
+
+if TYPE_CHECKING:
+    from raftkv.store.keyspace import Database
+
+Condition: TypeAlias = Callable[[list[bytes]], bool]
+"""Given the arguments of a call, including the name, returns whether the call has some property."""
+
+
+def always(_argv: list[bytes]) -> bool:
+    """The condition that holds for every call."""
+    return True
+
+
+def never(_argv: list[bytes]) -> bool:
+    """The condition that holds for no call."""
+    return False
+
+
+def has_option(option: bytes, start: int, stop: int | None = None) -> Condition:
+    """Return the condition that ``argv[start:stop]`` contains the upper-case ``option``, in any case."""
+    return lambda argv: option in map(bytes.upper, argv[start:stop])
+
+
+class KeywordKeys(NamedTuple):
+    """A Redis key specification for keys that follow a keyword, such as ``STORE destination``."""
+
+    flags: str
+    keyword: str | None = None
+    """None if only COMMAND GETKEYS can find the keys."""
+    start: int = 0
+    """The argument index at which the search for the keyword starts. A negative index searches backwards."""
+    last: int = 0
+    """The position of the last key relative to the first, or -1 for the last argument."""
+    limit: int = 0
+    """With ``last=-1``, a value of 2 means that only the first half of the remaining arguments are keys."""
+
+
+class Growth(Enum):
+    """How a command adds to the data, which determines how apply enforces ``maxmemory`` on it."""
+
+    PROPORTIONAL = auto()
+    """It adds about as many bytes as its arguments have, or fewer."""
+    AMPLIFYING = auto()
+    """It can add far more than its arguments, so its keys are measured before and after."""
+    RENAME = auto()
+    """It removes its first key without freeing the memory."""
+    SCRIPT = auto()
+    """It runs other commands, whose arguments can be arbitrarily large."""
+
+
+class Removes(Enum):
+    """What a command deletes without reading it. Only such commands can remove a quarantined key."""
+
+    KEYS = auto()
+    DATABASE = auto()
+    ALL_DATABASES = auto()
+
+
+# ------------------------------------------------------------------ keyspace events
+KeyRef: TypeAlias = tuple[int, bytes]
+"""A (database, key) pair."""
+Event: TypeAlias = tuple[str, bytes, KeyRef]
+"""A keyspace event: (class, name, key)."""
+
+
+class Write(NamedTuple):
+    """A command that has just changed at least one key."""
+
+    argv: list[bytes]
+    db_index: int
+    changed: list[KeyRef]
+    exists: Callable[[KeyRef], bool]
+    event_class: str
+    """The command's default event class, which follows from its group."""
+    event_name: bytes
+    """The command's default event name: its own name in lower case."""
+
+
+EventRule: TypeAlias = Callable[[Write], Iterable[Event]]
+"""Returns the keyspace events of a write. :mod:`raftkv.commands.events` has the common rules."""
+
+
+# ------------------------------------------------------------------ script costs
+@dataclass(slots=True)
+class ExecutedCommand:
+    """A command that a script has just run."""
+
+    db: Database
+    argv: list[bytes]
+    reply: Reply
+    size_before: int
+    """The length of the value at the key in the first argument, before the command ran."""
+    examined: int
+    """The value that the command reported in :attr:`raftkv.commands.registry.Context.examined`."""
+
+
+Cost: TypeAlias = Callable[[ExecutedCommand], int]
+"""Returns the steps that a script is charged for a command. :mod:`raftkv.commands.costs` has the common costs."""
