@@ -5,42 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftkv.commands.registry import TABLE, Argv, Context, lookup
+from raftkv.commands.registry import TABLE, Argv, Command, Context, lookup
+from raftkv.commands.traits import Removes, always, never
 from raftkv.errors import CommandError, InternalError, RaftKVError, UnknownOutcomeError
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 
-INCREMENTS: Final = frozenset(
-    {
-        "INCR",
-        "DECR",
-        "INCRBY",
-        "DECRBY",
-        "INCRBYFLOAT",
-        "HINCRBY",
-        "HINCRBYFLOAT",
-        "ZINCRBY",
-        "CINCR",
-        "CDECR",
-        "CINCRBY",
-    }
-)
-"""Increment commands, whose concurrent effects are added up. ZADD with INCR is treated the same way."""
-SET_IF_ABSENT: Final = frozenset({"SETNX", "MSETNX", "HSETNX", "RENAMENX"})
-"""Set-if-absent commands, whose guarantee one node cannot give alone. SET with NX is treated the same way."""
-CROSS_DATABASE: Final = frozenset({"MOVE", "SWAPDB"})
-"""Commands that work on two databases. COPY with DB is treated the same way."""
 UNSUPPORTED_GROUPS: Final = {
     "stream": "streams: nodes that do not hear each other would give entries in another order",
     "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
 }
 """The groups of commands that are refused, and why."""
-FLUSHES: Final = frozenset({"CLEAR", "FLUSHDB", "FLUSHALL"})
-_SPECIAL_CASES: Final = INCREMENTS | SET_IF_ABSENT | CROSS_DATABASE | {"SET", "COPY", "ZADD"} | FLUSHES
-"""Commands that need special handling, because capturing their changes afterwards is not enough."""
-_DELETES: Final = frozenset({"DEL", "UNLINK", "DELETE", "MDEL"})
+_FLUSHES: Final = (Removes.DATABASE, Removes.ALL_DATABASES)
 INTERRUPTED: Final = (
     "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
 )
@@ -50,17 +28,26 @@ QUARANTINED: Final = (
 )
 
 
-def _refusal(name: str, argv: Argv, database: int, *, strict: bool) -> CommandError | None:
-    options = {word.upper() for word in argv[3:]}
-    blocking = lookup(argv).blocking
+def _is_simple(command: Command) -> bool:
+    """Return whether every call of the command needs nothing but to have its changes captured afterwards."""
+    return (
+        command.increments is command.if_absent is command.cross_database is never
+        and command.removes not in _FLUSHES
+        and command.group not in UNSUPPORTED_GROUPS
+        and command.blocking is None
+    )
+
+
+def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> CommandError | None:
+    name, blocking = command.full_name, command.blocking
     if blocking is not None and blocking.timeout_ms(argv) is not None:
         return CommandError(
             f"{name} cannot wait: database {database} is eventual, and nodes that do not hear of each other could give one "
             "element to two clients. Use a linearizable database"
         )
-    if name in CROSS_DATABASE or (name == "COPY" and b"DB" in options):
+    if command.cross_database(argv):
         return CommandError(f"database {database} is eventual: {name} cannot move data between it and another one")
-    if strict and (name in SET_IF_ABSENT or (name == "SET" and b"NX" in options)):
+    if strict and command.if_absent(argv):
         return CommandError(
             f"{name} cannot know what other nodes do, and database {database} is eventual: two clients could both be told "
             "that they were first. Use a linearizable database, or set eventual_strict = no"
@@ -82,14 +69,8 @@ class EventualRunner(Runner):
         self._strict = strict
         self._operations: list[EncodedOperation] = []
         self._running = False
-        self._simple_commands = {
-            name
-            for name in self._direct
-            if TABLE[name].full_name not in _SPECIAL_CASES
-            and TABLE[name].group not in UNSUPPORTED_GROUPS
-            and TABLE[name].blocking is None
-        }
-        self._increments = {name for name in self._direct if TABLE[name].full_name in INCREMENTS}
+        self._simple_commands = {name for name in self._direct if _is_simple(TABLE[name])}
+        self._increments = {name for name in self._direct if TABLE[name].increments is always}
 
     def finish(self, database: int) -> None:
         """Publish the changes made since the last call. Call this after running commands."""
@@ -150,17 +131,17 @@ class EventualRunner(Runner):
             command = lookup(argv)
         except CommandError as error:
             return error
-        database, name = context.db_index, command.full_name
+        database = context.db_index
         views = self._store.views
         named = [key for key in dict.fromkeys(command.keys_of(argv)) if key in views[database].quarantined]
-        if named and name not in _DELETES:
+        if named and command.removes is not Removes.KEYS:
             return CommandError(QUARANTINED)
         reply = self._run_checked(context, argv)
         if isinstance(reply, RaftKVError):
             return reply
         purged = [(database, key) for key in named]
-        if name in FLUSHES:
-            flushed = list(views) if name == "FLUSHALL" else [database]
+        if command.removes in _FLUSHES:
+            flushed = list(views) if command.removes is Removes.ALL_DATABASES else [database]
             purged = [(number, key) for number in flushed for key in views[number].quarantined]
         self._operations += [self._store.purge(number, key) for number, key in purged]
         return reply + len(named) if type(reply) is int else reply
@@ -168,22 +149,21 @@ class EventualRunner(Runner):
     def _run_checked(self, context: Context, argv: Argv) -> Reply:
         try:
             command = lookup(argv)
-            refusal = _refusal(command.full_name, argv, context.db_index, strict=self._strict)
+            refusal = _refusal(command, argv, context.db_index, strict=self._strict)
         except CommandError as error:
             return error
-        name = command.full_name
         if command.group in UNSUPPORTED_GROUPS:
             return CommandError(
                 f"database {context.db_index} is eventual and has no {UNSUPPORTED_GROUPS[command.group]}. Use a linearizable database"
             )
         if refusal is not None:
             return refusal
-        if name in INCREMENTS or (name == "ZADD" and b"INCR" in {word.upper() for word in argv[2:6]}):
+        if command.increments(argv):
             return self._run_increment(context, argv)
-        if name in FLUSHES:
+        if command.removes in _FLUSHES:
             self._capture()  # keep the writes before the flush apart from those after it
         (reply,) = super().run(context, (argv,))
-        if name in FLUSHES:
+        if command.removes in _FLUSHES:
             self._capture()
         return reply
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
 
 from raftkv.commands.registry import TABLE, Argv, Command, CommandRunner, Context, lookup
+from raftkv.commands.traits import Growth
 from raftkv.errors import CommandError
 from raftkv.machine.alarms import takes_space
 from raftkv.protocol.replies import Reply
@@ -26,21 +27,6 @@ from raftkv.store.keyspace import Database
 from raftkv.store.sizes import direct_bytes, element_bytes, is_container
 from raftkv.versions import V4
 
-AMPLIFYING: Final = frozenset(
-    b"""
-    BITFIELD BITOP COPY GEORADIUS GEORADIUSBYMEMBER GEOSEARCHSTORE JSON.ARRAPPEND JSON.ARRINSERT JSON.INDEX JSON.MERGE
-    JSON.MSET JSON.NUMINCRBY JSON.NUMMULTBY JSON.SET JSON.STRAPPEND PFADD PFDEBUG PFMERGE RESTORE SDIFFSTORE SETBIT
-    SETRANGE SINTERSTORE SORT SUNIONSTORE XREADGROUP ZDIFFSTORE ZINTERSTORE ZRANGESTORE ZUNIONSTORE
-    """.split()
-)
-"""Commands that can add far more than their own bytes. Their keys are measured before and after."""
-SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS".split())
-"""A script can generate arbitrarily large arguments, so its other writes are counted too, by argument size."""
-RENAMES: Final = frozenset(b"MOVE RENAME RENAMENX".split())
-"""Commands that remove a key without freeing its memory."""
-_NEEDING_MEMORY: Final = AMPLIFYING | SCRIPTS
-TRACKED: Final = _NEEDING_MEMORY | RENAMES
-"""All counted commands. None of them may run in :mod:`raftkv.fast`, which does no counting."""
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 """The memory overhead of a stored argument, in addition to its bytes."""
 CHARGES_KEPT: Final = 16
@@ -50,6 +36,20 @@ Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
 Evict: TypeAlias = Callable[[Context, int], int]
 """Evicts at least the given bytes if possible, the same keys on every replica. Returns the bytes freed."""
 _KeyRef: TypeAlias = tuple[Database, bytes]
+
+
+def tracked_commands() -> dict[bytes, Growth]:
+    """Return the growth of the counted commands by upper-case name. A container counts if a subcommand does.
+
+    None of them may run in :mod:`raftkv.fast`, which does no counting.
+    """
+    return {
+        name: command.growth
+        for name, top in TABLE.items()
+        if name.isupper()
+        for command in (top, *top.subcommands.values())
+        if command.growth is not None and command.growth is not Growth.PROPORTIONAL
+    }
 
 
 class GrowthLimit:
@@ -65,7 +65,9 @@ class GrowthLimit:
         """The limit for :attr:`grown`. None if memory is not limited, in which case nothing is counted."""
         self.grown = 0
         self._evict: Evict | None = None
-        self._untracked = frozenset(name for name in TABLE if name.upper() not in TRACKED)
+        self._tracked = tracked_commands()
+        self._untracked = frozenset(name for name in TABLE if name.upper() not in self._tracked)
+        self._needing_memory = frozenset(name for name, growth in self._tracked.items() if growth is not Growth.RENAME)
         self._depth = 0
         """The current nesting depth of scripts and transactions."""
         self._in_script = False
@@ -125,7 +127,7 @@ class GrowthLimit:
             or context.version < V4
         ):
             return False
-        return any(argv[0].upper() in _NEEDING_MEMORY for argv in commands)
+        return any(argv[0].upper() in self._needing_memory for argv in commands)
 
     @property
     def _excess(self) -> int:
@@ -162,16 +164,16 @@ class GrowthLimit:
         """Execute the commands with ``run``, and count the bytes that they add."""
         replies: list[Reply] = []
         for argv in commands:
-            name = argv[0].upper()
-            if name in AMPLIFYING:
+            growth = self._tracked.get(argv[0].upper())
+            if growth is Growth.AMPLIFYING:
                 replies += self._run_amplifying(run, context, argv)
-            elif name in SCRIPTS:
+            elif growth is Growth.SCRIPT:
                 replies += self._run_script(run, context, argv)
             else:
                 replies += run(context, (argv,))
                 if isinstance(replies[-1], CommandError):
                     continue
-                if name in RENAMES:
+                if growth is Growth.RENAME:
                     self._charges_of(context).pop((context.db, argv[1]), None)
                 elif self._in_script:
                     self._charge_arguments(context, lookup(argv), argv)
@@ -233,10 +235,8 @@ def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
         keys = command.keys_of(argv)
     except CommandError:
         return []
-    if command.name == "COPY" and len(argv) > 4:  # it may name another database
-        return [(database, argv[2]) for database in context.keyspace.databases]
-    selected = context.db
-    return [(selected, key) for key in keys]
+    databases = context.keyspace.databases if command.cross_database(argv) else (context.db,)
+    return [(database, key) for database in databases for key in keys]
 
 
 def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:

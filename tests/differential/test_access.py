@@ -15,7 +15,6 @@ from raftkv.access.rules import apply_rules, format_user, parse_acl_file, select
 from raftkv.access.users import User
 from raftkv.commands.key_specs import key_flags_for_call
 from raftkv.commands.registry import Context, all_commands, lookup
-from raftkv.commands.sorting import reads_other_keys
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode_command
 from raftkv.server.commands.introspection import is_container, with_subcommands
@@ -130,7 +129,9 @@ def differs(command, argv):
     keys = command.keys_of(argv)
     return (
         command.name == "XREADGROUP"  # it modifies its stream
-        or (command.name.startswith("SORT") and reads_other_keys(argv))  # Redis rejects this only at execution time
+        or (
+            command.name.startswith("SORT") and command.reads_any_key(argv)
+        )  # Redis rejects this only at execution time
         or (command.name == "PFMERGE" and len(keys) == 1)  # Redis 7.0 overlooks this key
         or b"" in keys  # in Redis, %R~* excludes the empty key
         or command.name in {"XREAD", "BITFIELD", "SORT_RO"}  # keys are extracted differently from invalid arguments
@@ -187,4 +188,4 @@ def test_commands_touch_only_the_keys_that_acl_checks_cover():
             continue
         uses = zip(keys, key_flags_for_call(command, argv, len(keys)), strict=True)
         assert database.written <= {key for key, use in uses if use[0] != "RO"}, argv
-        assert database.accessed <= set(keys) or (command.name.startswith("SORT") and reads_other_keys(argv)), argv
+        assert database.accessed <= set(keys) or (command.name.startswith("SORT") and command.reads_any_key(argv)), argv

@@ -12,7 +12,7 @@ from raftkv.eventual.disk_format import dump
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import FOREVER, WHOLE_KEY, TtlChange
 from raftkv.eventual.retention import EXPIRED_PER_STEP
-from raftkv.eventual.runner import CROSS_DATABASE, UNSUPPORTED_GROUPS
+from raftkv.eventual.runner import UNSUPPORTED_GROUPS
 from raftkv.server.eventual.fence import WriteFence
 from tests.simulation.eventual_model import check_against_model
 from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
@@ -43,7 +43,8 @@ def test_the_single_writer_sends_every_supported_write():
         and command.blocking is None
         and command.group not in {*UNSUPPORTED_GROUPS, "scripting", "eventual"}
     }
-    assert supported - sent == CROSS_DATABASE | {"RESTORE", "RAFT.AS"}  # a script calls one; the other wraps scripts
+    # MOVE and SWAPDB are refused, a script calls RESTORE, and RAFT.AS wraps scripts.
+    assert supported - sent == {"MOVE", "SWAPDB", "RESTORE", "RAFT.AS"}
 
 
 def test_the_single_writer_sends_every_supported_read():

@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import RANKED_MAX, AnalyticsQuery, Estimate, Ranking, Report, Usage, suggest_ttl
@@ -103,6 +104,7 @@ async def suggest(context: ServerContext, argv: Argv) -> Reply:
     "HOTKEYS",
     arity=-1,
     flags=_FLAGS,
+    reads_any_key=always,
     group="server",
     since=_SINCE,
     scope="server",
@@ -126,6 +128,7 @@ async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
     "ANOMALIES",
     arity=1,
     flags=_FLAGS,
+    reads_any_key=always,
     group="server",
     since=_SINCE,
     scope="server",

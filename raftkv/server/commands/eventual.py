@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Final
 
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.traits import always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
@@ -141,6 +142,7 @@ def info(context: ServerContext, argv: Argv) -> Reply:
     "CRDT.CONFLICTS",
     arity=-1,
     flags="readonly",
+    reads_any_key=always,
     group="eventual",
     since=_SINCE,
     scope="server",

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, command
+from raftkv.commands.traits import KeywordKeys
 from raftkv.errors import CommandError, ProtocolError, RaftKVError
 from raftkv.machine.batch import TXN, WATCH, Group, WatchedKey
 from raftkv.protocol.decoder import ReplyParser
@@ -75,6 +76,8 @@ def _keys(argv: Argv) -> list[bytes]:
     "MIGRATE",
     arity=-6,
     flags="write dangerous movablekeys",
+    key_flags="RW access delete",
+    keyword_keys=(KeywordKeys("RW access delete incomplete", "KEYS", start=-2, last=-1),),
     keys=(3, 3, 1),
     key_finder=_keys,
     group="generic",

@@ -97,6 +97,7 @@ def bgrewriteaof(context: ServerContext, _argv: Argv) -> Reply:
     "LASTSAVE",
     arity=1,
     flags="loading stale fast dangerous",
+    acl_categories="admin",
     group="server",
     since="1.0.0",
     scope="server",

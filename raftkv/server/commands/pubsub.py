@@ -41,6 +41,7 @@ def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str
         syntax=f"{word} [{word} ...]",
         summary=f"Subscribe to {what}, for messages published on any node.",
         keys=keys,
+        key_flags="not_key",
     )(subscribe)
     command(
         f"{name}UNSUBSCRIBE",
@@ -53,6 +54,7 @@ def _declare(name: str, kind: SubscriptionType, since: str, what: str, word: str
         syntax=f"[{word} [{word} ...]]",
         summary=f"Unsubscribe from {what}, or from all if none are given.",
         keys=keys,
+        key_flags="not_key",
     )(unsubscribe)
 
 
@@ -80,6 +82,7 @@ def publish(context: ServerContext, argv: Argv) -> Reply:
     "SPUBLISH",
     arity=3,
     flags=_PUBLISH_FLAGS,
+    key_flags="not_key",
     group="pubsub",
     since="7.0.0",
     scope="server",

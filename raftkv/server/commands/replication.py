@@ -35,6 +35,7 @@ _NOT_NEGATIVE: Final = "value is out of range, must be positive"
     "ROLE",
     arity=1,
     flags="noscript loading stale fast dangerous",
+    acl_categories="admin",
     group="server",
     since="2.8.12",
     scope="server",

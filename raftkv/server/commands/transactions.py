@@ -71,6 +71,7 @@ def exec_(context: ServerContext, _argv: Argv) -> Reply:
     "WATCH",
     arity=-2,
     flags=_FLAGS,
+    key_flags="RO",
     group="transactions",
     since="2.2.0",
     scope="server",

@@ -27,6 +27,7 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
     "RAFT.WATCH",
     arity=-3,
     flags="noscript no_multi",
+    acl_categories="read",
     group="raft",
     since=_SINCE,
     scope="server",

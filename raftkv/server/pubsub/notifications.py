@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.machine.events import EVICTED, EXPIRED, KeyspaceNotifier
+from raftkv.commands.events import EVICTED, EXPIRED
+from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import ContainedObserver
 from raftkv.server.pubsub.service import PubSub

@@ -9,12 +9,13 @@ import pytest
 
 from raftkv import fast
 from raftkv.commands.registry import Context, all_commands
+from raftkv.commands.traits import Growth
 from raftkv.config.schema import POLICIES
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.batch import TXN
 from raftkv.machine.changes import ChangeCollector, Interest, InterestIndex
-from raftkv.machine.growth import AMPLIFYING, TRACKED
+from raftkv.machine.growth import tracked_commands
 from raftkv.machine.memory import ANY, EXPIRING, NONE, ceiling_group, full_group, settings_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.rdb import payloads
@@ -123,14 +124,15 @@ PROPORTIONAL = """
 
 
 def test_every_command_that_takes_memory_is_measured_or_adds_about_its_own_bytes():
-    taking = {
-        command.name for command in all_commands() if any(map(takes_space, (command, *command.subcommands.values())))
-    }
-    assert taking - {name.decode() for name in AMPLIFYING} == set(PROPORTIONAL.split())
+    """A command that is not in the list above must say how it grows, with ``growth=`` in its declaration."""
+    taking = [command for top in all_commands() for command in (top, *top.subcommands.values()) if takes_space(command)]
+    undeclared = {command.parent or command.name for command in taking if command.growth is None}
+    assert undeclared == set(PROPORTIONAL.split())
+    assert {command.growth for command in taking} <= {None, Growth.PROPORTIONAL, Growth.AMPLIFYING}
 
 
 def test_the_fast_path_runs_no_command_that_is_counted():
-    for name in TRACKED:
+    for name in tracked_commands():
         assert not any(fast.scan(encode_commands([[name, *[b"1"] * count]]), 100) for count in range(1, 24)), name
 
 

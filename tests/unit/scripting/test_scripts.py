@@ -14,7 +14,6 @@ from redis.lock import Lock
 
 from raftkv.commands.registry import TABLE, Context, lookup
 from raftkv.commands.scripts import runtime
-from raftkv.commands.scripts.costs import COSTS
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS
 from raftkv.errors import ApplyFailedError, CommandError
 from raftkv.machine.events import KeyspaceNotifier
@@ -23,7 +22,7 @@ from raftkv.scripting import engine
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import TRANSIENT_MAX
-from raftkv.versions import LATEST, V1, V2
+from raftkv.versions import LATEST, V1, V2, V4
 from tests.unit.scripting.script_replica import Replica
 
 TEXTS = (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT)
@@ -352,12 +351,15 @@ def test_script_time_is_saved_in_snapshots_and_not_advanced_by_reads(replica: Re
 
 # ------------------------------------------------------------------ costs are proportional to work
 def test_every_command_has_a_cost() -> None:
-    callable_ = {
-        name
-        for name, command in TABLE.items()
-        if name.isupper() and command.scope == "data" and "noscript" not in command.flags and command.group != "json"
-    }
-    assert callable_ == COSTS.keys()
+    """The default cost is a constant, which suits only a new O(1) command, or a JSON command, which meters its work."""
+    assert [
+        command.full_name
+        for top in TABLE.values()
+        if top.scope == "data"
+        for command in top.subcommands.values() or (top,)
+        if command.scope == "data" and "noscript" not in command.flags and command.group != "json"
+        if command.script_cost is None and (command.version <= V4 or command.complexity != "O(1)")
+    ] == []
 
 
 @pytest.mark.parametrize(
