@@ -109,7 +109,7 @@ def test_user_names_that_cannot_be_listed_or_saved_are_rejected(name):
 )
 def test_keys_in_irregular_positions_are_checked(line, refused):
     found = refusal("+@all +raft.as ~app:* ~b? %W~drop:*", line)
-    assert (found and found.what) == refused
+    assert (found and found.name) == refused
 
 
 @pytest.mark.skipif(fast.FORM != "c", reason="the Python implementation has no fast path")
