@@ -18,9 +18,11 @@ _NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
 
 
 def _mentions_json_command(text: bytes) -> bool:
-    """Return whether a script mentions a JSON command, or just the prefix as in ``'json.' .. verb``."""
+    """Return whether a script mentions a version 3 JSON command, or just the prefix as in ``'json.' .. verb``."""
     lower = text.lower()
-    return b"json." in lower and any(name == b"json." or name in TABLE for name in _NAME.findall(lower))
+    return b"json." in lower and any(
+        name == b"json." or (name in TABLE and TABLE[name].version <= V3) for name in _NAME.findall(lower)
+    )
 
 
 def documents_allowed(ctx: Context) -> bool:

@@ -18,7 +18,7 @@ from raftkv.protocol.replies import OK, Reply
 from raftkv.scripting import SEED, Engine, EngineV3, Program, parse_script_shebang
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import V4
+from raftkv.versions import V3, V4
 
 PROGRAMS_MAX: Final = 1000
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
@@ -57,6 +57,7 @@ class ScriptRuntime:
             and not command.subcommands
             and "noscript" not in command.flags
             and command.group != "json"
+            and _exists_in(command, V3 if legacy else V4)
         }
         """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
         self._ctx = Context(Keyspace())
@@ -110,7 +111,7 @@ class ScriptRuntime:
         """Execute a command for ``redis.call``. Raises CommandError."""
         ctx = self._ctx
         if ctx.caller is not None and argv[0] != SEED:
-            ctx.caller.check(ctx, _declaration_for(argv), argv)
+            ctx.caller.check(ctx, _declaration_for(argv, ctx.version), argv)
         if self._monitor is not None and argv[0] != SEED:
             self._monitor.script_called(ctx.db_index, argv)
         found = self._direct.get(argv[0])
@@ -127,7 +128,7 @@ class ScriptRuntime:
                 return special(ctx, argv)
             if _is_too_new(ctx, argv[0]):
                 raise CommandError("Unknown Redis command called from script")
-            command = _find(argv)
+            command = _find(argv, ctx.version)
             found = command.function, command.arity, command.write, self._cost_of(command)
         function, arity, writes, cost = found
         count = len(argv)
@@ -136,7 +137,7 @@ class ScriptRuntime:
         if self._read_only and writes:
             raise CommandError(WRITES_REFUSED)
         if ctx.out_of_memory and writes:
-            if "denyoom" in _find(argv).flags:
+            if "denyoom" in _find(argv, ctx.version).flags:
                 raise OutOfMemoryError
             ctx.out_of_memory = False  # as in Redis: a script that has begun to write is not stopped halfway
         if cost is not None:
@@ -171,11 +172,12 @@ class ScriptRuntime:
 
     def _acl_check(self, argv: Argv) -> int | None:
         """Implement ``redis.acl_check_cmd``: return 1 or 0, or None for an unknown command."""
-        if not _known(argv[0]) or _is_too_new(self._ctx, argv[0]):
+        ctx = self._ctx
+        if not _known(argv[0], ctx.version) or _is_too_new(ctx, argv[0]):
             return None
-        caller = self._ctx.caller
+        caller = ctx.caller
         try:
-            return int(caller is None or caller.is_allowed(_declaration_for(argv), argv))
+            return int(caller is None or caller.is_allowed(_declaration_for(argv, ctx.version), argv))
         except CommandError:
             return 0
 
@@ -235,29 +237,43 @@ log replay does not register them and must still produce the same errors.
 _NODE_SUBCOMMANDS: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
 """Node-level subcommands that scripts may not call, listed here for the same reason."""
 _UNKNOWN: Final = frozenset({b"CLEAR", b"DELETE", b"RAFT.AS"})
-"""Commands added after scripting that scripts do not need. Calling one must fail as it does on an older node."""
+"""The version 3 commands that scripts do not need. Calling one must fail as it does on an older node."""
 
 
 def _is_too_new(ctx: Context, name: bytes) -> bool:
     return name.upper().startswith(b"JSON.") and not documents_allowed(ctx)
 
 
-def _known(name: bytes) -> bool:
+def _exists_in(command: Command, version: int) -> bool:
+    """Return whether a script in an entry of cluster version ``version`` can see the command.
+
+    A later command must be unknown, as it is on a node that has not been upgraded. The commands of versions up to 3
+    follow older rules: :data:`_UNKNOWN` and :func:`_is_too_new`.
+    """
+    return command.version <= max(version, V3)
+
+
+def _known(name: bytes, version: int) -> bool:
     name = name.upper()
     if name in _UNKNOWN:
         return False
-    return name in _REFUSED or name in _SPECIAL or (name in TABLE and TABLE[name].scope == "data")
+    if name in _REFUSED or name in _SPECIAL:
+        return True
+    command = TABLE.get(name)
+    return command is not None and command.scope == "data" and _exists_in(command, version)
 
 
-def _find(argv: Argv) -> Command:
+def _find(argv: Argv, version: int) -> Command:
     name = argv[0].upper()
-    if not _known(name):
+    if not _known(name, version):
         raise CommandError("Unknown Redis command called from script")
     command = None if name in _REFUSED else TABLE.get(name)
     if command is not None and command.subcommands:
         if len(argv) < 2:
             raise CommandError("Wrong number of args calling Redis command from script")
         command = command.subcommands.get(argv[1].upper())
+        if command is not None and not _exists_in(command, version):
+            command = None
         if command is None and argv[1].upper() not in _NODE_SUBCOMMANDS.get(name, ()):
             raise CommandError("Unknown Redis command called from script")
     if command is None or command.scope != "data" or "noscript" in command.flags:
@@ -265,11 +281,11 @@ def _find(argv: Argv) -> Command:
     return command
 
 
-def _declaration_for(argv: Argv) -> Command:
+def _declaration_for(argv: Argv, version: int) -> Command:
     """Return the declaration of a called command, for ACL checks. Raises CommandError if a script cannot make
     the call.
     """
-    command = STUB_COMMANDS.get(argv[0].upper()) or _find(argv)
+    command = STUB_COMMANDS.get(argv[0].upper()) or _find(argv, version)
     _check_arg_count(argv, abs(command.arity), command.arity if command.arity > 0 else len(argv))
     return command
 

@@ -51,7 +51,7 @@ def test_no_command_claims_a_version_whose_release_lacks_it():
             elif name in released["412f4ba"]:
                 assert command.version in {2, 3}, name
             else:
-                assert command.version >= 4, f"{name} is new: declare the version that brings it"
+                assert command.version > 4, f"{name} is new: declare the version that brings it"
 
 
 def test_only_lock_calls_that_both_implementations_run_alike_pass_in_version_1():
@@ -130,8 +130,8 @@ def test_only_commands_that_came_later_need_version_3():
         for command in all_commands()
         if any(sub.scope == "data" for sub in (command, *command.subcommands.values()))
     ]
-    later = {command.name for command in logged if command.group != "json" and command.version > 2}
-    assert later == {"CLEAR", "DELETE", "RAFT.AS"}, "scripts in older entries must not know a new one: see below"
+    later = {command.name for command in logged if command.group != "json" and command.version == 3}
+    assert later == {"CLEAR", "DELETE", "RAFT.AS"}, "only commands of later versions are hidden from scripts by version"
 
 
 def called(function: str, line: str, node: Node):
