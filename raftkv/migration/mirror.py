@@ -19,7 +19,8 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.commands.args import INT64_MAX, printable_arg
-from raftkv.commands.registry import Argv, lookup
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.command_translation import translate_command
@@ -33,8 +34,11 @@ Step: TypeAlias = tuple[int, Argv]
 """A (target database, command) pair."""
 
 LIBRARIES: Final = -1
-_NEVER_FORWARDED: Final = frozenset({"COPY", "EVAL", "EVALSHA", "FCALL", "MOVE", "SORT"})
-"""Commands that may touch keys that they do not name, or keys in another database."""
+
+
+def _may_touch_other_keys(command: Command) -> bool:
+    """Return whether the command may touch keys that it does not name, or keys in another database."""
+    return command.growth is Growth.SCRIPT or command.cross_database is not never or command.reads_any_key is not never
 
 
 @dataclass(slots=True)
@@ -142,7 +146,7 @@ class Mirror:
         named = {(self._targets.get(source), key) for key in keys}
         after = [database.expiries.get(key, INT64_MAX) for key in keys]
         until_ms = min(deadlines + after, default=0)
-        if command.name in _NEVER_FORWARDED or until_ms <= batch.soon_ms or not self._can_forward(named, absent, batch):
+        if _may_touch_other_keys(command) or until_ms <= batch.soon_ms or not self._can_forward(named, absent, batch):
             batch.rewrites |= changed
             return wrote
         # Delete keys that are new to Redis first, in case the cluster has its own. Add absolute expiries, because Redis
