@@ -73,18 +73,18 @@ def _cell(text: str) -> str:
     return text.replace("|", "\\|").replace("<", "&lt;").replace("\n", " ")
 
 
-def _rows(one: Command) -> list[str]:
-    own = [] if is_container(one) else [_row(one)]
-    return own + [_row(sub) for sub in subcommands(one)]
+def _rows(declared: Command) -> list[str]:
+    own = [] if is_container(declared) else [_row(declared)]
+    return own + [_row(sub) for sub in subcommands(declared)]
 
 
-def _row(one: Command) -> str:
-    synopsis = _cell(f"{one.full_name} {one.syntax}".rstrip())
-    return f"| {synopsis} | {_cell(one.summary)} | {_cell(one.complexity)} | {one.since} |"
+def _row(declared: Command) -> str:
+    synopsis = _cell(f"{declared.full_name} {declared.syntax}".rstrip())
+    return f"| {synopsis} | {_cell(declared.summary)} | {_cell(declared.complexity)} | {declared.since} |"
 
 
 def render(commands: Iterable[Command]) -> str:
-    """Render the reference for the given top-level commands and their sub-commands."""
+    """Render the reference for the given top-level commands and their subcommands."""
     groups: dict[str, list[Command]] = {group: [] for group in _GROUPS}
     for command in sorted(commands, key=lambda command: command.name):
         groups.setdefault(command.group, []).append(command)

@@ -45,18 +45,18 @@ FLAG_ORDER: Final = (
 """The flags reported to clients, in Redis' order. Other flags (``dangerous``) only determine ACL categories."""
 
 
-def subcommands(one: Command) -> list[Command]:
-    """Return a container's distinct sub-commands, sorted by name."""
-    return sorted({id(sub): sub for sub in one.subcommands.values()}.values(), key=lambda sub: sub.name)
+def subcommands(declared: Command) -> list[Command]:
+    """Return a container's distinct subcommands, sorted by name."""
+    return sorted({id(sub): sub for sub in declared.subcommands.values()}.values(), key=lambda sub: sub.name)
 
 
-def is_container(one: Command) -> bool:
-    """Return whether the command only holds sub-commands. COMMAND is not a container, because it also runs alone."""
-    return bool(one.subcommands) and one.syntax.startswith("subcommand ")
+def is_container(declared: Command) -> bool:
+    """Return whether the command only holds subcommands. COMMAND is not a container, because it also runs alone."""
+    return bool(declared.subcommands) and declared.syntax.startswith("subcommand ")
 
 
 def with_subcommands(commands: Iterable[Command]) -> list[Command]:
-    """Return the commands, each followed by its sub-commands."""
+    """Return the commands, each followed by its subcommands."""
     return [found for command in commands for found in (command, *subcommands(command))]
 
 
@@ -70,22 +70,22 @@ def find(name: bytes) -> Command | None:
 
 
 # ---------------------------------------------------------------- COMMAND, COMMAND INFO
-def visible_flags(one: Command) -> list[str]:
+def visible_flags(declared: Command) -> list[str]:
     """Return the command's flags that are reported to clients."""
-    flags = one.flags | {"movablekeys"} if one.key_finder is not None else one.flags
+    flags = declared.flags | {"movablekeys"} if declared.key_finder is not None else declared.flags
     return [flag for flag in FLAG_ORDER if flag in flags]
 
 
-def _key_specs(one: Command) -> list[Reply]:
+def _key_specs(declared: Command) -> list[Reply]:
     """Return the command's key specs: a single spec for all keys, or one for the first key and one for the rest."""
-    first, last, step = one.keys
-    uses = key_spec_flags(one)
-    if one.keyword_keys:
+    first, last, step = declared.keys
+    uses = key_spec_flags(declared)
+    if declared.keyword_keys:
         fixed = [_key_range(uses[0], first, last, step)] if first else []
-        return [*fixed, *map(_keyword_keys, one.keyword_keys)]
+        return [*fixed, *map(_keyword_keys, declared.keyword_keys)]
     if not first:
-        words = one.syntax.split()
-        counted = one.key_finder is not None and "numkeys" in words
+        words = declared.syntax.split()
+        counted = declared.key_finder is not None and "numkeys" in words
         return [_counted_keys(uses[0], words.index("numkeys") + 1)] if counted else []
     if len(uses) == 1:
         return [_key_range(uses[0], first, last, step)]
@@ -119,17 +119,17 @@ def _keyword_keys(keys: KeywordKeys) -> Reply:
     return {b"flags": flags, b"begin_search": begin, b"find_keys": {b"type": b"range", b"spec": where}}
 
 
-def info_entry(one: Command) -> list[Reply]:
+def info_entry(declared: Command) -> list[Reply]:
     """Return the ten elements of a command's COMMAND INFO entry."""
-    subs = [info_entry(sub) for sub in subcommands(one)]
+    subs = [info_entry(sub) for sub in subcommands(declared)]
     return [
-        one.wire_name.encode(),
-        one.arity,
-        SetReply(visible_flags(one)),
-        *one.keys,
-        SetReply(f"@{category}" for category in one.categories()),
+        declared.wire_name.encode(),
+        declared.arity,
+        SetReply(visible_flags(declared)),
+        *declared.keys,
+        SetReply(f"@{category}" for category in declared.categories()),
         SetReply(),  # tips describe how to merge replies across shards, and there is only one shard
-        SetReply(_key_specs(one)),
+        SetReply(_key_specs(declared)),
         subs or SetReply(),
     ]
 
@@ -197,19 +197,19 @@ def _argument_entry(argument: Argument) -> Reply:
     return entry
 
 
-def docs_entry(one: Command) -> dict[bytes, Reply]:
+def docs_entry(declared: Command) -> dict[bytes, Reply]:
     """Return a command's COMMAND DOCS entry."""
     entry: dict[bytes, Reply] = {
-        b"summary": one.summary.encode(),
-        b"since": one.since.encode(),
-        b"group": one.group.encode(),
-        b"complexity": one.complexity.encode(),
+        b"summary": declared.summary.encode(),
+        b"since": declared.since.encode(),
+        b"group": declared.group.encode(),
+        b"complexity": declared.complexity.encode(),
     }
-    subs = subcommands(one)
+    subs = subcommands(declared)
     if subs:
         entry[b"subcommands"] = {sub.wire_name.encode(): docs_entry(sub) for sub in subs}
-    elif one.syntax:
-        entry[b"arguments"] = [_argument_entry(argument) for argument in parse_syntax(one.syntax)]
+    elif declared.syntax:
+        entry[b"arguments"] = [_argument_entry(argument) for argument in parse_syntax(declared.syntax)]
     return entry
 
 
@@ -238,7 +238,7 @@ def _name_filter(kind: bytes, value: bytes) -> Callable[[Command], bool]:
         matches = compile_glob(value, ignore_case=True)
         return lambda command: matches(command.wire_name.encode())
     if kind == b"MODULE":
-        return lambda _one: False
+        return lambda _command: False
     raise CommandError("syntax error")
 
 
