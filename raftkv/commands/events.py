@@ -45,8 +45,8 @@ def emits(name: bytes = b"", event_class: str = "") -> EventRule:
         event = name or write.event_name
         for key in write.changed:
             yield event_class or write.event_class, event, key
-            if event != b"del":
-                yield from del_if_missing(write, key)
+            if event != b"del" and not write.exists(key):
+                yield GENERIC, b"del", key
 
     return rule
 

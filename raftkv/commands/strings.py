@@ -90,7 +90,8 @@ _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
 
 
 def _set_events(write: Write) -> Iterator[Event]:
-    expires = not {b"EX", b"PX", b"EXAT", b"PXAT"}.isdisjoint(map(bytes.upper, write.argv[3:]))
+    options = write.argv[3:]
+    expires = options and not {b"EX", b"PX", b"EXAT", b"PXAT"}.isdisjoint(map(bytes.upper, options))
     for key in write.changed:
         yield STRING, b"set", key
         if expires:

@@ -73,7 +73,8 @@ Event: TypeAlias = tuple[str, bytes, KeyRef]
 """A keyspace event: (class, name, key)."""
 
 
-class Write(NamedTuple):
+@dataclass(slots=True)
+class Write:
     """A command that has just changed at least one key."""
 
     argv: list[bytes]

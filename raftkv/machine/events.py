@@ -7,13 +7,13 @@ unused, they cost nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from raftkv.commands.events import EVICTED, EXPIRED, default_event, emits
 from raftkv.commands.registry import TABLE, Argv, Context
-from raftkv.commands.traits import Event, KeyRef, Write
+from raftkv.commands.traits import Event, EventRule, KeyRef, Write
 from raftkv.store.keyspace import Keyspace
 
 Notify: TypeAlias = Callable[[str, bytes, int, bytes], None]
@@ -30,6 +30,8 @@ class KeyspaceNotifier:
     notify: Notify
     _changed: dict[KeyRef, None] = field(default_factory=dict)
     _running: bool = False
+    _rules: dict[bytes, tuple[EventRule, str, bytes]] = field(default_factory=dict)
+    """Caches the rule, default class and default event name of each command that has no subcommands."""
 
     def changed(self, database: int, key: bytes) -> None:
         if self._running:
@@ -52,18 +54,26 @@ class KeyspaceNotifier:
         """Emit the events for the command that has just run."""
         self._running = False
         if self._changed:
-            for event_class, event, (database, key) in self._events_for(argv, list(self._changed), context.db_index):
+            rule, default_class, default_name = self._rules.get(argv[0].upper()) or self._find_rule(argv)
+            write = Write(argv, context.db_index, list(self._changed), self._exists, default_class, default_name)
+            for event_class, event, (database, key) in rule(write):
                 self.notify(event_class, event, database, key)
 
     def _exists(self, key: KeyRef) -> bool:
         return self.keyspace().databases[key[0]].raw(key[1]) is not None
 
-    def _events_for(self, argv: Argv, changed: list[KeyRef], db_index: int) -> Iterable[Event]:
+    def _find_rule(self, argv: Argv) -> tuple[EventRule, str, bytes]:
         name = argv[0].upper()
         if name == b"EVICTED":  # not a command: see raftkv.machine.memory
-            return [(EVICTED, b"evicted", key) for key in changed]
+            return _eviction_events, EVICTED, b"evicted"
         command = TABLE[name]
         if command.subcommands:
             command = command.subcommands[argv[1].upper()]
-        rule = command.events or _DEFAULT_RULE
-        return rule(Write(argv, db_index, changed, self._exists, *default_event(command)))
+        found = (command.events or _DEFAULT_RULE, *default_event(command))
+        if not command.parent:
+            self._rules[name] = found
+        return found
+
+
+def _eviction_events(write: Write) -> list[Event]:
+    return [(write.event_class, write.event_name, key) for key in write.changed]
