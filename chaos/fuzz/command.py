@@ -53,7 +53,7 @@ def fuzz(
     if mode not in {modes.MIXED, *modes.MODES}:
         raise ConfigError(f"--mode is {mode!r}; allowed: {', '.join((modes.MIXED, *modes.MODES))}")
     if (mode == "release") != (release is not None):
-        raise ConfigError("--mode release and --release need each other")
+        raise ConfigError("--mode release and --release must be given together")
     if release is not None and not (release / "raftkv" / "machine").is_dir():
         raise ConfigError(f"--release is {release}, which is not a source tree of raftkv; extract one with git archive")
     chosen = plan.parse_seeds(seeds)

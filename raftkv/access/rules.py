@@ -54,7 +54,7 @@ def parse_user_name(word: bytes) -> str:
         raise CommandError("Usernames can't contain spaces or null characters")
     name = word.decode("utf-8", "surrogateescape")
     if not name.isprintable() or not 0 < len(word) <= NAME_BYTES_MAX:
-        raise CommandError(f"a user's name is printable UTF-8 of 1 to {NAME_BYTES_MAX} bytes")
+        raise CommandError(f"a username must be 1 to {NAME_BYTES_MAX} bytes of printable UTF-8")
     return name
 
 
@@ -258,7 +258,7 @@ def parse_acl_file(text: bytes, source: str, known: Mapping[str, User], entropy:
             continue
         try:
             if len(words) < 2 or words[0].lower() != b"user":
-                raise CommandError("a line is: user NAME RULE ...")
+                raise CommandError("expected a line of the form: user NAME RULE ...")
             name = parse_user_name(words[1])
             if name in found:
                 raise CommandError(f"Duplicate user '{name}' found")
