@@ -1,0 +1,78 @@
+"""The lifecycle of the parts of a node.
+
+A component is constructed, attached, given the settings, started, stepped until shutdown, drained and stopped. It
+overrides only the methods that it needs. All of them run on the event loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.config import Settings
+from raftkv.server.runtime.events import GroupEvents
+from raftkv.server.telemetry import contain
+
+
+class Component:
+    """A part of a node. :meth:`drain` and :meth:`stop` are also called if startup failed before :meth:`start`."""
+
+    def attach(self, events: GroupEvents) -> None:
+        """Subscribe to the events and peer messages of a Raft group, before the group starts."""
+
+    def apply_settings(self, settings: Settings) -> None:
+        """Adopt the settings. Called before :meth:`start` and after every CONFIG SET, whatever it changed."""
+
+    async def start(self) -> None:
+        """Start background work. An exception aborts the startup of the node."""
+
+    def step(self) -> None:
+        """Do periodic work, about ten times a second. An exception is reported and affects no other component."""
+
+    async def drain(self) -> None:
+        """Prepare for shutdown. Steps have ended, but clients and peers are still connected."""
+
+    async def stop(self) -> None:
+        """Finish outstanding work and release resources. Every component has been drained."""
+
+
+class ComponentSet(Component):
+    """Runs several components as one. Every phase, including shutdown, visits them in the given order."""
+
+    def __init__(self, *components: Component | None) -> None:
+        """None stands for a component that the settings disable."""
+        self._components = [component for component in components if component is not None]
+
+    def attach(self, events: GroupEvents) -> None:
+        for component in self._components:
+            component.attach(events)
+
+    def apply_settings(self, settings: Settings) -> None:
+        for component in self._components:
+            component.apply_settings(settings)
+
+    async def start(self) -> None:
+        for component in self._components:
+            await component.start()
+
+    def step(self) -> None:
+        for component in self._components:
+            with contain("housekeeping"):
+                component.step()
+
+    async def drain(self) -> None:
+        for component in self._components:
+            await component.drain()
+
+    async def stop(self) -> None:
+        for component in self._components:
+            await component.stop()
+
+
+class Periodic(Component):
+    """A component that only calls a function at every step."""
+
+    def __init__(self, work: Callable[[], object]) -> None:
+        self._work = work
+
+    def step(self) -> None:
+        self._work()
