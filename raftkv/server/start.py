@@ -189,7 +189,7 @@ async def _run_node(
     node: ServerNode, listener: ClientListener, http: HttpServer, api: Api | None, stop: asyncio.Event
 ) -> int:
     """Serve until ``stop`` is set or the disk fails, and return the exit code."""
-    asyncio.get_running_loop().set_exception_handler(node.on_loop_error)
+    asyncio.get_running_loop().set_exception_handler(node.supervisor.on_loop_error)
     try:
         await node.start(listener, http)
         if api is not None:

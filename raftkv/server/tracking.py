@@ -16,6 +16,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Reply
 from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, TrackingOptions
+from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import contain, containment
 
 INVALIDATE: Final = b"__redis__:invalidate"
@@ -84,6 +85,14 @@ class Tracking:
             self._invalidate(client.id, key)
 
     # ------------------------------------------------------------ invalidation
+    def attach(self, events: GroupEvents) -> None:
+        """Subscribe to the events of the group whose keys are tracked."""
+        events.leader_changed.subscribe(self._on_leader_change)
+
+    def _on_leader_change(self, leader: str) -> None:
+        if not leader:
+            self.replaced()  # a partitioned node may learn of changes much later
+
     def changed(self, _database: int, key: bytes) -> None:
         """Invalidate a key that a log entry has changed. As in Redis, the database is ignored."""
         try:

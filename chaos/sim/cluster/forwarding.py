@@ -28,7 +28,6 @@ class Forwarding:
 
     def __init__(self, member: Node, both_ways: Callable[[str], bool], send: Callable[[str, bytes], bool]) -> None:
         """The member's replica must exist."""
-        self._member = member
         self._send = send
         self.both_ways = both_ways
         self.links = self
@@ -38,7 +37,7 @@ class Forwarding:
         self.is_alive = member.replica.replication.is_alive
         self.me = SimpleNamespace(node_id=member.id, boot_id=xxh3_64_hexdigest(member.id.encode(), member.incarnation))
         this, soon = cast("Any", self), partial(member.later, 0.0)
-        self._proposer = Proposer(
+        proposer = Proposer(
             this,
             member.machine,
             this,
@@ -50,17 +49,11 @@ class Forwarding:
             account=this,
         )
         self.forwarder = Forwarder(
-            this, member.machine, self._proposer, this, this, soon, request_s=member.timing.request_s, account=this
+            this, member.machine, proposer, this, this, soon, request_s=member.timing.request_s, account=this
         )
-        member.replica.on_leader_change = self._on_leader_change
 
     def _refused(self, tickets: list[PendingRequest]) -> None:
         self.forwarder.take_back(tickets)
-
-    def _on_leader_change(self, leader: str) -> None:
-        if leader != self._member.id:
-            self.forwarder.take_back(self._proposer.take_back())
-        self._member.later(0.0, self.forwarder.retry)
 
     @property
     def is_leader(self) -> bool:

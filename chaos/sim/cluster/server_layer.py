@@ -16,7 +16,8 @@ from raftkv.machine.blocked_clients import OVER
 from raftkv.replicator import Applied
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
 from raftkv.server.client_state import PendingGroup
-from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub
+from raftkv.server.pubsub import PeerSubscriptions, PubSub
+from raftkv.server.runtime import GroupEvents
 from raftkv.server.writes import tick_group
 from raftkv.versions import LATEST, V3
 
@@ -37,7 +38,6 @@ class ServerLayer:
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
-        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.entry_messages.clear()
         tick = partial(self._order, tick_group(), _ignore_result)
         self.waiters = BlockedClients(
             _origin_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
@@ -45,6 +45,12 @@ class ServerLayer:
         self.teller = member.machine.blocked.listener = ReplyDispatcher(
             self.waiters, member.machine, self, self._propose, lambda work: member.later(0.0, work)
         )
+        self._events = events = GroupEvents()
+        self.forwarder.attach(events)
+        self.pubsub.attach(events)
+        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.teller.on_message(data))
+        member.replica.on_leader_change = events.leader_changed.emit
+        member.replica.apply_recovery.on_failure = events.apply_failed.emit
 
     def start(self) -> None:
         """Start the periodic step. The replica must already exist."""
@@ -52,7 +58,7 @@ class ServerLayer:
 
     def _step(self) -> None:
         self._member.later(STEP_S, self._step)
-        self.forwarder.sweep()
+        self.forwarder.step()
         self.waiters.step(self.term)
         self.teller.step()
 
@@ -69,14 +75,8 @@ class ServerLayer:
         self.on_link(peer, up=True)
 
     def on_message(self, peer: str, epoch: int, data: bytes) -> None:
-        if epoch != self._inbound.get(peer):
-            return
-        if data.startswith(CHANNELS_MARK):
-            self.pubsub.peers.on_message(peer, data)
-        elif data.startswith(BLOCKING_MARK):
-            self.teller.on_message(data)
-        else:
-            self.forwarder.on_message(peer, data)
+        if epoch == self._inbound.get(peer):
+            self._events.messages.dispatch(peer, data)
 
     def supports(self, peer: str, _version: int) -> bool:
         return peer in self._inbound and self._network.links[self._member.id, peer].up
@@ -86,8 +86,7 @@ class ServerLayer:
 
     def on_link(self, peer: str, *, up: bool) -> None:
         """Handle a connection to or from ``peer`` opening or closing."""
-        self.forwarder.on_link(peer, up)
-        self.pubsub.peers.on_link(peer, up)
+        self._events.link_changed.emit(peer, up)
         if up:
             if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
                 origin = _origin_of(self._member.others[peer])

@@ -23,6 +23,7 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.server.access.audit_log import AclLogEntry, AuditLog
 from raftkv.server.access.verifier import PasswordVerifier
 from raftkv.server.client_state import Client, ClientRegistry, SubscriptionType, describe_client
+from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Metrics, contain
 from raftkv.util.clock import Clock
 
@@ -44,7 +45,7 @@ async def _do_nothing() -> None:
     return None
 
 
-class AccessControl:
+class AccessControl(Component):
     """Authenticates and authorizes the clients of one node, and records denials in the audit log."""
 
     def __init__(self, settings: Settings, clock: Clock, clients: ClientRegistry, metrics: Metrics) -> None:
@@ -63,6 +64,9 @@ class AccessControl:
         """Whether this node has caught up with a leader since it started and since it last lost its leader."""
         self.catch_up: Callable[[], Awaitable[object]] = _do_nothing
         """A callback that tries to catch up with the leader, which sets ``up_to_date``."""
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.settings = settings
 
     def effective_user(self, name: str) -> User:
         """Return a user as enforced on this node. A password in the settings turns off ``nopass`` for the

@@ -22,6 +22,7 @@ from raftkv.server.access.access_control import AccessControl
 from raftkv.server.access.bootstrap import ADMIN, BootstrapUsers
 from raftkv.server.access.files import USER_CACHE_FILE, write_user_cache
 from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import PeerCalls
 from raftkv.versions import V3
@@ -37,7 +38,7 @@ Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
 Done: TypeAlias = Callable[[RaftKVError | None], None]
 
 
-class AclReplicator:
+class AclReplicator(Component):
     """Proposes ACL changes through Raft and waits until every member has applied them."""
 
     def __init__(
@@ -64,13 +65,16 @@ class AclReplicator:
         self._catching_up = False
         self._last_error = ""
         self._linked = asyncio.Event()
-        raft.on_link.append(lambda _peer, _up: self._linked.set())
         part.on_change = self._on_change
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
         self._on_change()
 
-    def stop(self) -> None:
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(lambda _peer, _up: self._linked.set())
+        events.leader_changed.subscribe(self._on_leader_change)
+
+    async def drain(self) -> None:
         """Cancel background work at shutdown."""
         if self._background is not None:
             self._background.cancel()
@@ -88,7 +92,7 @@ class AclReplicator:
     def _on_caught_up(self, _error: RaftKVError | None) -> None:
         self._catching_up = False
 
-    def on_leader_change(self, _leader: str) -> None:
+    def _on_leader_change(self, _leader: str) -> None:
         """Mark the users as possibly stale. A cluster that has never had users skips this cost at elections."""
         if self._known.revision:
             self._access.set_up_to_date(False)

@@ -14,6 +14,7 @@ from raftkv.server.analytics.anomalies import LEARNING_S, Anomaly, anomalies
 from raftkv.server.analytics.histories import Usage
 from raftkv.server.analytics.sampler import Sampler, short_name
 from raftkv.server.analytics.windows import Ranking
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.versions import V3
 
 ANALYTICS_MARK: Final = b"K"
@@ -53,13 +54,16 @@ _decode = msgspec.msgpack.Decoder(_Message).decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
-class AnalyticsCollector:
+class AnalyticsCollector(Component):
     """Sends analytics queries to peers and responds to theirs. Each client has at most one query in flight."""
 
     def __init__(self, raft: RaftNode, sampler: Sampler) -> None:
         self._raft = raft
         self._sampler = sampler
         self._pending: dict[int, dict[str, asyncio.Future[Report | None]]] = {}
+
+    def attach(self, events: GroupEvents) -> None:
+        events.messages.register(ANALYTICS_MARK, self.on_message)
 
     async def collect(self, question: AnalyticsQuery) -> dict[str, Report | None]:
         """Return the report of each member, including this node. None means no reply, or that analytics are off."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import Group, encode_group
@@ -13,15 +14,16 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import GROUP_VERSIONS
 from raftkv.replicator import Applied
 from raftkv.server.blocking.blocked_clients import BlockedClients
-from raftkv.server.blocking.reply_dispatcher import OriginState, ReplyDispatcher, node_of
+from raftkv.server.blocking.reply_dispatcher import BLOCKING_MARK, OriginState, ReplyDispatcher, node_of
 from raftkv.server.client_state import PendingGroup, PendingRequest
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import LeaderTime, Ticker
 
 INCARNATION_DIGITS: Final = 16
 """The boot id digits in an origin name: enough to distinguish the incarnations of one node."""
 
 
-class BlockingService:
+class BlockingService(Component):
     """Owns a node's blocked clients and reply dispatcher. Implements :class:`raftkv.server.blocking.reply_dispatcher.LeadershipView`."""
 
     def __init__(
@@ -38,7 +40,7 @@ class BlockingService:
         self._raft = raft
         self._header = header
         self._submit = submit
-        loop = asyncio.get_running_loop()
+        self._loop = loop = asyncio.get_running_loop()
         self.clients = BlockedClients(
             origin_name(raft.me.node_id, raft.me.boot_id),
             self._submit_group,
@@ -59,6 +61,15 @@ class BlockingService:
         self._raft.propose(entry, done)
 
     # ------------------------------------------------------------ events
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self.on_link)
+        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.dispatcher.on_message(data))
+        # Other requests time out if a reply is lost, but a blocking command may wait forever.
+        events.message_failed.subscribe(lambda: self._loop.call_soon(self.clients.resubmit_all))
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.clients.request_s = settings.request_timeout_ms / 1000
+
     def step(self) -> None:
         """Run periodic housekeeping."""
         self.clients.step(self.term)

@@ -31,6 +31,7 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.summary import StateSummary
 from raftkv.replicator import OpenSnapshot, Report
+from raftkv.server.runtime import Component
 from raftkv.util.clock import Clock
 
 SLICE_BYTES: Final = 4 * 1024 * 1024
@@ -115,7 +116,7 @@ class ArchiveState:
         return 0.0 if self.behind_since is None else max(0.0, now - self.behind_since)
 
 
-class Archiver:
+class Archiver(Component):
     """Archives a node's log in the background. The node calls :meth:`step` a few times per second."""
 
     def __init__(

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftkv.errors import BusyError, CommandError
 from raftkv.replicator import OpenSnapshot
+from raftkv.server.runtime import Component
 
 HELD_MAX: Final = 8
 """The maximum number of concurrent backups."""
@@ -42,7 +43,7 @@ class _HeldSnapshot:
             self.eventual.file.close()
 
 
-class Backups:
+class Backups(Component):
     """The snapshots held open for running backups, by id. ``monotonic`` returns the time in seconds."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
@@ -86,7 +87,7 @@ class Backups:
         held.ended = True
         self._close_if_done(held)
 
-    def sweep(self) -> None:
+    def step(self) -> None:
         """Release the snapshots that have been idle for IDLE_TIMEOUT_S."""
         oldest = self._monotonic() - IDLE_TIMEOUT_S
         for backup_id in [

@@ -16,6 +16,7 @@ from raftkv.errors import BadValue, BadValuesError, CommandError, NodeStoppedErr
 from raftkv.machine.full_digest import full_digest
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Report
+from raftkv.server.runtime import Component, GroupEvents
 
 Finder: TypeAlias = Literal["digest", "snapshot"]
 
@@ -26,7 +27,7 @@ _EVENTS: Final[Mapping[Outcome, str]] = {
 }
 
 
-class Integrity:
+class Integrity(Component):
     """Connects the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
 
     def __init__(self, replica: Replica, machine: StateMachine, takes_part: Callable[[str], bool], log: Report) -> None:
@@ -44,6 +45,9 @@ class Integrity:
         replica.verifier.enable(self._digester, machine.verifier.interval, takes_part)
         replica.verifier.on_outcome = self._on_outcome
         machine.verifier.on_mismatch = self._on_window_mismatch
+
+    def attach(self, events: GroupEvents) -> None:
+        events.snapshot_written.subscribe(self.on_snapshot)
 
     # ------------------------------------------------------------ findings
     def _on_outcome(self, outcome: Outcome, index: int, digests: Mapping[str, int]) -> None:

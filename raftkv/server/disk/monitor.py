@@ -18,11 +18,12 @@ from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.disk.failure import EXIT_DISK, schedule_exit
 from raftkv.server.disk.space import SpaceAlarmPolicy, SpacePoller, alarm_group
 from raftkv.server.disk.state import DiskStatus
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger, Metrics
 from raftkv.util.clock import Clock
 
 
-class DiskMonitor:
+class DiskMonitor(Component):
     """Monitors the node's disk. It runs on the event loop, except for the :class:`SpacePoller` thread."""
 
     def __init__(
@@ -39,8 +40,7 @@ class DiskMonitor:
         alarms_changed: Callable[[], None],
     ) -> None:
         """``path`` is the data directory. ``submit`` sends a write to the leader."""
-        self.settings = settings
-        """The current settings. Code that changes the node's settings must update this attribute too."""
+        self._settings = settings
         self.state = DiskStatus()
         self.failed = asyncio.Event()
         """Set when the log can no longer be written."""
@@ -59,21 +59,33 @@ class DiskMonitor:
             settings.node_id, reserve, lambda: machine.alarms, self._propose, lambda: receiver.shortage
         )
         loop = asyncio.get_running_loop()
-        self.poller = SpacePoller(
+        self._poller = SpacePoller(
             path,
             reserve,
             OsFiles(),
-            lambda: self.settings.disk_low_bytes,
+            lambda: self._settings.disk_low_bytes,
             lambda space: loop.call_soon_threadsafe(self._on_space, space),
         )
         machine.on_alarms = self._on_alarms
         raft.on_log_failed = self._on_log_failed
-        raft.on_snapshot.append(self._on_snapshot_failed)
         self._on_alarms()
+
+    def attach(self, events: GroupEvents) -> None:
+        events.snapshot_written.subscribe(self._on_snapshot_failed)
+
+    def apply_settings(self, settings: Settings) -> None:
+        self._settings = settings
+        self._metrics.slow_syncs.bound_s = settings.disk_slow_ms / 1000
+
+    async def start(self) -> None:
+        self._poller.start()
+
+    async def drain(self) -> None:
+        self._poller.stop()
 
     # ------------------------------------------------------------ space
     def _on_space(self, space: DiskSpace) -> None:
-        settings, reserve, disk = self.settings, self._reserve, self.state
+        settings, reserve, disk = self._settings, self._reserve, self.state
         disk.free_bytes, disk.total_bytes = space.free, space.total
         disk.reserve_bytes = reserve.held_bytes
         now = self._clock.monotonic()
@@ -98,7 +110,7 @@ class DiskMonitor:
             self._log.warning("alarm raised", node=alarm.node, kind=alarm.kind, reason=alarm.reason)
         for alarm in set(before) - set(self._alarms):
             self._log.warning("alarm cleared", node=alarm.node, kind=alarm.kind, reason=alarm.reason)
-        own = (self.settings.node_id, NOSPACE)
+        own = (self._settings.node_id, NOSPACE)
         if own in {alarm[:2] for alarm in self._alarms} - {alarm[:2] for alarm in before}:
             # A snapshot allows the log to be compacted, and the log may be what fills the disk.
             asyncio.get_running_loop().call_soon(self._raft.replica.take_snapshot)
@@ -109,8 +121,8 @@ class DiskMonitor:
             self._log.warning("the reserve was released for a snapshot", bytes=self._reserve.size_bytes)
 
     # ------------------------------------------------------------ slow, failed
-    def check_syncs(self, now: float) -> None:
-        """Log slow and stalled syncs. Called from the node's periodic housekeeping."""
+    def step(self) -> None:
+        """Log slow and stalled syncs."""
         stall = self._raft.replica.stall
         self.state.waits_s = stall.waits_s
         if stall.stalled != self._stalled:
@@ -124,14 +136,14 @@ class DiskMonitor:
             else:
                 self._log.warning("the disk is responding again")
         self.state.slow_syncs = self._metrics.slow_syncs.total
-        news = self._metrics.slow_syncs.take_report(now)
+        news = self._metrics.slow_syncs.take_report(self._clock.monotonic())
         if news is not None:
             count, slowest_s = news
             self._log.warning(
                 "slow disk: syncs of the log took longer than disk_slow_ms",
                 syncs=count,
                 slowest_ms=round(1000 * slowest_s),
-                disk_slow_ms=self.settings.disk_slow_ms,
+                disk_slow_ms=self._settings.disk_slow_ms,
             )
 
     def _on_log_failed(self, error: Exception) -> None:

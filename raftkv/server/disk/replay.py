@@ -5,10 +5,11 @@ from __future__ import annotations
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
+from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, Progress
 
 
-class ReplayTracker:
+class ReplayTracker(Component):
     """Tracks log replay at startup, which is complete once a read barrier succeeds."""
 
     def __init__(self, recovery: Progress, raft: RaftNode, machine: StateMachine, log: Logger) -> None:

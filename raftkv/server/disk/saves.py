@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 
 from raftkv.errors import CommandError, NodeStoppedError, RaftKVError
 from raftkv.replicator import Compacted, Replicator
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.util.clock import Clock
 
 T = TypeVar("T")
@@ -19,7 +20,7 @@ T = TypeVar("T")
 IN_PROGRESS: Final = "Background save already in progress"
 
 
-class SaveTracker:
+class SaveTracker(Component):
     """Runs the snapshots that commands request, and tracks all snapshots since the node started."""
 
     def __init__(self, replicator: Replicator, clock: Clock, started_s: int) -> None:
@@ -84,6 +85,10 @@ class SaveTracker:
         work(finished)
 
     # ------------------------------------------------------------ background events
+    def attach(self, events: GroupEvents) -> None:
+        events.snapshot_written.subscribe(self.on_written)
+        events.snapshot_received.subscribe(self.on_received)
+
     def step(self) -> None:
         """Start a scheduled snapshot once the previous one has finished. Called periodically."""
         if self.scheduled and not self.in_progress:
@@ -93,7 +98,7 @@ class SaveTracker:
         # The log shrinks only some time after the snapshot, once the compaction record is synced.
         self.base_bytes = min(self.base_bytes, self._replicator.disk().log_bytes)
 
-    def on_written(self, size_bytes: int, seconds: float) -> None:
+    def on_written(self, _index: int, size_bytes: int, seconds: float) -> None:
         """Record that a snapshot, from any source, was written or failed (size 0)."""
         self.last_seconds = round(seconds)
         if not self.running:  # a command-initiated snapshot records its own outcome

@@ -47,7 +47,7 @@ from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.eventual.storage import EventualStorage
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.telemetry import Logger, internal_errors
-from raftkv.server.writes import EVENTUAL_MARK
+from raftkv.server.writes import EVENTUAL_MARK, PeerCalls
 from raftkv.util.clock import Clock
 from raftkv.versions import V4
 
@@ -100,6 +100,8 @@ class EventualDatabases:
         log: Logger,
         budget: MemoryBudget,
         replayed: Callable[[], bool],
+        calls: PeerCalls,
+        publish: Publish,
     ) -> None:
         """``submit`` sends a write to the Raft leader. ``replayed`` returns whether startup log replay has finished."""
         self._settings = settings
@@ -131,7 +133,7 @@ class EventualDatabases:
         Commands on them wait, because they must not leave keys in the linearizable database of the same number.
         """
         self._deferred: list[_DeferredRequest] = []
-        self.publish: Publish | None = None
+        self._publish = publish
         """Delivers a script's PUBLISH to subscribers on all nodes, because only this node runs the script."""
         self.store = storage.store
         self.replicator = EventualReplicator(self.store, self._send, self._queue_records, _limits(settings))
@@ -147,6 +149,7 @@ class EventualDatabases:
             clock.monotonic,
             lambda: replayed() and raft.replica.core.applied >= raft.replica.core.committed,
         )
+        calls.prepare_removal = self.prepare_removal
         self.open()
 
     # ------------------------------------------------------------ database modes
@@ -387,7 +390,7 @@ class EventualDatabases:
             0,
             self._rng,
             self.runner,
-            publish=self.publish,
+            publish=self._publish,
             on_denied=self._machine.refused,
             out_of_memory=self.runner.full,
             monitor=self._machine.monitor,

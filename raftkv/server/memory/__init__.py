@@ -2,12 +2,11 @@
 
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.eviction import EvictionSelector
-from raftkv.server.memory.manager import MEMORY_MARK, MemoryManager
+from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.system import memory_available
 from raftkv.server.memory.young_generation import YoungGenerationLimit
 
 __all__ = [
-    "MEMORY_MARK",
     "SLACK_BYTES_MIN",
     "EvictionSelector",
     "MemoryBudget",

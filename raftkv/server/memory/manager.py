@@ -16,6 +16,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.memory import MemoryState
 from raftkv.server.memory.budget import MemoryBudget
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import Preface, Proposer, Ticker
 from raftkv.util.setting_types import MIB
@@ -43,7 +44,7 @@ class _Report(msgspec.Struct, array_like=True):
 _decode = msgspec.msgpack.Decoder(_Report).decode
 
 
-class MemoryManager:
+class MemoryManager(Component):
     """Implements :class:`raftkv.server.writes.Governor`."""
 
     def __init__(
@@ -70,7 +71,10 @@ class MemoryManager:
         self._severity, self._severity_at = 0, 0.0
         self._announced: object = (0, "noeviction")
         memory.on_settings = self._on_settings
-        raft.on_link.append(self._on_link)
+
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self._on_link)
+        events.messages.register(MEMORY_MARK, self.on_message)
 
     @property
     def _now_ms(self) -> int:

@@ -11,14 +11,16 @@ import gc
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.server.runtime import Component
+
 MAX_YOUNG_OBJECTS: Final = 15_000
 """A collection takes about a microsecond per object when the objects refer into a large heap."""
 CHECK_EVERY_CPU_S: Final = 0.05
 """Counting the objects takes time too. Pacing it by CPU time keeps it free for an idle node."""
 
 
-class YoungGenerationLimit:
-    """Limits the real size of the young generation. Call :meth:`step` periodically."""
+class YoungGenerationLimit(Component):
+    """Limits the real size of the young generation."""
 
     def __init__(self, cpu_time_s: Callable[[], float]) -> None:
         self._cpu_time_s = cpu_time_s

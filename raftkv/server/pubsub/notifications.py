@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.config import Settings
 from raftkv.machine.events import EVICTED, EXPIRED, KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import ContainedObserver
 from raftkv.server.pubsub.service import PubSub
+from raftkv.server.runtime import Component
 
 _ALL: Final = frozenset("g$lshztd") | {EXPIRED, EVICTED}
 """The event classes of ``A``. Events of the classes ``n`` (new key) and ``m`` (key miss) are never emitted."""
 
 
-class Notifications:
+class Notifications(Component):
     """Turns state machine events into ``__keyspace@`` and ``__keyevent@`` messages."""
 
     def __init__(self, machine: StateMachine, pubsub: PubSub) -> None:
@@ -22,9 +24,9 @@ class Notifications:
         self._enabled = frozenset[str]()
         self._events = ContainedObserver(KeyspaceNotifier(lambda: machine.keyspace, self._publish))
 
-    def configure(self, letters: str) -> None:
-        """Enable the event classes given in ``notify-keyspace-events`` syntax."""
-        chosen = frozenset(letters)
+    def apply_settings(self, settings: Settings) -> None:
+        """Enable the event classes given in ``notify-keyspace-events``."""
+        chosen = frozenset(settings.notify_keyspace_events)
         self._enabled = chosen | _ALL if "A" in chosen else chosen
         wanted = bool(self._enabled & {"K", "E"} and self._enabled & _ALL)
         self._machine.observe(self._events, wanted=wanted)

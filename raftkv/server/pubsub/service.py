@@ -12,15 +12,16 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Raw, Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client, SubscriptionType
 from raftkv.server.pubsub.ordering import HeldMessages
-from raftkv.server.pubsub.peers import PeerSubscriptions
+from raftkv.server.pubsub.peers import CHANNELS_MARK, PeerSubscriptions
 from raftkv.server.pubsub.table import KINDS, SubscriptionTable
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import contain
 
 _VERBS: Final = {CHANNEL: b"subscribe", PATTERN: b"psubscribe", SHARD: b"ssubscribe"}
 _MESSAGES: Final = {CHANNEL: b"message", SHARD: b"smessage"}
 
 
-class PubSub:
+class PubSub(Component):
     """A node's pub/sub service."""
 
     def __init__(
@@ -42,6 +43,11 @@ class PubSub:
         """Subscriptions that are waiting for acknowledgement. Counts sent to peers in the meantime include them."""
         self.entry_messages: list[tuple[SubscriptionType, bytes, bytes]] = []
         """The messages of the entry being applied. If it fails, they are dropped: it will be applied again, or aborted."""
+
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self.peers.on_link)
+        events.messages.register(CHANNELS_MARK, self.peers.on_message)
+        events.apply_failed.subscribe(lambda _error: self.entry_messages.clear())
 
     # ------------------------------------------------------------ subscriptions
     def subscribe(

@@ -21,6 +21,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Replicator
 from raftkv.server.client_state import Client, ReplicaOptions
 from raftkv.server.redis_replicas.stream import CHUNK_BYTES, ReplicaStream
+from raftkv.server.runtime import Component
 from raftkv.server.telemetry import Logger, contain, containment
 from raftkv.store.keyspace import Database
 from raftkv.util import forked
@@ -33,7 +34,7 @@ MARK_BYTES: Final = 20
 SIZE_BYTES: Final = 8
 
 
-class RedisReplicas:
+class RedisReplicas(Component):
     """Manages the Redis replicas of one node. Any member can have them, not only the leader."""
 
     def __init__(
@@ -225,7 +226,7 @@ class RedisReplicas:
         self._machine.listen(self, wanted=bool(self._streams))
 
     # ------------------------------------------------------------ lifecycle
-    def sweep(self) -> None:
+    def step(self) -> None:
         """Reap killed child processes. Called periodically."""
         self._children = [child for child in self._children if forked.exit_status(child) is None]
 

@@ -23,6 +23,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push
 from raftkv.server.client_state import Client, ContainedObserver
+from raftkv.server.runtime import Component
 from raftkv.server.telemetry import contain
 from raftkv.server.watch.log_replayer import LogReplayer, ReplayBase
 
@@ -49,7 +50,7 @@ class Watcher:
     """Live messages buffered until the watcher's replay has finished."""
 
 
-class WatchService:
+class WatchService(Component):
     """Serves RAFT.WATCH for the clients of this node."""
 
     def __init__(
@@ -57,7 +58,7 @@ class WatchService:
         raft: RaftNode,
         machine: StateMachine,
         replayer: LogReplayer,
-        settings: Callable[[], Settings],
+        settings: Settings,
         monotonic: Callable[[], float],
     ) -> None:
         self._raft = raft
@@ -74,6 +75,9 @@ class WatchService:
         """Whether a change may have been missed."""
         self._replays: asyncio.Task[None] | None = None
         self._progress_at = self._leader_seen_at = 0.0
+
+    def apply_settings(self, settings: Settings) -> None:
+        self._settings = settings
 
     @property
     def _applied(self) -> int:
@@ -129,7 +133,7 @@ class WatchService:
                         self._deliver(watcher, index, own)
 
     def _deliver(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
-        limit = self._settings().pubsub_output_buffer_limit
+        limit = self._settings.pubsub_output_buffer_limit
         if watcher.is_live:
             self._send(watcher, index, changes)
         elif watcher.buffered is not None and len(watcher.buffered) + _size(changes) <= limit:
@@ -148,7 +152,7 @@ class WatchService:
         self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; resume with FROM"))
 
     def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
-        settings, unread, size = self._settings(), watcher.client.buffers()[1], _size(changes)
+        settings, unread, size = self._settings, watcher.client.buffers()[1], _size(changes)
         if size > settings.client_output_buffer_limit:
             self._end(
                 [watcher],
@@ -170,8 +174,9 @@ class WatchService:
             BusyError("this node has replaced its state; resume with FROM on any node"),
         )
 
-    def step(self, now: float) -> None:
+    def step(self) -> None:
         """Send progress messages, and end all watches if there has been no leader for too long. Called periodically."""
+        now = self._monotonic()
         if self._raft.leader_id:
             self._leader_seen_at = now
         if not self._watchers or now < self._progress_at:

@@ -2,11 +2,12 @@
 
 from raftkv.server.writes.calls import CALL_MARK, EVENTUAL_MARK, PeerCalls
 from raftkv.server.writes.cluster_version import ClusterVersion
+from raftkv.server.writes.digests import DigestProposer
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.server.writes.leader_time import LeaderTime
 from raftkv.server.writes.lineage import Lineage
 from raftkv.server.writes.member_drain import DRAIN_HOLD_S, MemberDrain
-from raftkv.server.writes.proposer import Governor, Preface, Proposer, digest_group, tick_group
+from raftkv.server.writes.proposer import Governor, Preface, Proposer, tick_group
 from raftkv.server.writes.ticking import Ticker
 
 __all__ = [
@@ -14,6 +15,7 @@ __all__ = [
     "DRAIN_HOLD_S",
     "EVENTUAL_MARK",
     "ClusterVersion",
+    "DigestProposer",
     "Forwarder",
     "Governor",
     "LeaderTime",
@@ -23,6 +25,5 @@ __all__ = [
     "Preface",
     "Proposer",
     "Ticker",
-    "digest_group",
     "tick_group",
 ]

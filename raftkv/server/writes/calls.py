@@ -13,9 +13,11 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import BusyError, ForwardedError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.replicator import Compacted
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.util.clock import Clock
 
 CALL_MARK: Final = b"C"
@@ -57,7 +59,7 @@ class _PendingCall:
     done: CallDone
 
 
-class PeerCalls:
+class PeerCalls(Component):
     """Sends calls to peers and serves the calls that they send."""
 
     def __init__(self, raft: RaftNode, clock: Clock, compact: Callable[[CallDone], None], *, request_s: float) -> None:
@@ -68,10 +70,17 @@ class PeerCalls:
         self._compact = compact
         self._number = int(raft.me.boot_id[:15], 16)  # so that responses to an earlier incarnation match no call
         self._pending: dict[int, _PendingCall] = {}
-        self.drain: Callable[[Callable[[], None]], None] = lambda done: done()
+        self.prepare_removal: Callable[[Callable[[], None]], None] = lambda done: done()
         """Prepares this node for its removal."""
         self.enforce: Callable[[int, Callable[[RaftKVError | None], None]], None] = lambda _index, done: done(None)
         """Calls back once the ACL change in the given entry is in effect on this node."""
+
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self.on_link)
+        events.messages.register(CALL_MARK, self.on_message)
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.request_s = settings.request_timeout_ms / 1000
 
     def call(self, peer: str, task: Task, index: int, done: CallDone) -> None:
         """Request ``task`` from ``peer``. ``index`` is the entry to sync or enforce, and 0 for the other tasks."""
@@ -95,7 +104,7 @@ class PeerCalls:
         if not up:
             self._fail([number for number, call in self._pending.items() if call.peer == peer], "the link broke")
 
-    def sweep(self) -> None:
+    def step(self) -> None:
         """Fail the calls that have timed out."""
         if self._pending:
             now = self._clock.monotonic()
@@ -137,7 +146,7 @@ class PeerCalls:
             self.enforce(call.index, lambda error: respond(None, error))
             return
         if call.task == "part":
-            self.drain(lambda: respond(None, None))
+            self.prepare_removal(lambda: respond(None, None))
             return
         try:
             self._compact(respond)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError, UnknownOutcomeError
@@ -24,6 +25,7 @@ from raftkv.machine.batch import FORWARDABLE
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.client_state import Accounting, PendingRequest
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.cluster_version import Held
 from raftkv.server.writes.forward_protocol import (
@@ -61,7 +63,7 @@ class _Sent:
     """The deadline for finding another leader if this one rejects the request."""
 
 
-class Forwarder:
+class Forwarder(Component):
     """Routes this node's writes, and dispatches the forwarding messages of other nodes."""
 
     def __init__(
@@ -75,7 +77,9 @@ class Forwarder:
         *,
         request_s: float,
         account: Accounting,
+        forwardable: Callable[[str, Held], Held] = lambda _leader, held: held,
     ) -> None:
+        """``forwardable`` rejects the requests that a leader of an older release must not receive."""
         self._raft = raft
         self._machine = machine
         self._proposer = proposer
@@ -94,8 +98,15 @@ class Forwarder:
         self._sent: dict[int, _Sent] = {}
         self._session = ForwardSession(origin, machine.origins, self._send, call_soon, account, self._batch_finished)
         self._receiver = ForwardReceiver(raft.replica.core, machine, proposer, self._send, call_soon)
-        self.forwardable: Callable[[str, Held], Held] = lambda _leader, held: held
-        """Rejects the requests that a leader of an older release must not receive."""
+        self._forwardable = forwardable
+
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self.on_link)
+        events.leader_changed.subscribe(self._on_leader_change)
+        events.messages.register_default(self.on_message)  # its messages are MessagePack arrays, without a prefix
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.request_s = settings.request_timeout_ms / 1000
 
     # ------------------------------------------------------------ queueing
     def submit(self, request: PendingRequest) -> None:
@@ -195,7 +206,7 @@ class Forwarder:
 
     def _forward(self, leader: str) -> None:
         """Send the held requests in batches. Any that cannot be sent now stay held."""
-        self._held = self.forwardable(leader, self._held)
+        self._held = self._forwardable(leader, self._held)
         now = self._clock.monotonic()
         deadline = now + self.request_s + GRACE_S
         # The version appears to fall while this node replays its log from an older snapshot.
@@ -242,6 +253,11 @@ class Forwarder:
         return self._raft.send_application(peer, data, answers=not message.numbers)
 
     # ------------------------------------------------------------ events
+    def _on_leader_change(self, leader: str) -> None:
+        if leader != self._raft.me.node_id:
+            self.take_back(self._proposer.take_back())
+        self._call_soon(self.retry)
+
     def _batch_finished(self) -> None:
         if self._held and not self._session.pending:
             self.retry()
@@ -256,7 +272,7 @@ class Forwarder:
             lost = self._sent.pop(number)
             lost.request.fail(UnknownOutcomeError("the link to the leader broke; the command may have been applied"))
 
-    def sweep(self) -> None:
+    def step(self) -> None:
         """Fail the writes that have timed out, and look for a leader for the others."""
         now, raft = self._clock.monotonic(), self._raft
         self._expire_sent(now)

@@ -15,6 +15,7 @@ from persistence.directory import write_file
 from persistence.files import OsFiles
 from raftkv.consensus.node import RaftNode
 from raftkv.machine.machine import StateMachine
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.versions import V1
 
@@ -22,7 +23,7 @@ MARKER: Final = "from-version-1"
 """An empty file in the data directory."""
 
 
-class Lineage:
+class Lineage(Component):
     """Keeps ``StateMachine.native_locks``, the marker file and the link handshake in step."""
 
     def __init__(self, raft: RaftNode, machine: StateMachine, directory: str, log: Logger) -> None:
@@ -31,6 +32,9 @@ class Lineage:
         self._directory = directory
         self._log = log
         machine.native_locks = raft.links.from_version_1 = (Path(directory) / MARKER).exists()
+
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(self.on_link)
 
     def on_link(self, peer: str, up: bool) -> None:
         """Runs before any message of a new link is handled."""

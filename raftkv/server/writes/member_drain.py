@@ -12,7 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
+from raftkv.consensus.node import RaftNode
+from raftkv.machine.machine import StateMachine
 from raftkv.util.clock import Clock
+from raftkv.versions import V3
 
 DRAIN_HOLD_S: Final = 5.0
 """After this long, a drained member asks a quorum whether it is still a member, and if so accepts writes again."""
@@ -29,17 +32,18 @@ class PeerCaller(Protocol):
 class MemberDrain:
     """The leader's side of draining: requests the drain and tracks its completion."""
 
-    def __init__(self, calls: PeerCaller, clock: Clock, needs_drain: Callable[[str], bool]) -> None:
-        """``needs_drain`` returns whether a member has eventual databases and supports the drain call."""
+    def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCaller, clock: Clock) -> None:
+        self._raft = raft
+        self._machine = machine
         self._calls = calls
         self._clock = clock
-        self._needs_drain = needs_drain
         self._drained_at: dict[str, float | None] = {}
         """When each member responded; None while its call is outstanding."""
+        raft.replica.membership.may_remove = self.is_drained
 
     def is_drained(self, member: str) -> bool:
         """Return whether the member may be removed now, starting a drain if needed. Poll until it returns True."""
-        if not self._needs_drain(member):
+        if not (self._machine.eventual and self._raft.supports(member, V3)):  # nothing to drain, or no way to ask
             return True
         drained_at = self._drained_at.get(member, -math.inf)
         if drained_at is None:

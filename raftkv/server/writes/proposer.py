@@ -67,6 +67,7 @@ class Proposer:
         pending_bytes_max: int,
         refused: Callable[[list[PendingRequest]], None],
         account: Accounting,
+        versions: ClusterVersion | None = None,
     ) -> None:
         """``refused`` receives the requests that were definitely not proposed because this node is not the leader."""
         self._replicator = replicator
@@ -83,7 +84,7 @@ class Proposer:
         self._in_flight = self._in_flight_bytes = 0
         self._scheduled = False
         self.governor: Governor | None = None
-        self.versions: ClusterVersion | None = None
+        self.versions = versions
         """Without it, entries carry the latest version and no request is refused."""
 
     def add(self, request: PendingRequest) -> None:

@@ -9,11 +9,12 @@ from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
+from raftkv.server.runtime import Component
 from raftkv.server.writes.leader_time import LeaderTime
 from raftkv.server.writes.proposer import tick_group
 
 
-class Ticker:
+class Ticker(Component):
     """Proposes tick entries. ``submit`` sends a write to the leader, from any node."""
 
     def __init__(

@@ -64,10 +64,10 @@ def test_an_idle_snapshot_is_released_and_reading_keeps_it():
     now.now += IDLE_TIMEOUT_S - 1
     asyncio.run(backups.read(number, 0, 1))
     now.now += IDLE_TIMEOUT_S
-    backups.sweep()
+    backups.step()
     assert not file.closed
     now.now += 0.1
-    backups.sweep()
+    backups.step()
     assert file.closed
     assert len(backups) == 0
 
@@ -80,7 +80,7 @@ def test_the_file_is_not_closed_under_a_thread_that_reads_it():
         reading = asyncio.create_task(backups.read(number, 0, 4))
         await asyncio.to_thread(file.reading.wait, 10)
         now.now += 10 * IDLE_TIMEOUT_S
-        backups.sweep()
+        backups.step()
         assert len(backups) == 1, "a slow disk is no abandoned backup"
         backups.end(number)
         assert not file.closed

@@ -127,10 +127,10 @@ def test_calls_time_out(pair, task, patience_s):
     a, _ = pair
     a.ask(task)
     a.now += patience_s - 0.5
-    a.calls.sweep()
+    a.calls.step()
     assert a.got == []
     a.now += 0.5
-    a.calls.sweep()
+    a.calls.step()
     assert "timed out" in str(a.got[0][1])
 
 

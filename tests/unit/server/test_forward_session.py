@@ -201,7 +201,7 @@ class Cluster:
     def expire_timeouts(self, seconds):
         self.now += seconds
         for node in self.alive:
-            node.forwarder.sweep()
+            node.forwarder.step()
         self.run_loop()
 
     def settle(self):

@@ -171,10 +171,10 @@ def test_a_write_fails_when_its_leader_was_replaced_and_is_silent():
     follower.forwarder.submit(request)
     follower.run_loop()
     follower.raft.silent.add("l")
-    follower.forwarder.sweep()
+    follower.forwarder.step()
     assert request.got == [], "there is no new leader yet"
     follower.raft.leader_id = "other"
-    follower.forwarder.sweep()
+    follower.forwarder.step()
     [error] = request.got
     assert isinstance(error, UnknownOutcomeError)
     leader.forwarder.on_message("f", follower.raft.sent[0][1])
@@ -190,7 +190,7 @@ def test_a_deposed_leader_that_is_reachable_is_awaited():
     follower.forwarder.submit(request)
     follower.run_loop()
     follower.raft.leader_id = "other"
-    follower.forwarder.sweep()
+    follower.forwarder.step()
     assert request.got == []
     follower.deliver_to(leader)
     leader.proposals.requests[0].complete([OK])
@@ -211,7 +211,7 @@ def test_a_node_that_is_not_a_member_fails_writes_immediately():
     node.run_loop()
     assert not request.got, "a leader may be found"
     node.raft.refusal_error = NoLeaderError("no member of the cluster yet")
-    node.forwarder.sweep()
+    node.forwarder.step()
     [error] = request.got
     assert (error.code, error.definite) == ("CLUSTERDOWN", True)
 
@@ -267,7 +267,7 @@ def test_a_write_that_finds_no_leader_in_time_fails_definitely():
     follower.forwarder.submit(request)
     follower.run_loop()
     follower.clock.now += 5.1
-    follower.forwarder.sweep()
+    follower.forwarder.step()
     assert [type(item) for item in request.got] == [NoLeaderError]
 
 
@@ -314,7 +314,7 @@ def test_a_repeatedly_rejected_write_fails_at_its_deadline():
         leader.run_loop()
         leader.deliver_to(follower)
         follower.clock.now += 0.1
-        follower.forwarder.sweep()
+        follower.forwarder.step()
         follower.run_loop()
     assert [type(item) for item in request.got] == [NoLeaderError]
     assert not leader.proposals.requests

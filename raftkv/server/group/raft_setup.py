@@ -13,6 +13,7 @@ from raftkv.consensus.membership.configuration import Configuration, Member
 from raftkv.consensus.node import RaftNode
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.fork import ForkedWriter
+from raftkv.consensus.transport.connectors import Connector
 from raftkv.consensus.transport.links import NodeIdentity
 from raftkv.offline.repair import known_members
 from raftkv.replicator import Report
@@ -20,10 +21,11 @@ from raftkv.server.disk import RecoveredDisk
 from raftkv.server.telemetry import logs
 from raftkv.util.clock import Clock
 from raftkv.util.setting_types import split_address
+from raftkv.versions import V4
 
 
 def make_replica(
-    settings: Settings, directory: DataDirectory, clock: Clock, disk: RecoveredDisk, boot_id: str
+    settings: Settings, directory: DataDirectory, clock: Clock, disk: RecoveredDisk, boot_id: str, connector: Connector
 ) -> RaftNode:
     """Create the replica without starting it. ``boot_id`` is unique to each start of the process."""
     store, report = disk.store, logs.get_logger("raftkv.consensus")
@@ -49,7 +51,7 @@ def make_replica(
         version_limit=settings.max_cluster_version,
     )
     minimum_s = settings.election_timeout_ms / 1000
-    return RaftNode(
+    raft = RaftNode(
         me,
         first,
         known=known,
@@ -80,6 +82,9 @@ def make_replica(
         report=report,
         progress=_open_progress(directory, report),
     )
+    raft.links.routes, raft.links.connector = settings.peer_routes, connector
+    raft.replica.apply_recovery.understands = lambda peer: raft.supports(peer, V4)
+    return raft
 
 
 def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:

@@ -1,0 +1,248 @@
+"""Builds the components of one Raft group and fixes the order in which they run."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import TYPE_CHECKING
+
+from persistence.directory import DataDirectory
+from raftkv.config import Settings
+from raftkv.server.access import AclReplicator, BootstrapUsers
+from raftkv.server.analytics import AnalyticsCollector
+from raftkv.server.blocking import BlockingService
+from raftkv.server.disk import Backups, DiskMonitor, Integrity, RecoveredDisk, ReplayTracker, SaveTracker, make_archiver
+from raftkv.server.group.eventual_loader import EventualLoader
+from raftkv.server.group.group_telemetry import GroupTelemetry
+from raftkv.server.group.raft_setup import make_replica
+from raftkv.server.group.replica_service import ReplicaService
+from raftkv.server.memory import MemoryBudget, MemoryManager, memory_available
+from raftkv.server.process import ProcessServices
+from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub
+from raftkv.server.reads import Readers
+from raftkv.server.redis_replicas import RedisReplicas
+from raftkv.server.runtime import Component, ComponentSet, GroupEvents, Periodic
+from raftkv.server.telemetry import Progress
+from raftkv.server.tracking import Tracking
+from raftkv.server.watch import LogReplayer, WatchService
+from raftkv.server.writes import (
+    ClusterVersion,
+    DigestProposer,
+    Forwarder,
+    LeaderTime,
+    Lineage,
+    MemberDrain,
+    PeerCalls,
+    Proposer,
+    Ticker,
+)
+from raftkv.versions import V4
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from raftkv.server.eventual import EventualDatabases, EventualStorage
+    from raftkv.store.keyspace import Database
+
+
+class RaftGroup(Component):
+    """This node's member of one Raft group. It uses its process only through :class:`ProcessServices`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        process: ProcessServices,
+        directory: DataDirectory,
+        disk: RecoveredDisk,
+        eventual: EventualStorage | None,
+        recovery: Progress,
+        bootstrap_users: BootstrapUsers,
+    ) -> None:
+        """The group takes ownership of ``directory``, ``disk`` and ``eventual``, and completes ``recovery``."""
+        self._process = process
+        self._directory = directory
+        self._loop = asyncio.get_running_loop()
+        self._advertise = settings.advertise
+        clock, metrics, log = process.clock, process.metrics, process.log
+
+        self.events = GroupEvents()
+        self.machine = machine = disk.machine
+        self._time = LeaderTime(clock, lambda: machine.stamp_ms)
+        self.raft = raft = make_replica(settings, directory, self._time, disk, process.run_id, process.tls.wires())
+        self.replica_service = ReplicaService(raft, log)
+        self._replay = ReplayTracker(recovery, raft, machine, log)
+        self._make_write_path(settings)
+        self._make_notifiers(settings)
+        self._make_copiers(settings, recovery.began)
+
+        submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
+        self.readers = Readers(raft, machine, rng, self._loop.call_soon, process.account, self._ticker.tick)
+        self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
+        self.acl_replicator = AclReplicator(
+            process.access, bootstrap_users, machine.users, raft, self.calls, submit, log
+        )
+        self.member_drain = MemberDrain(raft, machine, self.calls, clock)
+        self.disk_monitor = DiskMonitor(
+            settings,
+            directory.path,
+            disk.reserve,
+            clock,
+            raft,
+            machine,
+            metrics,
+            log,
+            submit,
+            self.events.alarms_changed.emit,
+        )
+        self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
+        self.memory = MemoryBudget(settings, machine, self._eventual_views, memory_available(), rng)
+        self.eventual = EventualLoader(
+            settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit
+        )
+
+        # This is the order of steps, of event listeners and of shutdown.
+        self._components = ComponentSet(
+            Lineage(raft, machine, directory.path, log),
+            self.forwarder,  # before blocking, which resubmits through it after a link change
+            self.calls,
+            self.saves,
+            self.backups,
+            self.replicas,
+            self.disk_monitor,
+            self._replay,
+            self.acl_replicator,
+            Periodic(partial(self._versions.step, self._ticker.tick)),
+            self._ticker,
+            MemoryManager(self.memory, machine.memory, raft, self._proposer, self._ticker, clock.monotonic, log),
+            self.pubsub,
+            self._notifications,
+            self.analytics,
+            self.blocking,
+            self.watch_service,
+            GroupTelemetry(raft, machine, metrics, log),
+            self.integrity,
+            DigestProposer(raft, machine, self._proposer),
+            self.archiver,
+            self.eventual,  # last: its log must stay open while the others wait, because peers still send operations
+        )
+        for component in (self.replica_service, self._components, self.tracking):
+            component.attach(self.events)
+        machine.publish = self.pubsub.publish_from_entry
+        machine.refused = process.access.refused_in_script
+        machine.monitor = process.account.monitors
+        self._apply_seconds = metrics.apply_seconds
+        raft.replica.on_applied = self._on_applied
+
+    def _make_write_path(self, settings: Settings) -> None:
+        raft, machine, process, call_soon = self.raft, self.machine, self._process, self._loop.call_soon
+        request_s = settings.request_timeout_ms / 1000
+        self._versions = ClusterVersion(raft, machine, process.log)
+        self._proposer: Proposer = Proposer(
+            raft,
+            machine,
+            self._time,
+            process.metrics,
+            call_soon,
+            entry_bytes_max=settings.max_batch_bytes,
+            pending_bytes_max=settings.max_pending_bytes,
+            refused=lambda requests: self.forwarder.take_back(requests),  # noqa: PLW0108 -- it is created next
+            account=process.account,
+            versions=self._versions,
+        )
+        self.forwarder: Forwarder = Forwarder(
+            raft,
+            machine,
+            self._proposer,
+            process.clock,
+            process.metrics,
+            call_soon,
+            request_s=request_s,
+            account=process.account,
+            forwardable=self._versions.forwardable,
+        )
+        self._ticker = Ticker(raft, machine, self._time, self.forwarder.submit)
+        self.blocking = BlockingService(
+            raft, machine, self._time, self._ticker, self.forwarder.submit, request_s, self._proposer.header
+        )
+
+    def _make_notifiers(self, settings: Settings) -> None:
+        """Create pub/sub, keyspace notifications, analytics, tracking and watches."""
+        raft, machine, process, loop = self.raft, self.machine, self._process, self._loop
+        started_ms = process.clock.wall_ms()
+        self.pubsub = PubSub(
+            PeerSubscriptions(raft, lambda: raft.links.info, loop.call_later),
+            lambda: self._replay.caught_up or machine.stamp_ms >= started_ms,
+            lambda: machine.index,
+        )
+        self._notifications = Notifications(machine, self.pubsub)
+        self.analytics = AnalyticsCollector(raft, process.account.sampler)
+        self.tracking = Tracking(machine, process.clients, loop.call_soon)
+        replayer = LogReplayer(raft.replica, Path(self._directory.snapshot_path), settings.archive_dir)
+        self.watch_service = WatchService(raft, machine, replayer, settings, process.clock.monotonic)
+
+    def _make_copiers(self, settings: Settings, started: float) -> None:
+        """Create the components that copy the data: snapshots, backups, Redis replicas and the archiver."""
+        raft, clock, log = self.raft, self._process.clock, self._process.log
+        self.saves = SaveTracker(raft, clock, int(clock.wall_ms() / 1000 - (clock.monotonic() - started)))
+        self.backups = Backups(clock.monotonic)
+        self.replicas = RedisReplicas(
+            self._process.run_id, raft, self.machine, clock, log, self._eventual_views, settings.redis_replica_json
+        )
+        self.archiver = make_archiver(settings, raft, clock, log, self._loop.call_soon_threadsafe)
+
+    def _make_eventual(self, settings: Settings, storage: EventualStorage) -> EventualDatabases:
+        from raftkv.server.eventual import EventualDatabases
+
+        return EventualDatabases(
+            settings,
+            storage,
+            self.raft,
+            self.machine,
+            self._process.clock,
+            self._process.account,
+            self.forwarder.submit,
+            self._process.log,
+            self.memory,
+            lambda: self._replay.caught_up,
+            self.calls,
+            self.pubsub.publish_from_script,
+        )
+
+    def _eventual_views(self) -> Mapping[int, Database]:
+        return self.eventual.views()
+
+    def _on_applied(self, seconds: float) -> None:
+        """Called for every log entry, which is too often for an event with a call per listener."""
+        self._apply_seconds.observe(seconds)
+        if self.pubsub.entry_messages:
+            self.pubsub.deliver_entry()
+
+    def client_address(self, node_id: str) -> str:
+        """Return the client-facing host:port of a member (this node included), or an empty string if unknown."""
+        if node_id == self.raft.me.node_id:
+            return self._advertise
+        info = self.raft.links.info.get(node_id)
+        return info.client_address if info is not None else ""
+
+    # ------------------------------------------------------------ lifecycle: the replica starts first and stops last
+    def apply_settings(self, settings: Settings) -> None:
+        self.replica_service.apply_settings(settings)
+        self._components.apply_settings(settings)
+
+    async def start(self) -> None:
+        await self.replica_service.start()
+        await self._components.start()
+
+    def step(self) -> None:
+        self._components.step()
+
+    async def drain(self) -> None:
+        await self._components.drain()
+        await self.replica_service.drain()
+
+    async def stop(self) -> None:
+        await self._components.stop()
+        await self.replica_service.stop()
+        self._directory.close()

@@ -1,0 +1,94 @@
+"""Policies that apply to all client connections: their number, idle timeout and size limits, and when to close them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftkv.config import Settings
+from raftkv.server.client_state import ClientRegistry
+from raftkv.server.runtime import Component
+from raftkv.server.telemetry import Logger, Metrics, clients_possible, containment
+from raftkv.util.clock import Clock
+
+
+def _size_limits(settings: Settings) -> tuple[int, int]:
+    return settings.proto_max_bulk_len, settings.client_output_buffer_limit
+
+
+DEFAULT_SIZE_LIMITS: Final = _size_limits(Settings())
+"""The defaults allow writing 512 MiB at once but reading only 256 MiB. Only non-default limits cause a warning."""
+
+
+class ClientSupervisor(Component):
+    """Limits the number of clients, and closes them when idle, after an unexpected exception and at shutdown."""
+
+    def __init__(
+        self, settings: Settings, clients: ClientRegistry, clock: Clock, metrics: Metrics, log: Logger
+    ) -> None:
+        self._settings = settings
+        self._clients = clients
+        self._clock = clock
+        self._metrics = metrics
+        self._log = log
+        self.clients_max = self._client_limit()
+        """``maxclients``, or fewer if the open file limit requires it."""
+        self._warn_of_unreadable_values()
+
+    def apply_settings(self, settings: Settings) -> None:
+        before, self._settings = self._settings, settings
+        if settings.maxclients != before.maxclients:
+            self.clients_max = self._client_limit()
+        for client in self._clients:
+            client.refresh_dispatch()  # open connections take the new limits
+        if _size_limits(settings) != _size_limits(before):
+            self._warn_of_unreadable_values()
+
+    def step(self) -> None:
+        """Close the clients that have been idle for longer than ``timeout``."""
+        limit_s = self._settings.timeout
+        if not limit_s:
+            return
+        now = self._clock.monotonic()
+        for client in self._clients:
+            if client.awaits_output:
+                client.seat.last_interaction = now  # idle time starts with the reply
+            elif now - client.seat.last_interaction > limit_s:
+                self._metrics.idle_clients_closed += 1
+                client.close()
+
+    async def stop(self) -> None:
+        for client in self._clients:
+            client.close()
+
+    def on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Handle an exception that escaped every boundary.
+
+        The callback that raised it may have owed any client a reply, so all waiting clients are closed.
+        """
+        error = context.get("exception")
+        if isinstance(error, OSError | None):  # an unusual connection failure
+            self._log.warning("event loop", message=str(context.get("message")), error=repr(error))
+            return
+        containment.handle("callback", error)
+        for client in self._clients:
+            if client.has_pending_replies():
+                client.close()
+
+    def _client_limit(self) -> int:
+        wanted = self._settings.maxclients
+        for_api = self._settings.api_max_connections if self._settings.api_listen else 0
+        possible = max(1, clients_possible(wanted + for_api) - for_api)
+        if possible < wanted:
+            self._log.warning("fewer clients than maxclients: raise the limit of open files", clients=possible)
+        return possible
+
+    def _warn_of_unreadable_values(self) -> None:
+        """Warn if the limits allow writing a value that is too large to read in one reply."""
+        writable, readable = limits = _size_limits(self._settings)
+        if writable > readable and limits != DEFAULT_SIZE_LIMITS:
+            self._log.warning(
+                "a value above client_output_buffer_limit can be written, and GET of it closes the client (GETRANGE reads parts)",
+                proto_max_bulk_len=writable,
+                client_output_buffer_limit=readable,
+            )

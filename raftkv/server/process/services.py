@@ -1,0 +1,26 @@
+"""The services that a process shares with its Raft groups."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftkv.server.access import AccessControl
+from raftkv.server.client_state import Accounting, ClientRegistry
+from raftkv.server.telemetry import Logger, Metrics
+from raftkv.server.tls import NodeTls
+from raftkv.util.clock import Clock
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessServices:
+    """Everything that a Raft group may use of its process."""
+
+    run_id: str
+    """40 hex digits, new at every start."""
+    clock: Clock
+    log: Logger
+    metrics: Metrics
+    account: Accounting
+    clients: ClientRegistry
+    access: AccessControl
+    tls: NodeTls
