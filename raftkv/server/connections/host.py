@@ -79,7 +79,11 @@ class ConnectionHost(Node, Protocol):
     log: Logger
     now: float
     """A recent value of Clock.monotonic(). It is accurate enough for idle times and needs no clock call."""
-    clients_max: int
     routing: Routing
     readers: Readers
     batch_reader: SocketReader
+
+    @property
+    def clients_max(self) -> int:
+        """The maximum number of client connections."""
+        ...

@@ -13,6 +13,7 @@ from raftkv.fast.plain import READ, WRITE
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import LINEARIZABLE, Consistency
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.store.slots import key_slot
 from raftkv.util.clock import Clock
 
@@ -23,7 +24,7 @@ class MovedError(RaftKVError):
     code = "MOVED"
 
 
-class Routing:
+class Routing(Component):
     """Classifies pipelines, redirects to the leader, rejects writes during an alarm, and implements CLIENT PAUSE."""
 
     def __init__(
@@ -57,6 +58,16 @@ class Routing:
         self.slow_path_only = False
         """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
         self.refresh()
+
+    def attach(self, events: GroupEvents) -> None:
+        events.leader_changed.subscribe(lambda _leader: self.refresh())
+        events.alarms_changed.subscribe(self.refresh)
+
+    def apply_settings(self, settings: Settings) -> None:
+        self.refresh(settings)
+
+    def step(self) -> None:
+        self.release_paused(self._clock.monotonic())
 
     def classify(self, names: AbstractSet[bytes]) -> int:
         """Return READ if all commands are reads, WRITE if all are data commands, or 0 if each needs its own check."""
