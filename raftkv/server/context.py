@@ -50,7 +50,7 @@ class Node(Protocol):
     slowlog: Slowlog
     account: Accounting
     """Command statistics, key sampling and MONITOR."""
-    survey: AnalyticsCollector
+    analytics: AnalyticsCollector
     """Key access analytics across all members."""
     started: float
     """Clock.monotonic() at start."""

@@ -108,7 +108,7 @@ class ServerNode:
         self.pubsub = group.pubsub
         self.tracking = group.tracking
         self.watch_service = group.watch_service
-        self.survey = group.analytics
+        self.analytics = group.analytics
         self.saves = group.saves
         self.backups = group.backups
         self.replicas = group.replicas

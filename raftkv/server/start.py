@@ -96,10 +96,10 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         loop.add_signal_handler(number, stop.set)
     clock = SystemClock()
     progress, metrics, clients = Progress(clock.monotonic), Metrics(), ClientRegistry()
-    guard, bootstrap_users = AccessControl(settings, clock, clients, metrics), load_bootstrap_users(settings)
-    guard.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
+    access, bootstrap_users = AccessControl(settings, clock, clients, metrics), load_bootstrap_users(settings)
+    access.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
-    listener = ClientListener(settings, clients, metrics, progress, guard, tls.port("clients"))
+    listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
     # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(
@@ -116,7 +116,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         if found is None:
             return EXIT_STOPPED
         return await _run_node(
-            ServerNode(settings, directory, clock, metrics, clients, *found, progress, guard, bootstrap_users, tls),
+            ServerNode(settings, directory, clock, metrics, clients, *found, progress, access, bootstrap_users, tls),
             listener,
             http,
             api,

@@ -52,8 +52,8 @@ class Forwarding:
             this, member.machine, proposer, this, this, soon, request_s=member.timing.request_s, account=this
         )
 
-    def _refused(self, tickets: list[PendingRequest]) -> None:
-        self.forwarder.take_back(tickets)
+    def _refused(self, requests: list[PendingRequest]) -> None:
+        self.forwarder.take_back(requests)
 
     @property
     def is_leader(self) -> bool:
@@ -77,5 +77,5 @@ class Forwarding:
     def observe_batch(self, _commands: int, _size: int) -> None:
         """The simulation keeps no metrics."""
 
-    def record_requests(self, _tickets: object, _started: float) -> None:
+    def record_requests(self, _requests: object, _started: float) -> None:
         """The simulation keeps no command statistics."""

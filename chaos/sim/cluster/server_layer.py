@@ -38,17 +38,17 @@ class ServerLayer:
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
-        tick = partial(self._order, tick_group(), _ignore_result)
-        self.waiters = BlockedClients(
-            _origin_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
+        tick = partial(self._submit, tick_group(), _ignore_result)
+        self.blocked_clients = BlockedClients(
+            _origin_of(member), self._submit, tick, member.later, member.monotonic, request_s=member.timing.request_s
         )
-        self.teller = member.machine.blocked.listener = ReplyDispatcher(
-            self.waiters, member.machine, self, self._propose, lambda work: member.later(0.0, work)
+        self.dispatcher = member.machine.blocked.listener = ReplyDispatcher(
+            self.blocked_clients, member.machine, self, self._propose, lambda work: member.later(0.0, work)
         )
         self._events = events = GroupEvents()
         self.forwarder.attach(events)
         self.pubsub.attach(events)
-        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.teller.on_message(data))
+        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.dispatcher.on_message(data))
         member.replica.on_leader_change = events.leader_changed.emit
         member.replica.apply_recovery.on_failure = events.apply_failed.emit
 
@@ -59,8 +59,8 @@ class ServerLayer:
     def _step(self) -> None:
         self._member.later(STEP_S, self._step)
         self.forwarder.step()
-        self.waiters.step(self.term)
-        self.teller.step()
+        self.blocked_clients.step(self.term)
+        self.dispatcher.step()
 
     @property
     def is_alive(self) -> bool:
@@ -91,13 +91,13 @@ class ServerLayer:
             if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
                 origin = _origin_of(self._member.others[peer])
                 self._member.connected_origins[origin] = self._incarnation
-                self.teller.track_origin(origin)
-            self.teller.resend_deliveries(peer)
+                self.dispatcher.track_origin(origin)
+            self.dispatcher.resend_deliveries(peer)
         if peer == self._member.replica.leader_id:
-            self.waiters.resubmit_all()
+            self.blocked_clients.resubmit_all()
 
     # ------------------------------------------------------------ as a server's forwarder
-    def _order(self, group: Group, done: Applied) -> None:
+    def _submit(self, group: Group, done: Applied) -> None:
         self.forwarder.submit(PendingGroup(group, [], 2, done))
 
     def _is_connected(self, other: Node) -> bool:

@@ -45,14 +45,14 @@ class AclReplicator(Component):
         self,
         access: AccessControl,
         bootstrap: BootstrapUsers,
-        part: Users,
+        users: Users,
         raft: RaftNode,
         calls: PeerCalls,
         submit: Callable[[PendingRequest], None],
         log: Logger,
     ) -> None:
         self._access = access
-        self._part = part
+        self._users = users
         self._raft = raft
         self._calls = calls
         self._submit = submit
@@ -65,7 +65,7 @@ class AclReplicator(Component):
         self._catching_up = False
         self._last_error = ""
         self._linked = asyncio.Event()
-        part.on_change = self._on_change
+        users.on_change = self._on_change
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
         self._on_change()
@@ -105,7 +105,7 @@ class AclReplicator(Component):
 
         def passed(error: RaftKVError | None) -> None:
             if error is None:
-                self._adopt(self._part.table)  # even an older roster: recovery can rewrite history
+                self._adopt(self._users.table)  # even an older table: recovery can rewrite history
                 self._access.set_up_to_date(True)
             done(error)
 
@@ -119,22 +119,22 @@ class AclReplicator(Component):
             await _await_callback(self.catch_up)
 
     def _on_change(self) -> None:
-        if self._part.table.revision > self._known.revision:  # otherwise this is log replay
-            self._adopt(self._part.table)
+        if self._users.table.revision > self._known.revision:  # otherwise this is log replay
+            self._adopt(self._users.table)
 
-    def _adopt(self, roster: UserTable) -> None:
-        if roster == self._known:
+    def _adopt(self, table: UserTable) -> None:
+        if table == self._known:
             return
-        self._known, initial_users = roster, self._initial_users
+        self._known, initial_users = table, self._initial_users
         # Each node hashed the initial users' passwords with its own salt. The first node to commit them wins.
         same = [
             name
             for name in initial_users
-            if roster.revision == 1 and _equal_except_passwords(initial_users[name], roster.users.get(name))
+            if table.revision == 1 and _equal_except_passwords(initial_users[name], table.users.get(name))
         ]
         admin = initial_users.get(ADMIN) if self._access.settings.reset_admin else None
-        self._initial_users = {} if admin is None or admin == roster.users.get(ADMIN) else {ADMIN: admin}
-        self._access.replace_users(roster.users | self._initial_users, same=same)
+        self._initial_users = {} if admin is None or admin == table.users.get(ADMIN) else {ADMIN: admin}
+        self._access.replace_users(table.users | self._initial_users, same=same)
 
     async def _run_background(self) -> None:
         try:

@@ -28,9 +28,9 @@ _HEADER: Final = b"RAFTUSR%d" % VERSION
 _CHECKSUM_BYTES: Final = 8
 
 
-def write_user_cache(file: Path, roster: UserTable) -> None:
+def write_user_cache(file: Path, table: UserTable) -> None:
     """Write the user cache. Raises OSError."""
-    packed = pack(roster)
+    packed = pack(table)
     write_file(str(file.parent), file.name, _HEADER + xxh3_64_digest(packed) + packed, OsFiles())
 
 

@@ -70,7 +70,9 @@ class RaftGroup(Component):
         self.events = GroupEvents()
         self.machine = machine = disk.machine
         self._time = LeaderTime(clock, lambda: machine.stamp_ms)
-        self.raft = raft = make_replica(settings, directory, self._time, disk, process.run_id, process.tls.wires())
+        self.raft = raft = make_replica(
+            settings, directory, self._time, disk, process.run_id, process.tls.peer_connector()
+        )
         self.replica_service = ReplicaService(raft, log)
         self._replay = ReplayTracker(recovery, raft, machine, log)
         self._make_write_path(settings)

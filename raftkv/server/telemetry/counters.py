@@ -213,7 +213,7 @@ class Metrics:
         self.snapshot_bytes_last = 0
         self.snapshots_failed = 0
         self.raft_events: Mapping[str, int] = {}
-        """The replica's own guard counters, set by the composition root. Never reset."""
+        """The replica's own guard counters, set by its Raft group. Never reset."""
         self._fsync = Histogram(LATENCY_BOUNDS_S)
         self._fsync_lock = Lock()
         self.slow_syncs = SlowSyncs()

@@ -71,7 +71,7 @@ class NodeTls:
         self._ports.append(TlsPort(partial(self.context, use), partial(self._refused, use), required=mode == "yes"))
         return self._ports[-1]
 
-    def wires(self) -> Connector:
+    def peer_connector(self) -> Connector:
         """Return the transport for peer connections, with or without TLS."""
         port = self.port("peers")
         if port is None:

@@ -214,16 +214,16 @@ class Forwarder(Component):
         while self._held and self._session.has_room:
             in_session = has_session and _is_forwardable(self._held[0][0])
             batch, commands = self._take(has_session=has_session)
-            tickets = [request for request, _ in batch]
+            requests = [request for request, _ in batch]
             if in_session:
-                self._session.add(self._number, tickets, now, deadline)
-            elif self._send(leader, request_message(self._number, tickets, self._raft.replica.core.term)):
+                self._session.add(self._number, requests, now, deadline)
+            elif self._send(leader, request_message(self._number, requests, self._raft.replica.core.term)):
                 for number, (request, until) in enumerate(batch, self._number):
                     self._sent[number] = _Sent(request, leader, now, deadline, until)
             else:
                 self._held.extendleft(reversed(batch))
                 return
-            self._number += len(tickets)
+            self._number += len(requests)
             self._metrics.commands_forwarded += commands
 
     def _take(self, *, has_session: bool) -> tuple[list[tuple[PendingRequest, float]], int]:
