@@ -169,7 +169,7 @@ class Consumer(SequentialClient):
         self._request = request = BlockedRequest(
             argv, 0, timeout_ms, partial(self._done, member, incarnation, timeout_ms), _nothing
         )
-        member.call(member.server.waiters.block, number, request)
+        member.call(member.server.blocked_clients.block, number, request)
         self.world.scheduler.after(POLL_S, self._poll, request)
 
     def _done(
@@ -217,7 +217,7 @@ class Consumer(SequentialClient):
         assert self._connection is not None
         member, incarnation, number = self._connection
         if member.incarnation == incarnation:
-            member.call(member.server.waiters.release, number)
+            member.call(member.server.blocked_clients.release, number)
         self._connection = self._request = None
         self.next()
 

@@ -22,7 +22,7 @@ async def _query_members(
     context: ServerContext, question: AnalyticsQuery
 ) -> tuple[dict[str, Report], dict[bytes, Reply]]:
     """Query all members. Return their reports, and the coverage fields that end every reply."""
-    answers = sorted((await context.node.survey.collect(question)).items())
+    answers = sorted((await context.node.analytics.collect(question)).items())
     reports = {node: report for node, report in answers if report is not None}
     if not reports:
         raise CommandError("analytics are off on every node that replied: run CONFIG SET analytics yes on each node")

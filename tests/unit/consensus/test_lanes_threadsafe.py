@@ -56,7 +56,7 @@ class SlowPeer:
 
 async def dial(far):
     if far.tls:
-        return Outbound(*await far.tls.wires().dial("127.0.0.1", far.port))
+        return Outbound(*await far.tls.peer_connector().dial("127.0.0.1", far.port))
     return Outbound(*await asyncio.open_connection("127.0.0.1", far.port))
 
 

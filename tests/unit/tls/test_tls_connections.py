@@ -219,7 +219,10 @@ async def dialled(accepting, dialling):
 @pytest.mark.parametrize("accepting", ["no", "optional", "yes"])
 @on_loop
 async def test_adjacent_steps_of_a_rolling_tls_switch_interoperate(authority, accepting, dialling):
-    wires = node_tls(authority, tls_peers=accepting).wires(), node_tls(authority, "n2", tls_peers=dialling).wires()
+    wires = (
+        node_tls(authority, tls_peers=accepting).peer_connector(),
+        node_tls(authority, "n2", tls_peers=dialling).peer_connector(),
+    )
     async with dialled(*wires) as (first, second):
         if {accepting, dialling} == {"no", "yes"}:
             await second.reported("requires TLS" if dialling == "no" else "does not speak TLS")
@@ -246,7 +249,10 @@ async def test_member_must_present_its_own_certificate(authority, mode, issued, 
     tls = node_tls(authority, tls_peers=mode)
     context = client_context(authority, issued and authority.issue(**issued))
     context.check_hostname = False
-    async with dialled(tls.wires(), TlsConnector(tls.port("peers"), lambda: context, DOMAIN)) as (first, second):
+    async with dialled(tls.peer_connector(), TlsConnector(tls.port("peers"), lambda: context, DOMAIN)) as (
+        first,
+        second,
+    ):
         await second.reported(said)
         assert not first.gate.seen
 
@@ -255,7 +261,10 @@ async def test_member_must_present_its_own_certificate(authority, mode, issued, 
 @on_loop
 async def test_dialled_member_is_verified_too(authority, tmp_path, foreign):
     other = node_tls(Authority(tmp_path), tls_peers="optional") if foreign else node_tls(authority, "n3")
-    async with dialled(other.wires(), node_tls(authority, "n2", tls_peers="optional").wires()) as (first, second):
+    async with dialled(other.peer_connector(), node_tls(authority, "n2", tls_peers="optional").peer_connector()) as (
+        first,
+        second,
+    ):
         await second.reported("signed by no authority" if foreign else "needs the DNS name n1.")
         assert not first.gate.seen
 
@@ -266,6 +275,6 @@ async def test_members_can_have_an_authority_of_their_own(authority, tmp_path):
     own = {name.replace("tls_", "tls_peer_"): path for name, path in node_files(inner).items()}
     tls = node_tls(authority, **own)
     assert Pair(tls, client_context(authority)).client.encrypt(GET)
-    async with dialled(tls.wires(), node_tls(inner, "n2").wires()) as (first, second):
+    async with dialled(tls.peer_connector(), node_tls(inner, "n2").peer_connector()) as (first, second):
         await second.linked("n1")
         assert first.gate.seen
