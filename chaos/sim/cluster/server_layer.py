@@ -16,7 +16,8 @@ from raftkv.machine.blocked_clients import OVER
 from raftkv.replicator import Applied
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
 from raftkv.server.client_state import PendingGroup
-from raftkv.server.pubsub import CHANNELS_MARK, PeerSubscriptions, PubSub
+from raftkv.server.pubsub import PeerSubscriptions, PubSub
+from raftkv.server.runtime import GroupEvents
 from raftkv.server.writes import tick_group
 from raftkv.versions import LATEST, V3
 
@@ -37,14 +38,19 @@ class ServerLayer:
         self.pubsub = PubSub(PeerSubscriptions(self, lambda: self._inbound, member.later))
         member.machine.publish = self.pubsub.publish_from_entry
         member.replica.on_applied = lambda _seconds: self.pubsub.deliver_entry()
-        member.replica.apply_recovery.on_failure = lambda _error: self.pubsub.entry_messages.clear()
-        tick = partial(self._order, tick_group(), _ignore_result)
-        self.waiters = BlockedClients(
-            _origin_of(member), self._order, tick, member.later, member.monotonic, request_s=member.timing.request_s
+        tick = partial(self._submit, tick_group(), _ignore_result)
+        self.blocked_clients = BlockedClients(
+            _origin_of(member), self._submit, tick, member.later, member.monotonic, request_s=member.timing.request_s
         )
-        self.teller = member.machine.blocked.listener = ReplyDispatcher(
-            self.waiters, member.machine, self, self._propose, lambda work: member.later(0.0, work)
+        self.dispatcher = member.machine.blocked.listener = ReplyDispatcher(
+            self.blocked_clients, member.machine, self, self._propose, lambda work: member.later(0.0, work)
         )
+        self._events = events = GroupEvents()
+        self.forwarder.attach(events)
+        self.pubsub.attach(events)
+        events.messages.register(BLOCKING_MARK, lambda _peer, data: self.dispatcher.on_message(data))
+        member.replica.on_leader_change = events.leader_changed.emit
+        member.replica.apply_recovery.on_failure = events.apply_failed.emit
 
     def start(self) -> None:
         """Start the periodic step. The replica must already exist."""
@@ -52,9 +58,9 @@ class ServerLayer:
 
     def _step(self) -> None:
         self._member.later(STEP_S, self._step)
-        self.forwarder.sweep()
-        self.waiters.step(self.term)
-        self.teller.step()
+        self.forwarder.step()
+        self.blocked_clients.step(self.term)
+        self.dispatcher.step()
 
     @property
     def is_alive(self) -> bool:
@@ -69,14 +75,8 @@ class ServerLayer:
         self.on_link(peer, up=True)
 
     def on_message(self, peer: str, epoch: int, data: bytes) -> None:
-        if epoch != self._inbound.get(peer):
-            return
-        if data.startswith(CHANNELS_MARK):
-            self.pubsub.peers.on_message(peer, data)
-        elif data.startswith(BLOCKING_MARK):
-            self.teller.on_message(data)
-        else:
-            self.forwarder.on_message(peer, data)
+        if epoch == self._inbound.get(peer):
+            self._events.messages.dispatch(peer, data)
 
     def supports(self, peer: str, _version: int) -> bool:
         return peer in self._inbound and self._network.links[self._member.id, peer].up
@@ -86,19 +86,18 @@ class ServerLayer:
 
     def on_link(self, peer: str, *, up: bool) -> None:
         """Handle a connection to or from ``peer`` opening or closing."""
-        self.forwarder.on_link(peer, up)
-        self.pubsub.peers.on_link(peer, up)
+        self._events.link_changed.emit(peer, up)
         if up:
             if self._network.links[peer, self._member.id].up and self.supports(peer, V3):
                 origin = _origin_of(self._member.others[peer])
                 self._member.connected_origins[origin] = self._incarnation
-                self.teller.track_origin(origin)
-            self.teller.resend_deliveries(peer)
+                self.dispatcher.track_origin(origin)
+            self.dispatcher.resend_deliveries(peer)
         if peer == self._member.replica.leader_id:
-            self.waiters.resubmit_all()
+            self.blocked_clients.resubmit_all()
 
     # ------------------------------------------------------------ as a server's forwarder
-    def _order(self, group: Group, done: Applied) -> None:
+    def _submit(self, group: Group, done: Applied) -> None:
         self.forwarder.submit(PendingGroup(group, [], 2, done))
 
     def _is_connected(self, other: Node) -> bool:

@@ -22,6 +22,7 @@ from raftkv.server.access.access_control import AccessControl
 from raftkv.server.access.bootstrap import ADMIN, BootstrapUsers
 from raftkv.server.access.files import USER_CACHE_FILE, write_user_cache
 from raftkv.server.client_state import Client, PendingGroup, PendingRequest, completed
+from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import PeerCalls
 from raftkv.versions import V3
@@ -37,21 +38,21 @@ Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
 Done: TypeAlias = Callable[[RaftKVError | None], None]
 
 
-class AclReplicator:
+class AclReplicator(Component):
     """Proposes ACL changes through Raft and waits until every member has applied them."""
 
     def __init__(
         self,
         access: AccessControl,
         bootstrap: BootstrapUsers,
-        part: Users,
+        users: Users,
         raft: RaftNode,
         calls: PeerCalls,
         submit: Callable[[PendingRequest], None],
         log: Logger,
     ) -> None:
         self._access = access
-        self._part = part
+        self._users = users
         self._raft = raft
         self._calls = calls
         self._submit = submit
@@ -64,13 +65,16 @@ class AclReplicator:
         self._catching_up = False
         self._last_error = ""
         self._linked = asyncio.Event()
-        raft.on_link.append(lambda _peer, _up: self._linked.set())
-        part.on_change = self._on_change
+        users.on_change = self._on_change
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
         self._on_change()
 
-    def stop(self) -> None:
+    def attach(self, events: GroupEvents) -> None:
+        events.link_changed.subscribe(lambda _peer, _up: self._linked.set())
+        events.leader_changed.subscribe(self._on_leader_change)
+
+    async def drain(self) -> None:
         """Cancel background work at shutdown."""
         if self._background is not None:
             self._background.cancel()
@@ -88,7 +92,7 @@ class AclReplicator:
     def _on_caught_up(self, _error: RaftKVError | None) -> None:
         self._catching_up = False
 
-    def on_leader_change(self, _leader: str) -> None:
+    def _on_leader_change(self, _leader: str) -> None:
         """Mark the users as possibly stale. A cluster that has never had users skips this cost at elections."""
         if self._known.revision:
             self._access.set_up_to_date(False)
@@ -101,7 +105,7 @@ class AclReplicator:
 
         def passed(error: RaftKVError | None) -> None:
             if error is None:
-                self._adopt(self._part.table)  # even an older roster: recovery can rewrite history
+                self._adopt(self._users.table)  # even an older table: recovery can rewrite history
                 self._access.set_up_to_date(True)
             done(error)
 
@@ -115,22 +119,22 @@ class AclReplicator:
             await _await_callback(self.catch_up)
 
     def _on_change(self) -> None:
-        if self._part.table.revision > self._known.revision:  # otherwise this is log replay
-            self._adopt(self._part.table)
+        if self._users.table.revision > self._known.revision:  # otherwise this is log replay
+            self._adopt(self._users.table)
 
-    def _adopt(self, roster: UserTable) -> None:
-        if roster == self._known:
+    def _adopt(self, table: UserTable) -> None:
+        if table == self._known:
             return
-        self._known, initial_users = roster, self._initial_users
+        self._known, initial_users = table, self._initial_users
         # Each node hashed the initial users' passwords with its own salt. The first node to commit them wins.
         same = [
             name
             for name in initial_users
-            if roster.revision == 1 and _equal_except_passwords(initial_users[name], roster.users.get(name))
+            if table.revision == 1 and _equal_except_passwords(initial_users[name], table.users.get(name))
         ]
         admin = initial_users.get(ADMIN) if self._access.settings.reset_admin else None
-        self._initial_users = {} if admin is None or admin == roster.users.get(ADMIN) else {ADMIN: admin}
-        self._access.replace_users(roster.users | self._initial_users, same=same)
+        self._initial_users = {} if admin is None or admin == table.users.get(ADMIN) else {ADMIN: admin}
+        self._access.replace_users(table.users | self._initial_users, same=same)
 
     async def _run_background(self) -> None:
         try:
