@@ -15,8 +15,8 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.streams.args import parse_id, parse_trim
 from raftkv.store.keyspace import Database
 from raftkv.store.rdb.reader import Skipped
-from raftkv.store.rdb.stream_commands import NO_CONSUMER, PRODUCERS, claim, with_key
 from raftkv.store.stream import ID_MAX, Id, Stream, id_text
+from raftkv.store.value_types.streams.commands import NO_CONSUMER, PRODUCERS, claim, with_key
 
 _OPTION_LENGTHS: Final = {
     b"NOMKSTREAM": 1,

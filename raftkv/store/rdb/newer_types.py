@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from raftkv.store.rdb import stream_commands
 from raftkv.store.rdb.encodings import PackedError, listpack
-from raftkv.store.rdb.stream_commands import REDIS_8_6, REDIS_8_8, Reader
+from raftkv.store.value_types.streams import commands as stream_commands
+from raftkv.store.value_types.streams.commands import REDIS_8_6, REDIS_8_8, Reader
 
 Types: TypeAlias = dict[int, tuple[str, Callable[[Reader], Iterator[Any]]]]
 """Maps an RDB type number to the name that TYPE reports and a function that reads the elements."""

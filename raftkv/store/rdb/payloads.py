@@ -11,9 +11,9 @@ from raftkv.documents import text
 from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.errors import RaftKVError
 from raftkv.store.rdb.reader import RdbReader, Source
-from raftkv.store.rdb.stream_commands import KeylessCommand
 from raftkv.store.rdb.writer import CRC64, VERSION
 from raftkv.store.sets import IndexedSet
+from raftkv.store.value_types.streams.commands import KeylessCommand
 from raftkv.store.zset import ZSet
 
 _VERSION_MAX: Final = 11

@@ -24,8 +24,8 @@ from raftkv.errors import CommandError, RaftKVError
 from raftkv.store.rdb import documents, newer_types
 from raftkv.store.rdb.encodings import PackedError, Unpack, intset, listpack, lzf, ziplist, zipmap
 from raftkv.store.rdb.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
-from raftkv.store.rdb.stream_commands import BEFORE_7, REDIS_7_0, REDIS_7_2, KeylessCommand
-from raftkv.store.rdb.stream_commands import read as read_stream
+from raftkv.store.value_types.streams.commands import BEFORE_7, REDIS_7_0, REDIS_7_2, KeylessCommand
+from raftkv.store.value_types.streams.commands import read as read_stream
 
 MAGIC: Final = b"REDIS"
 VALKEY_MAGIC: Final = b"VALKEY"

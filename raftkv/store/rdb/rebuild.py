@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.documents.document import TYPE_NAME
 from raftkv.documents.indexes import definitions_of
 from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rdb.stream_commands import stream_commands, with_key, within_limits
+from raftkv.store.value_types.streams.commands import stream_commands, with_key, within_limits
 
 PIECE_ELEMENTS_MAX: Final = 512
 PIECE_BYTES_MAX: Final = 1 << 20

@@ -19,7 +19,8 @@ import anycrc
 from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.store.dump import CHUNK_BYTES, copy_without_refcounts
 from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rdb import documents, stream_writer
+from raftkv.store.rdb import documents
+from raftkv.store.value_types.streams import rdb_writer as stream_writer
 from raftkv.store.zset import ZSet
 
 MAGIC: Final = b"REDIS"

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol, TypeAlias
 
 from raftkv.store.rdb.encodings import PackedError, listpack
-from raftkv.store.rdb.stream_writer import SAME_FIELDS
 from raftkv.store.stream import ID_MIN, Id, Stream, id_of, id_text
+from raftkv.store.value_types.streams.rdb_writer import SAME_FIELDS
 
 KeylessCommand: TypeAlias = tuple[bytes, ...]
 """The arguments of a command, without its key."""

@@ -1,7 +1,7 @@
 """Writes a stream in the Redis 7.0 RDB format: listpack nodes, then consumer groups. Older Redis versions cannot read
 it.
 
-Source: rdb.c and t_stream.c of Redis. The reader is :mod:`raftkv.store.rdb.stream_commands`.
+Source: rdb.c and t_stream.c of Redis. The reader is :mod:`raftkv.store.value_types.streams.commands`.
 """
 
 from __future__ import annotations
