@@ -15,8 +15,8 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
-from raftkv.store.rdb.stream_commands import with_key, within_limits
 from raftkv.store.stream import Stream
+from raftkv.store.value_types.streams.commands import with_key, within_limits
 from raftkv.versions import V4
 
 _FREQ_MAX: Final = 255

@@ -176,7 +176,7 @@ def apply_strings(
 
 
 def stream_node(_block: tuple[Any, ...]) -> bytes | None:
-    """Encode a stream block as a listpack. The Python version returns None; see :mod:`raftkv.store.rdb.stream_writer`."""
+    """Encode a stream block as a listpack. The Python version returns None; see :mod:`raftkv.store.value_types.streams.rdb_writer`."""
     return None
 
 

@@ -20,7 +20,7 @@ from raftkv.protocol.parser import RequestParser
 from raftkv.store.rdb import payloads
 from raftkv.store.rdb.newer_types import FIELD_DEADLINES
 from raftkv.store.rdb.reader import ImportedFileError, Library, Skipped, UnsupportedError
-from raftkv.store.rdb.stream_commands import PRODUCERS
+from raftkv.store.value_types.streams.commands import PRODUCERS
 from tests.differential.newer import FILES, LIBRARY, without_deleted_pending
 from tests.differential.test_import import contents_of, differences
 

@@ -23,8 +23,8 @@ from raftkv.store.consumers import Group
 from raftkv.store.id_rows import CHUNK_ROWS, IdRows
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.encodings import listpack
-from raftkv.store.rdb.stream_writer import node
 from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Stream, id_of, id_text
+from raftkv.store.value_types.streams.rdb_writer import node
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock
 
 words = st.lists(st.sampled_from((b"f", b"g", b"", b"7", b"v" * 200)), min_size=2, max_size=2)
