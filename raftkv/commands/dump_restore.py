@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import INT64_MAX, invalid_expire, parse_int, syntax_error
 from raftkv.commands.events import emits_or_deletes
-from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import Argv, Context, command, lookup
 from raftkv.commands.traits import ExecutedCommand, Growth
-from raftkv.documents.document import Document
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import payloads, writer
-from raftkv.store.stream import Stream
-from raftkv.store.value_types.streams.commands import with_key, within_limits
-from raftkv.versions import V4
+from raftkv.store.value_types.base import PayloadError, Replay
+from raftkv.store.value_types.registry import value_type_of
 
 _FREQ_MAX: Final = 255
 
@@ -64,18 +61,17 @@ def _parse_options(args: Argv) -> tuple[bool, bool]:
     return replace, absolute
 
 
-def _build_stream(ctx: Context, steps: payloads.StreamSteps) -> Stream:
-    """Build a stream by replaying commands in a scratch keyspace, so that an inconsistent payload changes nothing."""
-    scratch, key = Keyspace(), b"stream"
+def _build(ctx: Context, replay: Replay) -> Any:
+    """Build a value by replaying commands in a scratch keyspace, so that an inconsistent payload changes nothing."""
+    scratch, key = Keyspace(), b"key"
     scratch.now_ms = ctx.now_ms
     try:
-        for step in steps:
-            argv = with_key(within_limits(step) if ctx.version >= V4 else step, key)
+        for argv in replay.commands(key, ctx.version):
             lookup(argv).function(Context(scratch, 0, ctx.index, version=ctx.version), argv)
     except CommandError as error:
         raise CommandError("Bad data format") from error
     found = scratch.databases[0].raw(key)
-    if not isinstance(found, Stream):
+    if found is None:
         raise CommandError("Bad data format")
     return found
 
@@ -113,16 +109,16 @@ def restore(ctx: Context, argv: Argv) -> Reply:
         raise CommandError("DUMP payload version or checksum are wrong")
     try:
         value = payloads.decode_payload(payload)
-    except payloads.PayloadError as error:
+    except PayloadError as error:
         raise CommandError("Bad data format") from error
-    if isinstance(value, payloads.StreamSteps):
-        value = _build_stream(ctx, value)
-    if isinstance(value, Document) and not documents_allowed(ctx):
+    if isinstance(value, Replay):
+        value = _build(ctx, value)
+    value_type = value_type_of(value)
+    # Old logs may use a type in entries of a lower version once it is in use (see raftkv.commands.json.compat).
+    if ctx.version < value_type.restore_version and not ctx.keyspace.may_hold(value_type):
         raise CommandError("Bad data format")
-    if isinstance(value, Document | Stream) and ctx.db.eventual:
-        raise CommandError(
-            f"database {ctx.db_index} is eventual and has no documents or streams. Use a linearizable one"
-        )
+    if ctx.db.eventual and value_type.eventual_refusal is not None:
+        raise value_type.eventual_error(ctx.db_index, restore=True)
     if at_ms and not absolute:
         at_ms += ctx.now_ms
     if at_ms > INT64_MAX:
@@ -130,8 +126,7 @@ def restore(ctx: Context, argv: Argv) -> Reply:
     if 0 < at_ms <= ctx.keyspace.now_ms:  # already expired
         ctx.db.delete(key)
         return "OK"
-    ctx.keyspace.has_streams |= isinstance(value, Stream)
-    ctx.keyspace.has_documents |= isinstance(value, Document)
+    ctx.keyspace.mark_used(value_type)
     ctx.db.set(key, value)
     if at_ms:
         ctx.db.set_expiry(key, at_ms)

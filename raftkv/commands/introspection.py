@@ -8,55 +8,23 @@ https://redis.io/docs/latest/commands/object-encoding/
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import chain, islice
-from typing import Any, Final
+from typing import Final
 
 from raftkv.commands import costs
-from raftkv.commands.args import is_canonical_int, parse_int, syntax_error
+from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import ExecutedCommand
-from raftkv.documents.document import TYPE_NAME
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
-from raftkv.store.keyspace import type_name
 from raftkv.store.memory import DEADLINE_BYTES
+from raftkv.store.value_types.base import BYTES_OVERHEAD
+from raftkv.store.value_types.registry import value_type_of
 
-_EMBSTR_BYTES_MAX: Final = 44
-_LISTPACK_BYTES_MAX: Final = 64
-_HASH_LISTPACK_ENTRIES_MAX: Final = 512
-_ZSET_LISTPACK_ENTRIES_MAX: Final = 128
-_INTSET_ENTRIES_MAX: Final = 512
 _SAMPLES_DEFAULT: Final = 100_000
 _SAMPLES_IN_THE_LOG: Final = 5
 _POLICY_SWITCH_NOTE: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to adjust."
 )
-
-
-def _all_short(members: Iterable[bytes]) -> bool:
-    return all(len(member) <= _LISTPACK_BYTES_MAX for member in members)
-
-
-def _encoding(value: Any) -> bytes:
-    """Return the name of the encoding that Redis 7.0 would use for ``value``."""
-    kind = type_name(value)
-    if kind == "string":
-        if is_canonical_int(value):
-            return b"int"
-        return b"embstr" if len(value) <= _EMBSTR_BYTES_MAX else b"raw"
-    if kind == TYPE_NAME:
-        return b"raw"
-    if kind in ("list", "stream"):
-        return b"quicklist" if kind == "list" else b"stream"
-    if kind == "set":
-        small = len(value) <= _INTSET_ENTRIES_MAX and all(map(is_canonical_int, value))
-        return b"intset" if small else b"hashtable"
-    if kind == "hash":
-        small = len(value) <= _HASH_LISTPACK_ENTRIES_MAX and _all_short(chain.from_iterable(value.items()))
-        return b"listpack" if small else b"hashtable"
-    small = len(value) <= _ZSET_LISTPACK_ENTRIES_MAX and _all_short(member for member, _ in value.items())
-    return b"listpack" if small else b"skiplist"
 
 
 @command(
@@ -74,7 +42,7 @@ def _encoding(value: Any) -> bytes:
 )
 def object_encoding(ctx: Context, argv: Argv) -> Reply:
     value = ctx.db.peek(argv[2])
-    return None if value is None else _encoding(value)
+    return None if value is None else value_type_of(value).encoding(value)
 
 
 @command(
@@ -171,42 +139,6 @@ def object_help(ctx: Context, _argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ memory
-# A local read reports the key's actual size on this node. A log entry cannot, because a script may store the reply, which
-# must be identical on every replica and in every replay. Log entries use an estimate from lengths and fixed constants.
-_BYTES_OVERHEAD: Final = 33
-"""The size of a bytes object, excluding its content."""
-_FLOAT_BYTES: Final = 24
-_EMPTY_BYTES: Final = {"list": 760, "hash": 64, "set": 200, "zset": 200}
-"""The size of each empty container. A deque includes its first block."""
-_INDEX_BYTES: Final = {"list": 8, "hash": 45, "set": 76, "zset": 84}
-"""The per-element overhead of each container: dict and list slots, plus a position or score."""
-
-
-def _parts(value: Any, kind: str) -> Iterable[bytes | float]:
-    """Iterate over the Python objects in a container, element by element."""
-    return chain.from_iterable(value.items()) if kind in ("hash", "zset") else iter(value)
-
-
-def _part_bytes(part: bytes | float) -> int:
-    return _BYTES_OVERHEAD + len(part) if isinstance(part, bytes) else _FLOAT_BYTES
-
-
-def _estimate_memory(key: bytes, value: Any, samples: int) -> int:
-    """Estimate the size of a key and its value in bytes, measuring ``samples`` elements of a container (0 for all)."""
-    kind = type_name(value)
-    if kind == "string":
-        return _part_bytes(key) + _part_bytes(value)
-    if kind == "stream":
-        return _part_bytes(key) + int(value.memory())
-    if kind == TYPE_NAME:
-        return _part_bytes(key) + int(value.memory)
-    count = len(value)
-    taken = count if samples == 0 else min(samples, count)
-    width = 2 if kind in ("hash", "zset") else 1
-    measured = sum(map(_part_bytes, islice(_parts(value, kind), taken * width)))
-    return _part_bytes(key) + _EMPTY_BYTES[kind] + measured * count // taken + _INDEX_BYTES[kind] * count
-
-
 def _memory_usage_cost(run: ExecutedCommand) -> int:
     size = costs.size_of(run.db, run.argv[2]) if len(run.argv) > 2 else 0
     is_string = len(run.argv) > 2 and isinstance(run.db.raw(run.argv[2]), bytes)
@@ -240,5 +172,6 @@ def memory_usage(ctx: Context, argv: Argv) -> Reply:
     if value is None:
         return None
     if not ctx.keyspace.local:
-        return _estimate_memory(key, value, samples)
+        # A script may store the reply, so it must be the same on every replica and in every replay.
+        return BYTES_OVERHEAD + len(key) + value_type_of(value).estimate_memory(value, samples)
     return db.weigh(key, value, samples) + db.key_bytes + DEADLINE_BYTES * (key in db.expiries)

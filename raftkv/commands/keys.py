@@ -15,7 +15,8 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.store.keyspace import Database, copy_value, type_name
+from raftkv.store.keyspace import Database, type_name
+from raftkv.store.value_types.registry import value_type_of
 
 _INT32_MAX: Final = 2**31 - 1
 _INT32_MIN: Final = -(2**31)
@@ -269,7 +270,7 @@ def copy(ctx: Context, argv: Argv) -> Reply:
     if value is None or (not replace and new_key in target):
         return 0
     at_ms = source.expire_at(key)
-    target.set(new_key, copy_value(value))
+    target.set(new_key, value_type_of(value).copy(value))
     if at_ms is not None:
         target.set_expiry(new_key, at_ms)
     return 1

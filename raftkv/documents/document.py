@@ -17,8 +17,6 @@ from raftkv.documents import text
 from raftkv.documents.sizes import block, shallow_size
 from raftkv.errors import CommandError
 
-TYPE_NAME: Final = "ReJSON-RL"
-"""The type name that TYPE returns and that RDB files use for the RedisJSON module type."""
 SHORT_BYTES_MAX: Final = 1024
 ABSENT: Final = object()
 """A sentinel for a value that does not exist or is to be deleted."""

@@ -12,12 +12,8 @@ from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.store import Store
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
+from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 
-UNSUPPORTED_GROUPS: Final = {
-    "stream": "streams: nodes that do not hear each other would give entries in another order",
-    "json": "JSON documents: nodes that do not hear each other would overwrite each other's changes",
-}
-"""The groups of commands that are refused, and why."""
 _FLUSHES: Final = (Removes.DATABASE, Removes.ALL_DATABASES)
 INTERRUPTED: Final = (
     "internal error: the command may have been applied in part. This is a bug in raftkv; see the server log"
@@ -33,7 +29,7 @@ def _is_simple(command: Command) -> bool:
     return (
         command.increments is command.if_absent is command.cross_database is never
         and command.removes not in _FLUSHES
-        and command.group not in UNSUPPORTED_GROUPS
+        and command.group not in NOT_EVENTUAL_GROUPS
         and command.blocking is None
     )
 
@@ -152,10 +148,8 @@ class EventualRunner(Runner):
             refusal = _refusal(command, argv, context.db_index, strict=self._strict)
         except CommandError as error:
             return error
-        if command.group in UNSUPPORTED_GROUPS:
-            return CommandError(
-                f"database {context.db_index} is eventual and has no {UNSUPPORTED_GROUPS[command.group]}. Use a linearizable database"
-            )
+        if command.group in NOT_EVENTUAL_GROUPS:
+            return NOT_EVENTUAL_GROUPS[command.group].eventual_error(context.db_index)
         if refusal is not None:
             return refusal
         if command.increments(argv):

@@ -19,6 +19,8 @@ from raftkv.machine.blocked_clients import PackedCommand, check_packed
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.store.dump import IncrementalLoader
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.value_types.json import JSON
+from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import LATEST, V1, V2, V3
 
 HEADER_BYTES: Final = 4
@@ -110,9 +112,9 @@ class StagedSnapshot:
 
 def _implied_cluster_version(state: SnapshotHeader, keyspace: Keyspace) -> int:
     """Return the lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
-    if state.version >= _FORMATS[V3] or keyspace.has_documents:
+    if state.version >= _FORMATS[V3] or keyspace.may_hold(JSON):
         return V3
-    return V2 if state.version > _FORMATS[V1] or keyspace.has_streams else V1
+    return V2 if state.version > _FORMATS[V1] or keyspace.may_hold(STREAM) else V1
 
 
 def _decode(head: bytes) -> SnapshotHeader:

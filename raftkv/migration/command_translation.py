@@ -17,11 +17,13 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.migration import stream_translation
 from raftkv.store.keyspace import Database
-from raftkv.store.rdb import documents, payloads
-from raftkv.store.rdb.newer_types import FIELD_DEADLINES
+from raftkv.store.rdb import payloads
+from raftkv.store.rdb.primitives import MODULE
 from raftkv.store.rdb.reader import ImportedFileError, RdbReader, Skipped, Source
 from raftkv.store.rdb.rebuild import Piece, commands, split_piece
 from raftkv.store.sets import IndexedSet
+from raftkv.store.value_types.hashes import FIELD_DEADLINES
+from raftkv.store.value_types.zsets import ZSET
 from raftkv.store.zset import ZSet
 
 _Translation: TypeAlias = Iterator[Argv | Skipped]
@@ -132,7 +134,7 @@ def _zstore(argv: Argv, database: Database) -> _Translation:
             scores[member] = 0 if math.isnan(score) else score
     if argv[0].upper() == b"ZINTERSTORE":
         scores = {member: score for member, score in scores.items() if all(member in members for members in sets)}
-    for piece in split_piece(Piece(0, argv[1], "zset", list(scores.items()))):
+    for piece in split_piece(Piece(0, argv[1], ZSET, list(scores.items()))):
         yield from commands(piece)
 
 
@@ -150,7 +152,7 @@ def _json_set(argv: Argv, _: Database) -> _Translation:
 # ------------------------------------------------------------------ payloads
 def _restore(argv: Argv, _: Database) -> _Translation:
     key, ttl, payload = argv[1:4]
-    if payloads.has_valid_footer(payload) and payload[0] != documents.MODULE:
+    if payloads.has_valid_footer(payload) and payload[0] != MODULE:
         yield [b"RESTORE", *argv[1:]]
         return
     source = Source(io.BytesIO(payload), f"the payload of '{printable_arg(key)}'")

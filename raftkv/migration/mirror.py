@@ -24,9 +24,9 @@ from raftkv.commands.traits import Growth, never
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.migration.aof_loader import AofLoader
 from raftkv.migration.command_translation import translate_command
-from raftkv.store.keyspace import DATABASES, Database, type_name
+from raftkv.store.keyspace import DATABASES, Database
 from raftkv.store.rdb.reader import Library, Skipped, UnsupportedError
-from raftkv.store.rdb.rebuild import Piece, commands, elements_of, split_piece
+from raftkv.store.rdb.rebuild import Piece, commands, key_pieces
 
 KeyRef: TypeAlias = tuple[int, bytes]
 """A (target database, key) pair, or (LIBRARIES, function library name)."""
@@ -198,7 +198,7 @@ class Mirror:
                 continue
             at_ms = database.expiries.get(key)
             at_ms = None if at_ms is None else max(1, at_ms)
-            for piece in split_piece(Piece(target, key, type_name(value), elements_of(value), at_ms)):
+            for piece in key_pieces(target, key, value, at_ms):
                 yield from ((target, args) for args in commands(piece))
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from raftkv.commands.glob import compile_glob
 from raftkv.offline.entries import argument_text
-from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rdb.rebuild import SCALAR_TYPES, element_bytes, elements_of, live_items, score_text
+from raftkv.store.keyspace import Database
+from raftkv.store.rdb.rebuild import element_bytes, live_items
+from raftkv.store.value_types.registry import value_type_of
 
 SHOWN_BYTES = 40
 """The number of bytes shown of a value or element."""
@@ -106,32 +107,22 @@ def _any(_key: bytes) -> bool:
 
 def _same(old: list[Any], new: list[Any]) -> bool:
     (value, expiry), (other, other_expiry) = old, new
-    if expiry != other_expiry or type_name(value) != type_name(other):
-        return False
-    if type_name(value) == "set":
-        return set(value) == set(other)  # the set type's own == also compares order, which matters for SPOP
-    if type_name(value) in SCALAR_TYPES:
-        return elements_of(value) == elements_of(other)
-    return bool(value == other)
+    value_type = value_type_of(value)
+    return expiry == other_expiry and value_type is value_type_of(other) and value_type.equal(value, other)
 
 
 def _summarize(found: list[Any] | None) -> KeySummary | None:
     if found is None:
         return None
     value, expire_at_ms = found
-    kind, elements = type_name(value), elements_of(value)
-    shown = [_text(element) for element in elements[:ELEMENTS_SHOWN]]
+    value_type = value_type_of(value)
+    elements = value_type.elements(value)
+    shown = [value_type.format_element(element, _abbreviate) for element in elements[:ELEMENTS_SHOWN]]
     if len(elements) > ELEMENTS_SHOWN:
         shown.append("...")
-    text = shown[0] if kind in SCALAR_TYPES else "[" + ", ".join(shown) + "]"
-    return KeySummary(kind, len(elements), sum(map(element_bytes, elements)), text, expire_at_ms)
+    text = shown[0] if value_type.is_scalar else "[" + ", ".join(shown) + "]"
+    return KeySummary(value_type.name, len(elements), sum(map(element_bytes, elements)), text, expire_at_ms)
 
 
-def _text(element: Any) -> str:
-    if isinstance(element, bytes):
-        return f'"{argument_text(element, SHOWN_BYTES)}"'
-    if isinstance(element[-1], bytes) and len(element) > 2:  # a command that rebuilds a stream
-        return " ".join(argument_text(word, SHOWN_BYTES) for word in element)
-    name, value = element
-    show: Callable[[Any], str] = _text if isinstance(value, bytes) else lambda score: score_text(score).decode()
-    return f"{_text(name)}: {show(value)}"
+def _abbreviate(raw: bytes) -> str:
+    return argument_text(raw, SHOWN_BYTES)

@@ -20,7 +20,6 @@ from raftkv.offline.state import SnapshotState, load_snapshot
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace, type_name
 from raftkv.store.rdb.rebuild import (
-    SCALAR_TYPES,
     commands,
     element_bytes,
     elements_of,
@@ -28,6 +27,7 @@ from raftkv.store.rdb.rebuild import (
     live_items,
     pieces,
 )
+from raftkv.store.value_types.registry import value_type_of
 
 _SNAPSHOTS: Final = "snapshots"
 LARGEST_SHOWN: Final = 10
@@ -200,21 +200,21 @@ def as_json(keyspace: Keyspace) -> Iterator[dict[str, Any]]:
     """
     for number, database in enumerate(keyspace.databases):
         for key, value, expire_at_ms in live_items(database):
-            kind = type_name(value)
-            elements = [_json(item) for item in elements_of(value)]
+            value_type = value_type_of(value)
+            elements = [_json(item) for item in value_type.elements(value)]
             yield {
                 "db": number,
                 "key": _json(key),
-                "type": kind,
+                "type": value_type.name,
                 "expire_at_ms": expire_at_ms,
-                "value": elements[0] if kind in SCALAR_TYPES else elements,
+                "value": elements[0] if value_type.is_scalar else elements,
             }
 
 
 def _json(value: Any) -> Any:
     if isinstance(value, tuple):
         return [_json(item) for item in value]
-    if isinstance(value, float):
+    if isinstance(value, int | float):
         return value if math.isfinite(value) else str(value)
     try:
         return value.decode()

@@ -29,7 +29,8 @@ from raftkv.errors import BAD_VALUES_MAX, BadValue
 from raftkv.store.dump import copy_without_refcounts
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.slots import SLOTS
-from raftkv.store.value_types import value_type_of
+from raftkv.store.value_types.json import JSON
+from raftkv.store.value_types.registry import LONG_STRING_NUMBER, value_type_of
 
 _LONG_BYTES: Final = 64 * 1024
 """Strings of at least this length are hashed separately, to avoid concatenating a slot into one huge copy."""
@@ -42,13 +43,10 @@ def _digest_parts(parts: list[bytes]) -> bytes:
     return xxh3_128_digest(lengths + b"".join(parts))
 
 
-_LONG_STRING: Final = 5
-
-
 def _kind_and_payload(value: Any) -> tuple[int, bytes]:
     """Return a type number and a payload, which is a short string itself or a 16-byte digest of any other value."""
     if type(value) is bytes:
-        return (0, value) if len(value) < _LONG_BYTES else (_LONG_STRING, xxh3_128_digest(value))
+        return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
     kind = value_type_of(value)
     return kind.number, _digest_parts(list(kind.digest_parts(value)))
 
@@ -104,7 +102,7 @@ def _expiry_bytes(database: Database, keys: list[bytes]) -> bytes:
 def _non_key_digest(keyspace: Keyspace) -> bytes:
     """Return a digest of the scripts, functions and index definitions, or empty bytes if there are none."""
     found = keyspace.library.digest()
-    for index, database in enumerate(keyspace.databases if keyspace.has_documents else ()):
+    for index, database in enumerate(keyspace.databases if keyspace.may_hold(JSON) else ()):
         if database.collections is not None:
             found += _digest_parts([bytes([index]), *chain.from_iterable(definitions_of(database.collections))])
     return found

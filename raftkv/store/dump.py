@@ -16,6 +16,9 @@ The layout is columnar because Python can load a million keys per second only if
 The insertion order of keys, fields and members is preserved: it affects replies, and a replica that loaded a snapshot
 must reply like one that did not. Chunk boundaries have no meaning, and :func:`load` accepts any split of the stream.
 
+The version is the lowest one that can hold every value type the keyspace has ever used (2 for streams, 3 for JSON), so
+that older releases can read the dumps of clusters that use no newer type.
+
 Caveat: the keyspace must not change between the first and the last chunk. Dump in a forked child, or do not yield to
 the event loop.
 """
@@ -39,12 +42,8 @@ from raftkv.documents.indexes import Collections, Definition, definitions_of
 from raftkv.errors import BAD_VALUES_MAX, BadValue, BadValuesError, CommandError, InvariantError
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.parts import corrupt_snapshot, pack_parts, split_by_lengths, unpack_parts
-from raftkv.store.value_types import BY_NUMBER, value_type_of
+from raftkv.store.value_types.registry import BY_NUMBER, newest_snapshot_version, value_type_of
 
-VERSION: Final = 3
-"""The newest format version. A dump uses 3 only if it may hold documents, and 2 if it may hold streams, so that older
-releases can read other dumps.
-"""
 CHUNK_BYTES: Final = 256 * 1024
 """The target size of a chunk. No chunk exceeds twice this size."""
 
@@ -120,8 +119,7 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 
 
 def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
-    version = 3 if keyspace.has_documents else 2 if keyspace.has_streams else 1
-    yield _HEADER.pack(b"H", _MAGIC, version, keyspace.now_ms)
+    yield _HEADER.pack(b"H", _MAGIC, keyspace.snapshot_version, keyspace.now_ms)
     for index, database in enumerate(keyspace.databases):
         for definition in definitions_of(database.collections):  # before the keys, which fill them as they are loaded
             yield b"I%c%b" % (index, pack_parts(definition))
@@ -385,14 +383,14 @@ class _FrameLoader:
         _, magic, version, now_ms = _HEADER.unpack_from(body)
         if magic != _MAGIC:
             raise corrupt_snapshot("it does not begin with a raftkv header")
-        if not 1 <= version <= VERSION:
+        newest = newest_snapshot_version()
+        if not 1 <= version <= newest:
             raise InvariantError(
-                f"snapshot version {version} is unknown to this program, which reads versions 1 to {VERSION}: "
+                f"snapshot version {version} is unknown to this program, which reads versions 1 to {newest}: "
                 "start the raftkv version that wrote it, or a newer one"
             )
         self._keyspace.now_ms = now_ms
-        self._keyspace.has_streams = version > 1
-        self._keyspace.has_documents = version > 2
+        self._keyspace.snapshot_version = version
         self._begun = True
 
     def _index(self, body: bytes) -> None:

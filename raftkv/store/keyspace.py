@@ -19,21 +19,18 @@ Iteration always follows insertion order, never hash order, so all replicas give
 from __future__ import annotations
 
 from binascii import crc_hqx
-from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import compress
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from raftkv.documents.document import Document
 from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.fast import ExpiryIndex, MemoryAccounting, delete_keys, patch, run, run_each, weigh
 from raftkv.store.library import Library
-from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES, sizer_of
+from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.sets import IndexedSet
 from raftkv.store.slots import SLOTS, key_slot
-from raftkv.store.stream import Stream
-from raftkv.store.value_types import value_type_of
+from raftkv.store.value_types.registry import value_type_of
 from raftkv.store.zset import ZSet
 
 if TYPE_CHECKING:
@@ -41,9 +38,7 @@ if TYPE_CHECKING:
     from random import Random
 
     from raftkv.fast.plain import Buffer
-
-Value: TypeAlias = "bytes | deque[bytes] | dict[bytes, bytes] | IndexedSet | ZSet | Stream | Document"
-"""A stored value: string, list, hash, set, sorted set, stream or JSON document."""
+    from raftkv.store.value_types.base import ValueType
 
 DATABASES: Final = 16
 FAST_REPLY_BYTES_MAX: Final = 64 * 1024
@@ -60,14 +55,9 @@ EXPIRIES_PER_SLOT: Final = 64
 """The number of expiry entries that cost as much to free as one slot."""
 
 
-def type_name(value: Value) -> str:
+def type_name(value: Any) -> str:
     """Return the name that TYPE reports for ``value``, which may be an instance of a subclass of a value type."""
     return value_type_of(value).name
-
-
-def copy_value(value: Any) -> Any:
-    """Return a copy that shares no mutable state with ``value``."""
-    return value if type(value) is bytes else value.copy()
 
 
 def _empty_like(ledger: MemoryAccounting) -> MemoryAccounting:
@@ -406,7 +396,7 @@ class Database:
         """Return the bytes that a key and its value use in this process, excluding :attr:`key_bytes` (see
         :mod:`raftkv.store.memory`).
         """
-        return weigh((key,)) + sizer_of(value).measure(value, samples)
+        return weigh((key,)) + value_type_of(value).measure_memory(value, samples)
 
     # ---------------------------------------------------------------- iteration
     def keys(self) -> Iterator[bytes]:
@@ -521,7 +511,7 @@ class Database:
 class Keyspace:
     """The sixteen databases, their shared clock, and the library of scripts and functions."""
 
-    __slots__ = ("databases", "has_documents", "has_streams", "library", "local", "now_ms", "observed_expiry_ms")
+    __slots__ = ("databases", "library", "local", "now_ms", "observed_expiry_ms", "snapshot_version")
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -529,12 +519,8 @@ class Keyspace:
         """The latest passed deadline that a lookup has observed since this field was last reset to 0."""
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
-        self.has_streams = False
-        """Whether a stream was ever created. Older releases cannot read streams, so this raises the snapshot version.
-        It is never reset.
-        """
-        self.has_documents = False
-        """Whether a JSON document or index was ever created, with the same effect as ``has_streams``."""
+        self.snapshot_version = 1
+        """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.databases = [Database(self) for _ in range(DATABASES)]
         self.library = Library()
 
@@ -543,6 +529,14 @@ class Keyspace:
             msg = "DB index is out of range"
             raise CommandError(msg)
         return self.databases[index]
+
+    def mark_used(self, value_type: ValueType[Any]) -> None:
+        """Record that a value of this type was created, so that releases without the type refuse the snapshots."""
+        self.snapshot_version = max(self.snapshot_version, value_type.snapshot_version)
+
+    def may_hold(self, value_type: ValueType[Any]) -> bool:
+        """Return whether this type, or a newer one, was ever used."""
+        return self.snapshot_version >= value_type.snapshot_version
 
     def observe_expiry(self, at_ms: int) -> None:
         """Record that a lookup found an expired key with deadline ``at_ms``."""

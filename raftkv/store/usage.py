@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from raftkv.fast import MemoryAccounting
 from raftkv.store.keyspace import Database
-from raftkv.store.memory import DEADLINE_BYTES, sizer_of
+from raftkv.store.memory import DEADLINE_BYTES
 from raftkv.store.slots import SLOTS
+from raftkv.store.value_types.registry import value_type_of
 
 SMALL_ELEMENTS_MAX: Final = 64
 """Values with at most this many elements are remeasured after every change."""
@@ -81,7 +82,7 @@ class MemoryUsage:
             value, known = raw(key), self._large.get(key)
             if known is not None:
                 elements, size = known
-                is_same = value is not None and sizer_of(value).is_linear and ledger.row(key)[0]
+                is_same = value is not None and not value_type_of(value).is_scalar and ledger.row(key)[0]
                 if is_same and abs(len(value) - elements) * DRIFT < elements:
                     ledger.resize(key, size * len(value) // elements)
                     self._remeasure_queue[key] = None
@@ -100,5 +101,5 @@ class MemoryUsage:
     def _measure(self, key: bytes, value: Any) -> None:
         size = self.database.weigh(key, value)
         self.ledger.resize(key, size)
-        if sizer_of(value).is_linear and len(value) > SMALL_ELEMENTS_MAX:
+        if not value_type_of(value).is_scalar and len(value) > SMALL_ELEMENTS_MAX:
             self._large[key] = len(value), size

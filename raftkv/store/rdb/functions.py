@@ -7,7 +7,8 @@ from typing import Final
 
 from raftkv.errors import CommandError
 from raftkv.store.rdb.encodings import PackedError, lzf
-from raftkv.store.rdb.writer import CRC64, FUNCTION, length
+from raftkv.store.rdb.primitives import length
+from raftkv.store.rdb.writer import CRC64, FUNCTION
 
 VERSION: Final = 10
 """The first RDB version that supports functions."""

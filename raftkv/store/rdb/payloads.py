@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import io
-from collections import deque
-from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.documents import text
-from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.errors import RaftKVError
 from raftkv.store.rdb.reader import RdbReader, Source
 from raftkv.store.rdb.writer import CRC64, VERSION
-from raftkv.store.sets import IndexedSet
-from raftkv.store.value_types.streams.commands import KeylessCommand
-from raftkv.store.zset import ZSet
+from raftkv.store.value_types.base import PayloadError
 
 _VERSION_MAX: Final = 11
 """The newest RDB version that RESTORE accepts. It must stay below the importer's limit, because a log in which RESTORE
@@ -23,22 +17,6 @@ rejected a payload has to replay to the same state.
 _FOOTER_BYTES: Final = 10
 """The size of the footer, which holds the RDB version and the checksum."""
 _CHECKSUM_BYTES: Final = 8
-
-_CONSTRUCTORS: Final[dict[str, Callable[[list[Any]], Any]]] = {
-    "string": lambda elements: elements[0],
-    "list": deque,
-    "set": IndexedSet.from_members,
-    "hash": dict,
-    "zset": ZSet,
-}
-
-
-class StreamSteps(list[KeylessCommand]):
-    """A decoded stream, as the commands that recreate it, without their key argument."""
-
-
-class PayloadError(RaftKVError):
-    """A payload has a valid checksum but does not encode a valid value."""
 
 
 def version_of(payload: bytes) -> int:
@@ -63,18 +41,11 @@ def has_valid_footer(payload: bytes) -> bool:
 
 
 def decode_payload(payload: bytes) -> Any:
-    """Decode the value in a payload that passed :func:`has_valid_footer`. Raises PayloadError."""
+    """Decode a payload that passed :func:`has_valid_footer` into a value or a ``Replay``. Raises PayloadError."""
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"))
     try:
-        kind, elements = reader.value(reader.source.take(1)[0])
+        value_type, elements = reader.value(reader.source.take(1)[0])
         items = list(elements)
     except RaftKVError as error:
         raise PayloadError(error.message) from error
-    if kind == TYPE_NAME:
-        return Document.of(text.parse(items[0]))
-    if kind == "stream":
-        return StreamSteps(items)
-    value = _CONSTRUCTORS[kind](items) if items else ()
-    if kind != "string" and not 0 < len(value) == len(items):
-        raise PayloadError(f"the payload holds a {kind} that is empty, or has an element twice")
-    return value
+    return value_type.from_elements(items)

@@ -4,28 +4,32 @@ The format follows rdb.h, rdb.c and t_stream.c of Redis. The one maintained libr
 silently drops streams, does not verify the checksum, and reads only whole files by name, so it cannot read the RDB
 preamble of an append-only file.
 
+This module reads the file structure. Each value type declares the readers of its own encodings
+(:mod:`raftkv.store.value_types`).
+
 Unsupported data (most modules, hash field TTLs) either raises an error or is skipped and reported as :class:`Skipped`.
 """
 
 from __future__ import annotations
 
-import math
-import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, Final, Protocol
 
 import anycrc
 
-from raftkv.documents.document import TYPE_NAME
-from raftkv.documents.text import parse
-from raftkv.errors import CommandError, RaftKVError
-from raftkv.store.rdb import documents, newer_types
-from raftkv.store.rdb.encodings import PackedError, Unpack, intset, listpack, lzf, ziplist, zipmap
+from raftkv.errors import RaftKVError
+from raftkv.store.rdb.encodings import PackedError, lzf
+from raftkv.store.rdb.primitives import MODULE, MODULE_ENCODING_MASK, module_name
 from raftkv.store.rdb.rebuild import PIECE_BYTES_MAX, PIECE_ELEMENTS_MAX, Piece, element_bytes
-from raftkv.store.value_types.streams.commands import BEFORE_7, REDIS_7_0, REDIS_7_2, KeylessCommand
-from raftkv.store.value_types.streams.commands import read as read_stream
+from raftkv.store.value_types.base import ValueType
+from raftkv.store.value_types.registry import (
+    MODULE_ENCODINGS,
+    RDB_ENCODINGS,
+    REDIS_IMPORT_ENCODINGS,
+    VALKEY_IMPORT_ENCODINGS,
+)
+from raftkv.store.value_types.strings import STRING
 
 MAGIC: Final = b"REDIS"
 VALKEY_MAGIC: Final = b"VALKEY"
@@ -39,26 +43,10 @@ _SLOT_INFO, _FUNCTION2, _FUNCTION, _MODULE_AUX, _IDLE, _FREQ, _AUX, _RESIZE, _EX
     range(0xF4, 0x100)
 )
 _KEY_METADATA = _VALKEY_SLOT_IMPORT = 0xF3
-_STRING, _LIST, _SET, _ZSET, _HASH, _ZSET2, _MODULE1, _MODULE2 = range(8)
-_ZIPMAP, _LIST_ZIPLIST, _SET_INTSET, _ZSET_ZIPLIST, _HASH_ZIPLIST, _QUICKLIST = range(9, 15)
-_HASH_LISTPACK, _ZSET_LISTPACK, _QUICKLIST2 = range(16, 19)
-_SET_LISTPACK: Final = 20
-_PACKED: Final[dict[int, tuple[str, Unpack]]] = {
-    _ZIPMAP: ("hash", zipmap),
-    _LIST_ZIPLIST: ("list", ziplist),
-    _SET_INTSET: ("set", intset),
-    _ZSET_ZIPLIST: ("zset", ziplist),
-    _HASH_ZIPLIST: ("hash", ziplist),
-    _HASH_LISTPACK: ("hash", listpack),
-    _ZSET_LISTPACK: ("zset", listpack),
-    _SET_LISTPACK: ("set", listpack),
-}
-_PLAIN_NODE: Final = 1
+_STRING: Final = STRING.rdb_type
+_OLD_MODULE: Final = 6
+_REDIS_ARRAY: Final = 28
 _OLD_FUNCTION: Final = "This library is in the format of Redis 7.0's release candidates: give its source a #!lua line and use FUNCTION LOAD"
-_OTHER_JSON: Final = (
-    "raftkv reads RedisJSON documents in encodings 2 and 3 only (RedisJSON 1 writes 0, RedisJSON 8 writes 4 or later): "
-    "copy these keys with JSON.GET and JSON.SET"
-)
 _CRC64: Final = anycrc.Model("CRC64-REDIS")
 
 
@@ -145,7 +133,7 @@ class Source:
         return b"".join(parts)
 
     def try_take(self, size: int) -> bytes | None:
-        """Like :meth:`read_sockets`, but return None if the file ends first."""
+        """Like :meth:`take`, but return None if the file ends first."""
         try:
             return self.take(size)
         except ImportedFileError:
@@ -290,24 +278,9 @@ class RdbReader:
             raise self.source.error_here(f"a string of {length} bytes is declared; the maximum is {STRING_BYTES_MAX}")
         return length
 
-    def _old_double(self) -> float:
-        size = self.source.take(1)[0]
-        if size >= 253:
-            return self._as_score({253: b"nan", 254: b"inf", 255: b"-inf"}[size])
-        return self._as_score(self.source.take(size))
-
-    def _double(self) -> float:
-        score = float(struct.unpack("<d", self.source.take(8))[0])
-        return self._as_score(b"nan") if math.isnan(score) else score
-
-    def _as_score(self, text: bytes) -> float:
-        try:
-            score = float(text)
-        except ValueError:
-            score = math.nan
-        if math.isnan(score):
-            raise self.source.error_here(f"{text[:40]!r} is not a valid score")
-        return score
+    def error_here(self, reason: str) -> ImportedFileError:
+        """Return an error that names the file and the current offset."""
+        return self.source.error_here(reason)
 
     # ------------------------------------------------------------ opcodes
     def _opcode(self, code: int) -> Iterator[Skipped | Library]:
@@ -330,8 +303,8 @@ class RdbReader:
             self.length()
         elif code == _MODULE_AUX:
             module, _form, _when = self.length(), self.length(), self.length()
-            if self._module_fields():  # a module that is loaded but unused writes only zeros
-                yield self._unsupported("module data", _module_name(module))
+            if self.skip_module_fields():  # a module that is loaded but unused writes only zeros
+                yield self._unsupported("module data", module_name(module))
         elif code == _FUNCTION:  # Redis 7 release candidate format: library, engine and description come first
             name = self.string()
             self.string()
@@ -368,39 +341,44 @@ class RdbReader:
         if annotated := code == _KEY_METADATA:
             for _ in range(self.length()):
                 self.take(4)  # its class
-                self._module_fields()
+                self.skip_module_fields()
             code = self.take(1)[0]
         key = self.string() if key is None else key
         expire_at_ms, self._expire_at_ms = self._expire_at_ms, None
         name = self._name = key.decode(errors="backslashreplace")
         if annotated:
             self.report_unsupported("key metadata of a module")
-        if code == _MODULE2 and not self._is_document():
+        valkey = self.version == VALKEY_VERSION
+        if code == _STRING:  # the common case needs no splitting
+            yield Piece(self._database, key, STRING, [self.string()], expire_at_ms)
+        elif code in RDB_ENCODINGS or (code == MODULE and self._peek_module() in MODULE_ENCODINGS):
+            value_type, elements = self.value(code)
+            yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), elements)
+        elif code in (newer := VALKEY_IMPORT_ENCODINGS if valkey else REDIS_IMPORT_ENCODINGS):
+            value_type, read = newer[code]
+            yield from self._in_pieces(Piece(self._database, key, value_type, [], expire_at_ms), read(self))
+        elif code == MODULE:
             yield self._module_value(self.length())
-            self._module_fields()
-        elif code == _MODULE1:
+            self.skip_module_fields()
+        elif code == _OLD_MODULE:
             raise self.source.error_here(
-                f"key {name} belongs to the module {_module_name(self.length())} and is in the format of Redis 4.0's "
+                f"key {name} belongs to the module {module_name(self.length())} and is in the format of Redis 4.0's "
                 "release candidates, which cannot be skipped; delete the key in Redis and save again"
             )
-        elif code == _STRING:
-            yield Piece(self._database, key, "string", [self.string()], expire_at_ms)
-        elif code in _PACKED or code in _ELEMENTS:
-            kind, elements = self.value(code)
-            yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), elements)
-        elif code in (newer := newer_types.VALKEY_TYPES if self.version == VALKEY_VERSION else newer_types.REDIS_TYPES):
-            kind, read = newer[code]
-            yield from self._in_pieces(Piece(self._database, key, kind, [], expire_at_ms), read(self))
+        elif code == _REDIS_ARRAY and not valkey:
+            self._skip_array()
         else:
             raise self.source.error_here(f"key {name} is of unknown type {code}")
         while self._skipped:
             yield self._skipped.popitem()[1]
 
     def _module_value(self, module: int) -> Skipped:
-        name = f"{self._name}, of {_module_name(module)}"
-        if not documents.is_redisjson(module):
-            return self._unsupported("module", name)
-        return self._unsupported("module", f"{name} in encoding {module & documents.ENCODING_MASK}", _OTHER_JSON)
+        name = f"{self._name}, of {module_name(module)}"
+        for known, (value_type, _) in MODULE_ENCODINGS.items():
+            if module_name(known) == module_name(module):
+                name += f" in encoding {module & MODULE_ENCODING_MASK}"
+                return self._unsupported("module", name, value_type.module_advice)
+        return self._unsupported("module", name)
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
         """Split elements into pieces, reading one element ahead so that the last piece can be marked as last."""
@@ -414,83 +392,28 @@ class RdbReader:
             size += element_bytes(element)
         if held:
             yield whole._replace(elements=held, first=first)
-        elif whole.kind not in self._skipped:  # an old Redis bug wrote empty containers, and Redis skips them too
+        else:  # an old Redis bug wrote empty containers, and Redis skips them too
             yield Skipped(f"empty {whole.kind}", whole.key.decode(errors="backslashreplace"))
 
-    def value(self, code: int) -> tuple[str, Iterator[Any]]:
-        """Read a value of RDB type ``code``. Return its TYPE name and its elements in the form that :class:`Piece`
-        uses.
+    def value(self, code: int) -> tuple[ValueType[Any], Iterator[Any]]:
+        """Read a value of RDB type ``code``. Return its type and its elements.
 
-        Only types up to Redis 7.2 are supported. RESTORE accepts exactly what this method accepts, also when replaying
-        old logs.
+        RESTORE accepts exactly what this method accepts, also when replaying old logs, so the import-only encodings are
+        not supported here.
         """
-        if code not in _ELEMENTS and code not in _PACKED:
-            raise self.source.error_here(f"a value of unknown type {code}")
-        if code in _ELEMENTS:
-            kind, elements = _ELEMENTS[code]
-            return kind, elements(self)
-        kind, unpack = _PACKED[code]
-        found = unpack(self.string())
-        if kind in {"list", "set"}:
-            return kind, iter(found)
-        if len(found) % 2:
-            raise self.source.error_here(f"a {kind} has an odd number of items ({len(found)})")
-        pairs = zip(found[::2], found[1::2], strict=True)
-        if kind == "hash":
-            return kind, pairs
-        return kind, ((member, self._as_score(score)) for member, score in pairs)
+        encoding = MODULE_ENCODINGS.get(self.length()) if code == MODULE else RDB_ENCODINGS.get(code)
+        if encoding is None:
+            raise self.source.error_here(
+                "an unknown module ID" if code == MODULE else f"a value of unknown type {code}"
+            )
+        return encoding.value_type, encoding.read(self)
 
-    def _one_string(self) -> Iterator[bytes]:
-        yield self.string()
-
-    def _strings(self) -> Iterator[bytes]:
-        for _ in range(self.length()):
-            yield self.string()
-
-    def _hash(self) -> Iterator[tuple[bytes, bytes]]:
-        for _ in range(self.length()):
-            yield self.string(), self.string()
-
-    def _zset_old(self) -> Iterator[tuple[bytes, float]]:
-        for _ in range(self.length()):
-            yield self.string(), self._old_double()
-
-    def _zset(self) -> Iterator[tuple[bytes, float]]:
-        for _ in range(self.length()):
-            yield self.string(), self._double()
-
-    def _quicklist(self) -> Iterator[bytes]:
-        for _ in range(self.length()):
-            yield from ziplist(self.string())
-
-    def _quicklist2(self) -> Iterator[bytes]:
-        for _ in range(self.length()):
-            form = self.length()
-            if form not in {1, 2}:
-                raise self.source.error_here(f"unknown list node encoding {form}")
-            node = self.string()
-            yield from [node] if form == _PLAIN_NODE else listpack(node)
-
-    def _stream(self, *, code: int) -> Iterator[KeylessCommand]:
-        return read_stream(self, code)
-
-    def _is_document(self) -> bool:
-        """Return whether the next module value is a readable JSON document, by peeking at its 64-bit module ID."""
-        return int.from_bytes(self.source.peek(9)[1:], "big") in documents.READABLE
-
-    def _document(self) -> Iterator[bytes]:
-        if self.length() not in documents.READABLE or self.length() != documents.STRING_FIELD:
-            raise self.source.error_here("a module value is not a JSON document")
-        text = self.string()
-        self._module_fields()
-        try:
-            parse(text)
-        except CommandError as error:
-            raise self.source.error_here(error.message) from error
-        yield text
+    def _peek_module(self) -> int:
+        """Return the 64-bit module ID that comes next, without consuming it."""
+        return int.from_bytes(self.source.peek(9)[1:], "big")
 
     # ------------------------------------------------------------ skipped data
-    def _module_fields(self) -> bool:
+    def skip_module_fields(self) -> bool:
         """Skip the fields of a module value. Return whether any of them was not the integer 0."""
         used = False
         while (form := self.length()) != 0:
@@ -505,23 +428,17 @@ class RdbReader:
                 raise self.source.error_here(f"unknown module field encoding {form}")
         return used
 
-
-_ELEMENTS: Final[dict[int, tuple[str, Callable[[RdbReader], Iterator[Any]]]]] = {
-    _STRING: ("string", RdbReader._one_string),
-    _LIST: ("list", RdbReader._strings),
-    _SET: ("set", RdbReader._strings),
-    _ZSET: ("zset", RdbReader._zset_old),
-    _HASH: ("hash", RdbReader._hash),
-    _ZSET2: ("zset", RdbReader._zset),
-    _MODULE2: (TYPE_NAME, RdbReader._document),
-    _QUICKLIST: ("list", RdbReader._quicklist),
-    _QUICKLIST2: ("list", RdbReader._quicklist2),
-    **{code: ("stream", partial(RdbReader._stream, code=code)) for code in (BEFORE_7, REDIS_7_0, REDIS_7_2)},
-}
-
-_MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
-
-
-def _module_name(number: int) -> str:
-    """Decode a module's 9-character name, stored at six bits per character above the ten version bits."""
-    return "".join(_MODULE_LETTERS[number >> shift & 63] for shift in range(58, 9, -6))
+    def _skip_array(self) -> None:
+        """Skip a value of the array type of Redis 8.8."""
+        self.report_unsupported("array")
+        count = self.length()
+        if self.length():
+            self.length()  # the ARINSERT cursor
+        for _ in range(count):
+            _index, form = self.length(), self.length()
+            if form in {0, 3}:
+                self.string()
+            elif form in {1, 2}:  # an integer, a double
+                self.take(8)
+            else:
+                raise PackedError(f"an array element has unknown encoding {form}")

@@ -10,18 +10,15 @@ As in :mod:`raftkv.store.dump`, the keyspace must not change between the first a
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import anycrc
 
-from raftkv.documents.document import TYPE_NAME, Document
 from raftkv.store.dump import CHUNK_BYTES, copy_without_refcounts
-from raftkv.store.keyspace import Database, type_name
-from raftkv.store.rdb import documents
-from raftkv.store.value_types.streams import rdb_writer as stream_writer
-from raftkv.store.zset import ZSet
+from raftkv.store.keyspace import Database
+from raftkv.store.rdb.primitives import length, write_strings
+from raftkv.store.value_types.registry import value_type_of
 
 MAGIC: Final = b"REDIS"
 VERSION: Final = 9
@@ -29,54 +26,13 @@ CRC64: Final = anycrc.Model("CRC64-REDIS")
 AUX, RESIZE, EXPIRE_MS, _EXPIRE_S, SELECT, EOF = range(0xFA, 0x100)
 FUNCTION: Final = 0xF5
 """The opcode that precedes the source of a function library."""
-STRING, LIST, SET, _ZSET1, HASH, ZSET = range(6)
 
-_SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
-_PAIR: Final = struct.Struct(">H")
-_LONG: Final = struct.Struct(">BI")
-_LONGER: Final = struct.Struct(">BQ")
 _DEADLINE: Final = struct.Struct("<Bq")
 
 
-def length(size: int) -> bytes:
-    """Encode an RDB length in the fewest bytes."""
-    if size < 1 << 6:
-        return _SHORT[size]
-    if size < 1 << 14:
-        return _PAIR.pack(0x4000 | size)
-    return _LONG.pack(0x80, size) if size < 1 << 32 else _LONGER.pack(0x81, size)
-
-
-def _strings(parts: Iterable[bytes], count: int) -> list[bytes]:
-    rows = [length(count)]
-    for part in parts:
-        rows += (length(len(part)), part)
-    return rows
-
-
-def _scored(value: ZSet) -> list[bytes]:
-    rows = [length(len(value))]
-    for member, score in value.scores.items():
-        rows += (length(len(member)), member, struct.pack("<d", score))
-    return rows
-
-
-_FORMS: Final[dict[str, tuple[int, Callable[[Any], list[bytes]]]]] = {
-    "string": (STRING, lambda value: [length(len(value)), value]),
-    "list": (LIST, lambda value: _strings(value, len(value))),
-    "set": (SET, lambda value: _strings(value, len(value))),
-    "hash": (HASH, lambda value: _strings(chain.from_iterable(value.items()), len(value))),
-    "zset": (ZSET, _scored),
-    "stream": (stream_writer.STREAM, lambda value: stream_writer.parts(value, length)),
-    TYPE_NAME: (documents.MODULE, lambda value: documents.parts(value, length)),
-}
-
-
 def without_modules(value: Any) -> Any:
-    """Convert a JSON document to a plain string, which Redis can hold without modules. Other values are returned
-    unchanged.
-    """
-    return value.text() if type(value) is Document else value
+    """Convert a value to a form that Redis can hold without modules, such as a JSON document to a string."""
+    return value_type_of(value).without_module(value)
 
 
 def payload(value: Any) -> bytes:
@@ -84,8 +40,8 @@ def payload(value: Any) -> bytes:
 
     The inverse is :func:`raftkv.store.rdb.payloads.decode_payload`.
     """
-    kind, parts = _FORMS[type_name(value)]
-    body = b"".join([bytes([kind]), *parts(value), VERSION.to_bytes(2, "little")])
+    value_type = value_type_of(value)
+    body = b"".join([bytes([value_type.rdb_type]), *value_type.write_rdb(value), VERSION.to_bytes(2, "little")])
     return body + int(CRC64.calc(body)).to_bytes(8, "little")
 
 
@@ -103,8 +59,8 @@ def dump(
     checksum = 0
     pending: list[bytes] = [b"%s%04d" % (MAGIC, VERSION)]
     for name, text in aux_fields.items():
-        pending += (bytes([AUX]), *_strings((name.encode(), text.encode()), 2)[1:])
-    pending += [part for text in functions for part in (bytes([FUNCTION]), *_strings((text,), 1)[1:])]
+        pending += (bytes([AUX]), *write_strings((name.encode(), text.encode()), 2)[1:])
+    pending += [part for text in functions for part in (bytes([FUNCTION]), *write_strings((text,), 1)[1:])]
     size = 0
     for part in _databases(databases, modules=modules):
         pending.append(part)
@@ -142,6 +98,6 @@ def _slot(database: Database, slot: int, now_ms: int, *, modules: bool) -> bytes
             rows += (b"\0", length(len(key)), key, length(len(value)), value)
         else:
             written = value if modules else without_modules(value)
-            kind, parts = _FORMS[type_name(written)]
-            rows += (bytes([kind]), length(len(key)), key, *parts(written))
+            value_type = value_type_of(written)
+            rows += (bytes([value_type.rdb_type]), length(len(key)), key, *value_type.write_rdb(written))
     return b"".join(rows)

@@ -14,9 +14,10 @@ from xxhash import xxh3_64_intdigest
 from raftkv.errors import InvariantError
 from raftkv.store import dump as dump_module
 from raftkv.store.digest import digest_of
-from raftkv.store.dump import CHUNK_BYTES, VERSION, dump, load
+from raftkv.store.dump import CHUNK_BYTES, dump, load
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.sets import IndexedSet
+from raftkv.store.value_types.registry import newest_snapshot_version
 from raftkv.store.zset import ZSet
 
 
@@ -149,13 +150,13 @@ def test_every_truncation_is_found() -> None:
 
 
 def test_unknown_version_is_reported() -> None:
-    header = struct.pack("<c6sHq", b"H", b"raftkv", VERSION + 1, 0)
-    with pytest.raises(InvariantError, match=f"version {VERSION + 1} is unknown"):
+    header = struct.pack("<c6sHq", b"H", b"raftkv", newest_snapshot_version() + 1, 0)
+    with pytest.raises(InvariantError, match=f"version {newest_snapshot_version() + 1} is unknown"):
         load([frame(header)])
 
 
 def _header() -> bytes:
-    return frame(struct.pack("<c6sHq", b"H", b"raftkv", VERSION, 0))
+    return frame(struct.pack("<c6sHq", b"H", b"raftkv", newest_snapshot_version(), 0))
 
 
 def _end(keys: int) -> bytes:
@@ -175,7 +176,7 @@ def _end(keys: int) -> bytes:
         (_header() + frame(struct.pack("<cBIIB", b"K", 99, 0, 0, 0)), "does not parse"),
         (_header() + frame(struct.pack("<cBIIBHIIQ", b"K", 0, 1, 1, 0, 5, 1, 100, 100)), "over the end"),
         (frame(b"H"), "short"),
-        (frame(struct.pack("<c6sHq", b"H", b"notkv!", VERSION, 0)), "header"),
+        (frame(struct.pack("<c6sHq", b"H", b"notkv!", newest_snapshot_version(), 0)), "header"),
         (struct.pack("<QQ", 1 << 50, 0), "a frame of"),
     ],
 )

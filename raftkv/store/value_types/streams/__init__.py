@@ -1,1 +1,102 @@
 """The stream type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import ClassVar, Final
+
+from raftkv.fast import weigh
+from raftkv.store.memory import measure_objects
+from raftkv.store.rdb.primitives import ReadElements
+from raftkv.store.stream import Stream
+from raftkv.store.value_types.base import Replay, ValueType
+from raftkv.store.value_types.registry import register
+from raftkv.store.value_types.streams import rdb_writer
+from raftkv.store.value_types.streams.commands import (
+    BEFORE_7,
+    REDIS_7_0,
+    REDIS_7_2,
+    REDIS_8_6,
+    REDIS_8_8,
+    KeylessCommand,
+    read,
+    stream_commands,
+    with_key,
+    within_limits,
+)
+from raftkv.versions import V4
+
+_PENDING_BYTES: Final = 56
+
+
+def _restore_commands(steps: list[KeylessCommand], key: bytes, version: int) -> Iterator[list[bytes]]:
+    for step in steps:
+        yield with_key(within_limits(step) if version >= V4 else step, key)
+
+
+class StreamType(ValueType[Stream]):
+    """A stream's elements are the commands that recreate it, without their key."""
+
+    name = command_group = "stream"
+    value_class = Stream
+    eventual_refusal = "streams: nodes that do not hear each other would give entries in another order"
+    eventual_restore_refusal = "documents or streams. Use a linearizable one"
+    number = 6
+    snapshot_version = 2
+    rdb_type = REDIS_7_0
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
+        code: partial(read, code=code) for code in (BEFORE_7, REDIS_7_0, REDIS_7_2)
+    }
+    redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {
+        code: partial(read, code=code) for code in (REDIS_8_6, REDIS_8_8)
+    }
+
+    def encoding(self, _value: Stream, /) -> bytes:
+        return b"stream"
+
+    def pack(self, value: Stream, /) -> bytes:
+        return value.pack()
+
+    def unpack(self, raw: bytes, /) -> Stream:
+        return Stream.unpack(raw)
+
+    def digest_parts(self, value: Stream, /) -> Iterable[bytes]:
+        return value.digest_parts()
+
+    def direct_bytes(self, value: Stream, /) -> int:
+        return _PENDING_BYTES * sum(map(len, value.groups.values()))
+
+    def element_bytes(self, value: Stream, /) -> int:
+        return value.memory()
+
+    def estimate_memory(self, value: Stream, _samples: int, /) -> int:
+        return value.memory()
+
+    def measure_memory(self, value: Stream, _samples: int, /) -> int:
+        blocks = value.blocks
+        fields = {id(block.fields): block.fields for block in blocks}.values()  # neighbours may share them
+        parts = [part for block in blocks for part in (block, block.first, block.rows, block.data)]
+        groups = sum([group.memory() for group in value.groups.values()])
+        return measure_objects((*value.containers(), *parts, *fields)) + sum(map(weigh, fields)) + groups
+
+    def elements(self, value: Stream, /) -> list[KeylessCommand]:
+        return list(stream_commands(value))
+
+    def from_elements(self, elements: list[KeylessCommand], /) -> Replay:
+        return Replay(partial(_restore_commands, elements))
+
+    def add_commands(self, key: bytes, elements: list[KeylessCommand], /) -> list[list[bytes]]:
+        return [with_key(within_limits(step), key) for step in elements]
+
+    def equal(self, value: Stream, other: Stream, /) -> bool:
+        return value == other
+
+    def format_element(self, element: KeylessCommand, text: Callable[[bytes], str], /) -> str:
+        return " ".join(map(text, element))
+
+    def write_rdb(self, value: Stream, /) -> list[bytes]:
+        return rdb_writer.parts(value)
+
+
+STREAM: Final = register(StreamType())

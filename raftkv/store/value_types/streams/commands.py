@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 
 from raftkv.store.rdb.encodings import PackedError, listpack
+from raftkv.store.rdb.primitives import Reader
 from raftkv.store.stream import ID_MIN, Id, Stream, id_of, id_text
 from raftkv.store.value_types.streams.rdb_writer import SAME_FIELDS
 
@@ -83,15 +84,6 @@ def claim(group: bytes, consumer: bytes, entry_id: Id, delivered_ms: int, delive
 
 
 # ------------------------------------------------------------------ RDB files
-class Reader(Protocol):
-    """The RDB reading methods that value readers need. Each may raise ImportedFileError."""
-
-    def length(self) -> int: ...
-    def string(self) -> bytes: ...
-    def take(self, size: int, /) -> bytes: ...
-    def report_unsupported(self, kind: str, /) -> None: ...
-
-
 def read(reader: Reader, code: int) -> Iterator[KeylessCommand]:
     """Read a stream of RDB type ``code`` and yield the commands that recreate it. Raises ImportedFileError or
     PackedError.

@@ -7,25 +7,23 @@ Source: rdb.c and t_stream.c of Redis. The reader is :mod:`raftkv.store.value_ty
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from raftkv.fast import stream_node
 from raftkv.store.consumers import Group
 from raftkv.store.listpack import element, integer, listpack
+from raftkv.store.rdb.primitives import length
 from raftkv.store.stream import Block, Id, Stream
 
-STREAM: Final = 19
-"""The RDB type number of a stream."""
 SAME_FIELDS: Final = 2
 """The flag of an entry whose field names equal those of its listpack's master entry."""
 
-_Length = Callable[[int], bytes]
 _U64: Final = 1 << 64
 
 
-def parts(stream: Stream, length: _Length) -> list[bytes]:
-    """Serialize a stream. ``length`` is the function that encodes an RDB length."""
+def parts(stream: Stream) -> list[bytes]:
+    """Serialize a stream."""
 
     def numbers(*ids: Id) -> Iterator[bytes]:
         for item in ids:
@@ -39,7 +37,7 @@ def parts(stream: Stream, length: _Length) -> list[bytes]:
     found += (length(len(stream)), *numbers(stream.last_id, stream.first_entry_id, stream.deleted_id))
     found += (length(stream.added), length(len(stream.groups)))
     for name, group in stream.groups.items():
-        found += (length(len(name)), name, *numbers(group.last_id), length(group.read % _U64), *_pending(group, length))
+        found += (length(len(name)), name, *numbers(group.last_id), length(group.read % _U64), *_pending(group))
     return found
 
 
@@ -63,7 +61,7 @@ def _signed(number: int) -> int:
     return (number + (1 << 63)) % _U64 - (1 << 63)
 
 
-def _pending(group: Group, length: _Length) -> Iterator[bytes]:
+def _pending(group: Group) -> Iterator[bytes]:
     yield length(len(group))
     for entry in group.pending():
         yield entry.entry_id + entry.delivered_ms.to_bytes(8, "little") + length(entry.delivery_count)

@@ -1,0 +1,90 @@
+"""The building blocks from which value types write and read their RDB encodings."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, Final, Protocol, TypeAlias
+
+from raftkv.store.rdb.encodings import Unpack
+
+MODULE: Final = 7
+"""The RDB type of all module values. The value consists of a module ID, tagged fields and :data:`MODULE_END`."""
+MODULE_END: Final = 0
+MODULE_STRING: Final = 5
+"""The tag of a module field that holds a string."""
+MODULE_ENCODING_MASK: Final = 0x3FF
+"""The bits of a module ID that hold the encoding version. The others hold the name."""
+
+_MODULE_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+_MODULE_SHIFTS: Final = range(58, 9, -6)
+_SHORT: Final = tuple(bytes([size]) for size in range(1 << 6))
+_PAIR: Final = struct.Struct(">H")
+_LONG: Final = struct.Struct(">BI")
+_LONGER: Final = struct.Struct(">BQ")
+
+
+def module_id(name: str, encoding: int) -> int:
+    """Return the ID of a module type: its 9-character name at six bits per character, then the encoding version."""
+    letters = zip(name, _MODULE_SHIFTS, strict=True)
+    return sum(_MODULE_LETTERS.index(letter) << shift for letter, shift in letters) | encoding
+
+
+def module_name(module: int) -> str:
+    """Return the name in a module ID."""
+    return "".join(_MODULE_LETTERS[module >> shift & 63] for shift in _MODULE_SHIFTS)
+
+
+# ------------------------------------------------------------------ writing
+def length(size: int) -> bytes:
+    """Encode an RDB length in the fewest bytes."""
+    if size < 1 << 6:
+        return _SHORT[size]
+    if size < 1 << 14:
+        return _PAIR.pack(0x4000 | size)
+    return _LONG.pack(0x80, size) if size < 1 << 32 else _LONGER.pack(0x81, size)
+
+
+def write_strings(strings: Iterable[bytes], count: int) -> list[bytes]:
+    """Encode an element count, followed by each string with its length."""
+    rows = [length(count)]
+    for string in strings:
+        rows += (length(len(string)), string)
+    return rows
+
+
+# ------------------------------------------------------------------ reading
+class Reader(Protocol):
+    """The part of :class:`raftkv.store.rdb.reader.RdbReader` that value types use. Methods may raise
+    ImportedFileError.
+    """
+
+    def length(self) -> int: ...
+    def string(self) -> bytes: ...
+    def take(self, size: int, /) -> bytes: ...
+    def skip_module_fields(self) -> bool: ...
+    def report_unsupported(self, kind: str, /) -> None: ...
+    def error_here(self, reason: str, /) -> Exception: ...
+
+
+ReadElements: TypeAlias = Callable[[Reader], Iterator[Any]]
+"""Reads one encoded value and yields its elements. May also raise PackedError."""
+
+
+def read_strings(reader: Reader) -> Iterator[bytes]:
+    """Read an element count, followed by that many strings."""
+    for _ in range(reader.length()):
+        yield reader.string()
+
+
+def read_packed(unpack: Unpack, reader: Reader) -> Iterator[bytes]:
+    """Read a container in a compact encoding, such as a listpack."""
+    return iter(unpack(reader.string()))
+
+
+def read_packed_pairs(unpack: Unpack, type_name: str, reader: Reader) -> Iterator[tuple[bytes, bytes]]:
+    """Read a container in a compact encoding whose items form pairs."""
+    items = unpack(reader.string())
+    if len(items) % 2:
+        raise reader.error_here(f"a {type_name} has an odd number of items ({len(items)})")
+    return zip(items[::2], items[1::2], strict=True)

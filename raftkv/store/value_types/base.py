@@ -1,0 +1,214 @@
+"""The interface of a value type: everything that code outside the type's own commands needs to know about its values.
+
+A value has three external forms:
+
+* *packed*, for snapshots. It preserves all state that later replies depend on, such as insertion order.
+* *RDB*, for RDB files and DUMP payloads. It is defined by Redis.
+* *elements*, a list whose items are byte strings, or tuples of byte strings and numbers. RDB readers produce elements,
+  imports turn them into commands, and the offline tools display them.
+
+Log entries depend on the digest, the deterministic sizes, the encoding name, the RDB form and what RESTORE accepts.
+Once a type is released, changing any of these requires a new cluster version.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping, Sized
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
+
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.store.rdb.primitives import ReadElements
+from raftkv.versions import V1
+
+T = TypeVar("T", bound=Sized)
+
+ELEMENTS_PER_UNIT: Final = 32
+"""The number of container elements that cost as much to free as one small key."""
+BYTES_OVERHEAD: Final = 33
+"""The size of a bytes object excluding its content, as :meth:`ValueType.estimate_memory` assumes it."""
+LISTPACK_BYTES_MAX: Final = 64
+"""The longest element that Redis stores in a listpack by default."""
+_FLOAT_BYTES: Final = 24
+
+
+class PayloadError(RaftKVError):
+    """A DUMP payload has a valid checksum but does not encode a valid value."""
+
+
+class Replay(NamedTuple):
+    """A decoded value that only command handlers can validate and build. RESTORE runs them in a scratch keyspace."""
+
+    commands: Callable[[bytes, int], Iterable[list[bytes]]]
+    """Returns the commands that create the value, given a key and the cluster version of the log entry."""
+
+
+class ValueType(ABC, Generic[T]):
+    """Declares one value type. Subclass it, and pass an instance to :func:`~.registry.register`.
+
+    Values must support ``len``, which is their number of elements, or their size in bytes if the type is scalar.
+    """
+
+    name: ClassVar[str]
+    """The name that TYPE reports. Two representations of the same Redis type may share it."""
+    value_class: ClassVar[type[Any]]
+    """The class of the values. Instances of its direct subclasses, which eventual databases use, count too."""
+    is_scalar: ClassVar[bool] = False
+    """Whether a value is a single element rather than a container. Measuring a scalar must take constant time."""
+    command_group: ClassVar[str]
+    """The group of the commands that work on this type."""
+    eventual_refusal: ClassVar[str | None]
+    """The plural name of the type and the reason why eventual databases refuse it, for :meth:`eventual_error`. None if
+    :mod:`raftkv.eventual.contents` has a CRDT for the type.
+    """
+    eventual_restore_refusal: ClassVar[str] = ""
+    """The end of RESTORE's error, for the types that were released with a different text. Scripts can store it."""
+
+    def copy(self, value: Any, /) -> Any:
+        """Return a copy that shares no mutable state with ``value``."""
+        return value.copy()
+
+    @abstractmethod
+    def encoding(self, value: T, /) -> bytes:
+        """Return the reply of OBJECT ENCODING: the encoding that Redis 7.0 would use with its default thresholds."""
+
+    def eventual_error(self, database: int, *, restore: bool = False) -> CommandError:
+        """Return the error with which an eventual database refuses a command of this type, or its RESTORE."""
+        reason = f"{self.eventual_refusal}. Use a linearizable database"
+        if restore and self.eventual_restore_refusal:
+            reason = self.eventual_restore_refusal
+        return CommandError(f"database {database} is eventual and has no {reason}")
+
+    # ------------------------------------------------------------ snapshots and digests
+    number: ClassVar[int]
+    """The type's one-byte tag in snapshots and digests. It must never change or be reused."""
+    snapshot_version: ClassVar[int]
+    """The first version of :mod:`raftkv.store.dump` that can hold this type. A new type takes the next version, and its
+    commands call :meth:`Keyspace.mark_used` when they create a value.
+    """
+
+    @abstractmethod
+    def pack(self, value: T, /) -> bytes:
+        """Serialize a value for a snapshot."""
+
+    @abstractmethod
+    def unpack(self, raw: bytes, /) -> T:
+        """Deserialize the output of :meth:`pack`. Corrupt data may raise InvariantError, ValueError or struct.error."""
+
+    def digest_parts(self, value: T, /) -> Iterable[bytes]:
+        """Return the byte strings to hash. Override this if equal values may be packed differently."""
+        return [self.pack(value)]
+
+    # ------------------------------------------------------------ deterministic sizes (see raftkv.store.sizes)
+    length_per_work_unit: ClassVar[int] = ELEMENTS_PER_UNIT
+    """How much of a value's ``len`` costs as much to free as one small key."""
+    length_costs_steps: ClassVar[bool] = True
+    """Whether the cost of a command in a script may depend on a value's ``len``."""
+
+    def direct_bytes(self, value: T, /) -> int:
+        """Return the part of a value's size that is known without visiting its elements."""
+        return len(value) if self.is_scalar else 0
+
+    def element_bytes(self, _value: T, /) -> int:
+        """Return the part of a container's size that :meth:`direct_bytes` omits."""
+        return 0
+
+    def estimate_memory(self, value: T, _samples: int, /) -> int:
+        """Return the reply of MEMORY USAGE inside a log entry, where it must be the same on every replica."""
+        return self.direct_bytes(value) + self.element_bytes(value)
+
+    # ------------------------------------------------------------ actual memory use (see raftkv.store.memory)
+    @abstractmethod
+    def measure_memory(self, value: T, samples: int, /) -> int:
+        """Return the bytes that a value uses in this process, extrapolated from ``samples`` elements (0 for all)."""
+
+    # ------------------------------------------------------------ elements
+    @abstractmethod
+    def elements(self, value: T, /) -> list[Any]:
+        """Convert a value to its elements."""
+
+    @abstractmethod
+    def from_elements(self, elements: list[Any], /) -> T | Replay:
+        """Build a value from the elements of a DUMP payload. Raises PayloadError if they are invalid."""
+
+    @abstractmethod
+    def add_commands(self, key: bytes, elements: list[Any], /) -> Iterable[list[bytes]]:
+        """Return the commands that add one or more elements to ``key``, creating it if necessary."""
+
+    def replace_command(self, _key: bytes, _elements: list[Any], _expire_at_ms: int | None, /) -> list[bytes] | None:
+        """Return one command that overwrites a key of any type and sets its TTL, or None if there is none."""
+        return None
+
+    def equal(self, value: T, other: T, /) -> bool:
+        """Return whether ``raftkv diff`` considers two values equal."""
+        return self.elements(value) == self.elements(other)
+
+    def format_element(self, element: Any, text: Callable[[bytes], str], /) -> str:
+        """Format an element for ``raftkv diff``. ``text`` abbreviates and escapes a byte string."""
+        if isinstance(element, bytes):
+            return f'"{text(element)}"'
+        return ": ".join(self.format_element(part, text) if isinstance(part, bytes) else str(part) for part in element)
+
+    # ------------------------------------------------------------ RDB files and DUMP payloads
+    rdb_type: ClassVar[int]
+    """The RDB type number of the encoding that :meth:`write_rdb` produces."""
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {}
+    """The readers for imports and RESTORE, by RDB type number."""
+    module_readers: ClassVar[Mapping[int, ReadElements]] = {}
+    """The same for a type that is a module in Redis, by module ID. The reader starts after the ID."""
+    module_advice: ClassVar[str] = ""
+    """What to tell the user when an import meets this module in an encoding that has no reader."""
+    redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {}
+    """The readers for encodings of Redis 7.4 and later. RESTORE does not use them, because a log in which it rejected
+    such a payload has to replay to the same state.
+    """
+    valkey_import_readers: ClassVar[Mapping[int, ReadElements]] = {}
+    """The same for Valkey 9, which assigns the numbers from 22 on differently."""
+    restore_version: ClassVar[int] = V1
+    """The cluster version from which RESTORE accepts this type. A new type must name the version that introduces it."""
+
+    @abstractmethod
+    def write_rdb(self, value: T, /) -> list[bytes]:
+        """Serialize the part of a value's RDB record that follows the key."""
+
+    def without_module(self, value: T, /) -> Any:
+        """Return the value to send to a Redis replica that has no modules."""
+        return value
+
+
+class ContainerType(ValueType[T]):
+    """The common behaviour of lists, sets, hashes and sorted sets, which are never empty and have a CRDT."""
+
+    snapshot_version = 1
+    eventual_refusal = None
+
+    empty_bytes: ClassVar[int]
+    """The size of an empty container, for :meth:`estimate_memory`."""
+    index_bytes: ClassVar[int]
+    """The container's overhead per element, for :meth:`estimate_memory`."""
+
+    @abstractmethod
+    def build(self, elements: list[Any], /) -> T:
+        """Create a container of the elements."""
+
+    @abstractmethod
+    def objects(self, value: T, count: int, /) -> Iterable[bytes | float]:
+        """Return the Python objects that make up the first ``count`` elements."""
+
+    def from_elements(self, elements: list[Any], /) -> T:
+        value = self.build(elements)
+        if not 0 < len(value) == len(elements):
+            raise PayloadError(f"the payload holds a {self.name} that is empty, or has an element twice")
+        return value
+
+    def estimate_memory(self, value: T, samples: int, /) -> int:
+        count = len(value)
+        taken = count if samples == 0 else min(samples, count)
+        measured = sum(
+            BYTES_OVERHEAD + len(item) if isinstance(item, bytes) else _FLOAT_BYTES
+            for item in self.objects(value, taken)
+        )
+        return self.empty_bytes + measured * count // taken + self.index_bytes * count
+
+    def equal(self, value: T, other: T, /) -> bool:
+        return value == other

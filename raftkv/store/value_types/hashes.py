@@ -1,0 +1,117 @@
+"""The hash type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain, islice
+from sys import getsizeof
+from typing import ClassVar, Final, TypeAlias
+
+from raftkv.store.memory import measure_strings
+from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.rdb.encodings import PackedError, listpack, ziplist, zipmap
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed_pairs, write_strings
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.value_types.registry import register
+
+_Hash: TypeAlias = dict[bytes, bytes]
+_Field: TypeAlias = tuple[bytes, bytes]
+
+FIELD_DEADLINES: Final = "deadlines of hash fields"
+"""The name under which an import reports the field TTLs that it skips."""
+_ELEMENT_BYTES: Final = 120
+_LISTPACK_ENTRIES_MAX: Final = 512
+_TIME_BYTES: Final = 8
+_NEVER: Final = b"\xff" * _TIME_BYTES
+
+
+def _read(reader: Reader) -> Iterator[_Field]:
+    for _ in range(reader.length()):
+        yield reader.string(), reader.string()
+
+
+def _read_with_ttls(reader: Reader) -> Iterator[_Field]:
+    reader.take(_TIME_BYTES)  # the earliest field deadline, which remains even after that TTL was removed
+    for _ in range(reader.length()):
+        if reader.length():
+            reader.report_unsupported(FIELD_DEADLINES)
+        yield reader.string(), reader.string()
+
+
+def _read_listpack_with_ttls(reader: Reader) -> Iterator[_Field]:
+    reader.take(_TIME_BYTES)
+    items = listpack(reader.string())
+    if len(items) % 3:
+        raise PackedError(f"a hash with field TTLs has {len(items)} items, expected three per field")
+    if any(at_ms != b"0" for at_ms in items[2::3]):
+        reader.report_unsupported(FIELD_DEADLINES)
+    return zip(items[::3], items[1::3], strict=True)
+
+
+def _read_valkey_with_ttls(reader: Reader) -> Iterator[_Field]:
+    for _ in range(reader.length()):
+        pair = reader.string(), reader.string()
+        if reader.take(_TIME_BYTES) != _NEVER:
+            reader.report_unsupported(FIELD_DEADLINES)
+        yield pair
+
+
+class HashType(ContainerType[_Hash]):
+    """A hash is a dict. Its elements are (field, value) pairs."""
+
+    name = command_group = "hash"
+    value_class = dict
+    number = 2
+    empty_bytes = 64
+    index_bytes = 45
+    rdb_type = 4
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
+        rdb_type: _read,
+        9: partial(read_packed_pairs, zipmap, name),
+        13: partial(read_packed_pairs, ziplist, name),
+        16: partial(read_packed_pairs, listpack, name),
+    }
+    # Only release candidates of Redis 7.4 wrote the types 22 and 23.
+    redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {24: _read_with_ttls, 25: _read_listpack_with_ttls}
+    valkey_import_readers: ClassVar[Mapping[int, ReadElements]] = {22: _read_valkey_with_ttls}
+
+    def encoding(self, value: _Hash, /) -> bytes:
+        small = len(value) <= _LISTPACK_ENTRIES_MAX and all(
+            len(item) <= LISTPACK_BYTES_MAX for item in chain.from_iterable(value.items())
+        )
+        return b"listpack" if small else b"hashtable"
+
+    def pack(self, value: _Hash, /) -> bytes:
+        return pack_parts(list(chain.from_iterable(value.items())))
+
+    def unpack(self, raw: bytes, /) -> _Hash:
+        parts = unpack_parts(raw)[0]
+        return dict(zip(parts[::2], parts[1::2], strict=True))
+
+    def digest_parts(self, value: _Hash, /) -> Iterable[bytes]:
+        return [part for field in sorted(value) for part in (field, value[field])]
+
+    def element_bytes(self, value: _Hash, /) -> int:
+        return _ELEMENT_BYTES * len(value) + sum(map(len, value)) + sum(map(len, value.values()))
+
+    def objects(self, value: _Hash, count: int, /) -> Iterable[bytes]:
+        return chain.from_iterable(islice(value.items(), count))
+
+    def measure_memory(self, value: _Hash, samples: int, /) -> int:
+        return getsizeof(value) + measure_strings(value, samples) + measure_strings(value.values(), samples)
+
+    def elements(self, value: _Hash, /) -> list[_Field]:
+        return list(value.items())
+
+    def build(self, elements: list[_Field], /) -> _Hash:
+        return dict(elements)
+
+    def add_commands(self, key: bytes, elements: list[_Field], /) -> list[list[bytes]]:
+        return [[b"HSET", key, *chain.from_iterable(elements)]]
+
+    def write_rdb(self, value: _Hash, /) -> list[bytes]:
+        return write_strings(chain.from_iterable(value.items()), len(value))
+
+
+HASH: Final = register(HashType())

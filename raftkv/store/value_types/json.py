@@ -1,0 +1,86 @@
+"""The JSON type. Its RDB encoding is that of RedisJSON: a module value whose first field is the JSON text."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from sys import getsizeof
+from typing import ClassVar, Final
+
+from raftkv.documents import text
+from raftkv.documents.document import Document
+from raftkv.errors import CommandError
+from raftkv.store.rdb.primitives import MODULE, MODULE_END, MODULE_STRING, ReadElements, Reader, length, module_id
+from raftkv.store.value_types.base import ValueType
+from raftkv.store.value_types.registry import register
+from raftkv.versions import V3
+
+_NAME: Final = "ReJSON-RL"
+_TEXT_ENCODINGS: Final = (module_id(_NAME, 2), module_id(_NAME, 3))
+"""The encodings that hold JSON text, which RedisJSON 2 introduced."""
+_STR_SIZE_DELTA: Final = 49 - getsizeof("")
+"""How much smaller a str is in this interpreter than in Python 3.11, whose sizes documents use on every replica."""
+
+
+def _read(reader: Reader) -> Iterator[bytes]:
+    if reader.length() != MODULE_STRING:
+        raise reader.error_here("a module value is not a JSON document")
+    written = reader.string()
+    reader.skip_module_fields()
+    try:
+        text.parse(written)
+    except CommandError as error:
+        raise reader.error_here(error.message) from error
+    yield written
+
+
+class JsonType(ValueType[Document]):
+    """A document's only element is its JSON text."""
+
+    name = _NAME
+    command_group = "json"
+    value_class = Document
+    is_scalar = True
+    eventual_refusal = "JSON documents: nodes that do not hear each other would overwrite each other's changes"
+    eventual_restore_refusal = "documents or streams. Use a linearizable one"
+    number = 7
+    snapshot_version = 3
+    length_per_work_unit = 2048
+    length_costs_steps = False  # JSON commands are charged for their work instead
+    rdb_type = MODULE
+    module_readers: ClassVar[Mapping[int, ReadElements]] = dict.fromkeys(_TEXT_ENCODINGS, _read)
+    module_advice = (
+        "raftkv reads RedisJSON documents in encodings 2 and 3 only (RedisJSON 1 writes 0, RedisJSON 8 writes 4 or "
+        "later): copy these keys with JSON.GET and JSON.SET"
+    )
+    restore_version = V3
+
+    def encoding(self, _value: Document, /) -> bytes:
+        return b"raw"
+
+    def pack(self, value: Document, /) -> bytes:
+        return value.pack()
+
+    def unpack(self, raw: bytes, /) -> Document:
+        return Document.unpack(raw)
+
+    def measure_memory(self, value: Document, _samples: int, /) -> int:
+        return value.memory - _STR_SIZE_DELTA * value.strings
+
+    def elements(self, value: Document, /) -> list[bytes]:
+        return [value.text()]
+
+    def from_elements(self, elements: list[bytes], /) -> Document:
+        return Document.of(text.parse(elements[0]))
+
+    def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
+        return [[b"JSON.SET", key, b"$", elements[0]]]
+
+    def write_rdb(self, value: Document, /) -> list[bytes]:
+        written = value.text()
+        return [length(_TEXT_ENCODINGS[-1]), length(MODULE_STRING), length(len(written)), written, length(MODULE_END)]
+
+    def without_module(self, value: Document, /) -> bytes:
+        return value.text()
+
+
+JSON: Final = register(JsonType())

@@ -1,0 +1,87 @@
+"""The list type."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import islice
+from sys import getsizeof
+from typing import ClassVar, Final
+
+from raftkv.store.memory import measure_strings
+from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.rdb.encodings import listpack, ziplist
+from raftkv.store.rdb.primitives import ReadElements, Reader, read_packed, read_strings, write_strings
+from raftkv.store.value_types.base import ContainerType
+from raftkv.store.value_types.registry import register
+
+_ELEMENT_BYTES: Final = 48
+_PLAIN_NODE, _PACKED_NODE = 1, 2
+
+
+def _read_quicklist(reader: Reader) -> Iterator[bytes]:
+    for _ in range(reader.length()):
+        yield from ziplist(reader.string())
+
+
+def _read_quicklist2(reader: Reader) -> Iterator[bytes]:
+    for _ in range(reader.length()):
+        form = reader.length()
+        if form not in {_PLAIN_NODE, _PACKED_NODE}:
+            raise reader.error_here(f"unknown list node encoding {form}")
+        node = reader.string()
+        yield from [node] if form == _PLAIN_NODE else listpack(node)
+
+
+class ListType(ContainerType[deque[bytes]]):
+    """A list is a deque. Its elements are its items."""
+
+    name = command_group = "list"
+    value_class = deque
+    number = 1
+    empty_bytes = 760  # includes the deque's first block
+    index_bytes = 8
+    rdb_type = 1
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
+        rdb_type: read_strings,
+        10: partial(read_packed, ziplist),
+        14: _read_quicklist,
+        18: _read_quicklist2,
+    }
+
+    def encoding(self, _value: deque[bytes], /) -> bytes:
+        return b"quicklist"
+
+    def pack(self, value: deque[bytes], /) -> bytes:
+        return pack_parts(list(value))
+
+    def unpack(self, raw: bytes, /) -> deque[bytes]:
+        return deque(unpack_parts(raw)[0])
+
+    def digest_parts(self, value: deque[bytes], /) -> Iterable[bytes]:
+        return value
+
+    def element_bytes(self, value: deque[bytes], /) -> int:
+        return _ELEMENT_BYTES * len(value) + sum(map(len, value))
+
+    def objects(self, value: deque[bytes], count: int, /) -> Iterable[bytes]:
+        return islice(value, count)
+
+    def measure_memory(self, value: deque[bytes], samples: int, /) -> int:
+        return getsizeof(value) + measure_strings(value, samples)
+
+    def elements(self, value: deque[bytes], /) -> list[bytes]:
+        return list(value)
+
+    def build(self, elements: list[bytes], /) -> deque[bytes]:
+        return deque(elements)
+
+    def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
+        return [[b"RPUSH", key, *elements]]
+
+    def write_rdb(self, value: deque[bytes], /) -> list[bytes]:
+        return write_strings(value, len(value))
+
+
+LIST: Final = register(ListType())

@@ -1,0 +1,81 @@
+"""The registry of value types, indexed by each key under which other code looks a type up.
+
+Only :func:`register` and :func:`unregister` may change the tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftkv.errors import InvariantError
+from raftkv.store.rdb.primitives import ReadElements
+from raftkv.store.value_types.base import ValueType
+
+_Declared = TypeVar("_Declared", bound=ValueType[Any])
+
+LONG_STRING_NUMBER: Final = 5
+"""The tag of a long string in digests, which no type may use."""
+_NUMBER_MAX: Final = 255
+
+
+class RdbEncoding(NamedTuple):
+    """One RDB encoding of a value type."""
+
+    value_type: ValueType[Any]
+    read: ReadElements
+
+
+BY_CLASS: Final[dict[type[Any], ValueType[Any]]] = {}
+BY_NUMBER: Final[dict[int, ValueType[Any]]] = {}
+RDB_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
+MODULE_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
+REDIS_IMPORT_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
+VALKEY_IMPORT_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
+NOT_EVENTUAL_GROUPS: Final[dict[str, ValueType[Any]]] = {}
+"""The types that eventual databases refuse, by command group."""
+
+
+def register(value_type: _Declared) -> _Declared:
+    """Add a type and return it. Raises InvariantError, and adds nothing, if one of its keys is taken."""
+    if value_type.number == LONG_STRING_NUMBER or not 0 <= value_type.number <= _NUMBER_MAX:
+        raise InvariantError(f"value type {value_type.name} cannot have the number {value_type.number}")
+    entries = list(_entries(value_type))
+    for table, what, key, _ in entries:
+        if key in table:
+            raise InvariantError(f"value type {value_type.name}: the {what} {key} is already registered")
+    for table, _, key, entry in entries:
+        table[key] = entry
+    return value_type
+
+
+def unregister(value_type: ValueType[Any]) -> None:
+    """Undo :func:`register`. No keyspace may still hold values of the type."""
+    for table, _, key, _ in _entries(value_type):
+        del table[key]
+
+
+def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, Any, Any]]:
+    """Yield (table, description of its keys, key, entry) for each table entry of a type."""
+    yield BY_CLASS, "class", value_type.value_class, value_type
+    yield BY_NUMBER, "number", value_type.number, value_type
+    if value_type.eventual_refusal is not None:
+        yield NOT_EVENTUAL_GROUPS, "command group", value_type.command_group, value_type
+    for table, what, readers in (
+        (RDB_ENCODINGS, "RDB type", value_type.rdb_readers),
+        (MODULE_ENCODINGS, "module ID", value_type.module_readers),
+        (REDIS_IMPORT_ENCODINGS, "RDB type", value_type.redis_import_readers),
+        (VALKEY_IMPORT_ENCODINGS, "RDB type", value_type.valkey_import_readers),
+    ):
+        for code, read in readers.items():
+            yield table, what, code, RdbEncoding(value_type, read)
+
+
+def value_type_of(value: Any) -> ValueType[Any]:
+    """Return the type of a stored value. Raises KeyError if it has none, which means that a bug corrupted it."""
+    return BY_CLASS.get(type(value)) or BY_CLASS[type(value).__mro__[1]]
+
+
+def newest_snapshot_version() -> int:
+    """Return the version of :mod:`raftkv.store.dump` that can hold every type."""
+    return max(value_type.snapshot_version for value_type in BY_NUMBER.values())

@@ -1,0 +1,79 @@
+"""The set type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from functools import partial
+from itertools import islice
+from typing import ClassVar, Final
+
+from raftkv.store.listpack import integer_in
+from raftkv.store.memory import NUMBER_BYTES, measure_objects, measure_strings
+from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.rdb.encodings import intset, listpack
+from raftkv.store.rdb.primitives import ReadElements, read_packed, read_strings, write_strings
+from raftkv.store.sets import IndexedSet
+from raftkv.store.value_types.base import ContainerType
+from raftkv.store.value_types.registry import register
+
+_ELEMENT_BYTES: Final = 120
+_INTSET_ENTRIES_MAX: Final = 512
+_SHARED_NUMBERS: Final = 257
+"""The number of small integers (0 to 256) that CPython preallocates."""
+
+
+class SetType(ContainerType[IndexedSet]):
+    """A set's elements are its members. Snapshots preserve their order; digests and diffs ignore it."""
+
+    name = command_group = "set"
+    value_class = IndexedSet
+    number = 3
+    empty_bytes = 200
+    index_bytes = 76
+    rdb_type = 2
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
+        rdb_type: read_strings,
+        11: partial(read_packed, intset),
+        20: partial(read_packed, listpack),
+    }
+
+    def encoding(self, value: IndexedSet, /) -> bytes:
+        small = len(value) <= _INTSET_ENTRIES_MAX and None not in map(integer_in, value)
+        return b"intset" if small else b"hashtable"
+
+    def pack(self, value: IndexedSet, /) -> bytes:
+        return pack_parts(list(value))
+
+    def unpack(self, raw: bytes, /) -> IndexedSet:
+        return IndexedSet.from_members(unpack_parts(raw)[0])
+
+    def digest_parts(self, value: IndexedSet, /) -> Iterable[bytes]:
+        return sorted(value)
+
+    def element_bytes(self, value: IndexedSet, /) -> int:
+        return _ELEMENT_BYTES * len(value) + sum(map(len, value))
+
+    def objects(self, value: IndexedSet, count: int, /) -> Iterable[bytes]:
+        return islice(value, count)
+
+    def measure_memory(self, value: IndexedSet, samples: int, /) -> int:
+        positions = NUMBER_BYTES * max(len(value) - _SHARED_NUMBERS, 0)
+        return measure_objects(value.containers()) + measure_strings(value, samples) + positions
+
+    def elements(self, value: IndexedSet, /) -> list[bytes]:
+        return list(value)
+
+    def build(self, elements: list[bytes], /) -> IndexedSet:
+        return IndexedSet.from_members(elements)
+
+    def add_commands(self, key: bytes, elements: list[bytes], /) -> list[list[bytes]]:
+        return [[b"SADD", key, *elements]]
+
+    def equal(self, value: IndexedSet, other: IndexedSet, /) -> bool:
+        return set(value) == set(other)
+
+    def write_rdb(self, value: IndexedSet, /) -> list[bytes]:
+        return write_strings(value, len(value))
+
+
+SET: Final = register(SetType())

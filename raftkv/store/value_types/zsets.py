@@ -1,0 +1,123 @@
+"""The sorted set type. Geospatial indexes are sorted sets too."""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from itertools import chain, islice
+from typing import ClassVar, Final, TypeAlias
+
+from raftkv.store.memory import NUMBER_BYTES, measure_objects, measure_strings
+from raftkv.store.parts import pack_parts, unpack_parts
+from raftkv.store.rdb.encodings import Unpack, listpack, ziplist
+from raftkv.store.rdb.primitives import ReadElements, Reader, length, read_packed_pairs
+from raftkv.store.value_types.base import LISTPACK_BYTES_MAX, ContainerType
+from raftkv.store.value_types.registry import register
+from raftkv.store.zset import ZSet
+
+_Member: TypeAlias = tuple[bytes, float]
+
+_ELEMENT_BYTES: Final = 136
+_LISTPACK_ENTRIES_MAX: Final = 128
+_SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
+"""The scores that the text encoding represents by a length byte alone."""
+
+
+def _score_text(score: float) -> bytes:
+    """Return the shortest text that parses back to the score: ``3``, ``0.1``, ``1e+17``, ``inf``."""
+    return repr(score).removesuffix(".0").encode()
+
+
+def _parse_score(reader: Reader, text: bytes) -> float:
+    try:
+        score = float(text)
+    except ValueError:
+        score = math.nan
+    if math.isnan(score):
+        raise reader.error_here(f"{text[:40]!r} is not a valid score")
+    return score
+
+
+def _read_text_scores(reader: Reader) -> Iterator[_Member]:
+    for _ in range(reader.length()):
+        member, size = reader.string(), reader.take(1)[0]
+        yield member, _parse_score(reader, _SPECIAL_SCORES.get(size) or reader.take(size))
+
+
+def _read_binary_scores(reader: Reader) -> Iterator[_Member]:
+    for _ in range(reader.length()):
+        member, (score,) = reader.string(), struct.unpack("<d", reader.take(8))
+        yield member, _parse_score(reader, b"nan") if math.isnan(score) else score
+
+
+def _read_packed(unpack: Unpack, reader: Reader) -> Iterator[_Member]:
+    return ((member, _parse_score(reader, score)) for member, score in read_packed_pairs(unpack, "zset", reader))
+
+
+class SortedSetType(ContainerType[ZSet]):
+    """A sorted set's elements are (member, score) pairs, in insertion order."""
+
+    name = "zset"
+    command_group = "sorted-set"
+    value_class = ZSet
+    number = 4
+    empty_bytes = 200
+    index_bytes = 84
+    rdb_type = 5
+    rdb_readers: ClassVar[Mapping[int, ReadElements]] = {
+        3: _read_text_scores,
+        rdb_type: _read_binary_scores,
+        12: partial(_read_packed, ziplist),
+        17: partial(_read_packed, listpack),
+    }
+
+    def encoding(self, value: ZSet, /) -> bytes:
+        small = len(value) <= _LISTPACK_ENTRIES_MAX and all(len(item) <= LISTPACK_BYTES_MAX for item in value.scores)
+        return b"listpack" if small else b"skiplist"
+
+    def pack(self, value: ZSet, /) -> bytes:
+        # Write in dict order rather than score order, so that the loaded dict matches the original.
+        scores = value.scores
+        return pack_parts(list(scores)) + struct.pack(f"<{len(scores)}d", *scores.values())
+
+    def unpack(self, raw: bytes, /) -> ZSet:
+        members, at = unpack_parts(raw)
+        return ZSet(zip(members, struct.unpack_from(f"<{len(members)}d", raw, at), strict=True))
+
+    def digest_parts(self, value: ZSet, /) -> Iterable[bytes]:
+        entries = list(value.items())
+        scores = struct.pack(f"<{len(entries)}d", *[score for _, score in entries])
+        return [scores, *[member for member, _ in entries]]
+
+    def element_bytes(self, value: ZSet, /) -> int:
+        return _ELEMENT_BYTES * len(value) + sum(map(len, value.scores))
+
+    def objects(self, value: ZSet, count: int, /) -> Iterable[bytes | float]:
+        return chain.from_iterable(islice(value.items(), count))
+
+    def measure_memory(self, value: ZSet, samples: int, /) -> int:
+        return measure_objects(value.containers()) + measure_strings(value.scores, samples) + NUMBER_BYTES * len(value)
+
+    def elements(self, value: ZSet, /) -> list[_Member]:
+        return list(value.scores.items())
+
+    def build(self, elements: list[_Member], /) -> ZSet:
+        return ZSet(elements)
+
+    def add_commands(self, key: bytes, elements: list[_Member], /) -> list[list[bytes]]:
+        return [[b"ZADD", key, *chain.from_iterable((_score_text(score), member) for member, score in elements)]]
+
+    def format_element(self, element: _Member, text: Callable[[bytes], str], /) -> str:
+        member, score = element
+        return f'"{text(member)}": {_score_text(score).decode()}'
+
+    def write_rdb(self, value: ZSet, /) -> list[bytes]:
+        rows = [length(len(value))]
+        for member, score in value.scores.items():
+            rows += (length(len(member)), member, struct.pack("<d", score))
+        return rows
+
+
+ZSET: Final = register(SortedSetType())
