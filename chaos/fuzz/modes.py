@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from chaos.fuzz import eventual, processes, replicated, single
 from chaos.fuzz.cases import CaseGenerator, Step
 from chaos.fuzz.checks import CheckError
-from raftkv.eventual.runner import UNSUPPORTED_GROUPS
+from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 from raftkv.versions import V3
 
 MODES: Final = ("replicated", "single", "eventual", "process", "release")
@@ -45,7 +45,7 @@ class Case(NamedTuple):
         """Generate the steps. The result is the same in every process."""
         rng = Random(f"{self.mode}/{self.seed}")  # noqa: S311 -- seeded on purpose
         if self.mode == "eventual":
-            return CaseGenerator(rng, without=tuple(UNSUPPORTED_GROUPS)).pipelines(self.length, fault_share=0.1)
+            return CaseGenerator(rng, without=tuple(NOT_EVENTUAL_GROUPS)).pipelines(self.length, fault_share=0.1)
         if self.mode == "single":
             return CaseGenerator(rng).pipelines(self.length, fault_share=0.005)
         return CaseGenerator(rng).log(self.length, V3 if self.mode == "release" else None)

@@ -9,11 +9,12 @@ from typing import Final
 
 from raftkv.store import listpack
 from raftkv.store.rdb import writer
+from raftkv.store.rdb.primitives import length
 
 _FOOTER_BYTES: Final = 10
 _SPLICES: Final = (
     *(b"", b"\x00", b"\x01", b"\x7f", b"\xff", b"\xc0\x80", b"\xc3", b"\x80\xff\xff\xff\xff"),
-    *(writer.length(number) for number in (2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)),
+    *(length(number) for number in (2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)),
     *(listpack.integer(number) for number in (-1, -(2**63), 2**63 - 1)),
     *(struct.pack("<d", float(text)) for text in ("nan", "-inf", "-0")),
 )
@@ -25,7 +26,7 @@ def _with_footer(body: bytes) -> bytes:
 
 
 def _string(data: bytes) -> bytes:
-    return writer.length(len(data)) + data
+    return length(len(data)) + data
 
 
 def compact_payloads() -> list[bytes]:

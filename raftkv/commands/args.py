@@ -48,13 +48,6 @@ def parse_int(raw: bytes, message: str = NOT_AN_INTEGER, *, low: int = INT64_MIN
     return value
 
 
-def is_canonical_int(raw: bytes) -> bool:
-    """Return whether ``raw`` is the canonical form of a signed 64-bit integer, which Redis would store as an
-    integer.
-    """
-    return _INTEGER.match(raw) is not None and INT64_MIN <= int(raw) <= INT64_MAX
-
-
 def parse_float(raw: bytes, message: str = NOT_A_FLOAT) -> float:
     """Parse a C double: decimal, hexadecimal or ``inf``, optionally signed. NaN and spaces are rejected.
 

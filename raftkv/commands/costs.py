@@ -12,9 +12,9 @@ from typing import Final
 
 from raftkv.commands.registry import TABLE, Argv
 from raftkv.commands.traits import Cost, ExecutedCommand
-from raftkv.documents.document import Document
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Database
+from raftkv.store.sizes import charged_length
 
 PUBLISH_STEPS: Final = 500
 JSON_WORK_STEPS: Final = 150
@@ -23,8 +23,7 @@ JSON_WORK_STEPS: Final = 150
 
 def size_of(db: Database, key: bytes) -> int:
     """Return the length of a string or collection. A document counts as 0, because its size differs between nodes."""
-    value = db.raw(key)
-    return 0 if value is None or isinstance(value, Document) else len(value)
+    return charged_length(db.raw(key))
 
 
 def integer_at(argv: Argv, at: int, default: int = 0) -> int:

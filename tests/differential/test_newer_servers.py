@@ -18,8 +18,8 @@ from raftkv.migration.mirror import Mirror, MirrorBatch
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import RequestParser
 from raftkv.store.rdb import payloads
-from raftkv.store.rdb.newer_types import FIELD_DEADLINES
 from raftkv.store.rdb.reader import ImportedFileError, Library, Skipped, UnsupportedError
+from raftkv.store.value_types.hashes import FIELD_DEADLINES
 from raftkv.store.value_types.streams.commands import PRODUCERS
 from tests.differential.newer import FILES, LIBRARY, without_deleted_pending
 from tests.differential.test_import import contents_of, differences

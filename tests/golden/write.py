@@ -28,7 +28,6 @@ import persistence.segment
 import persistence.snapshot_file
 import raftkv.eventual.disk_format
 import raftkv.machine.batch
-import raftkv.store.dump
 from persistence import apply_progress
 from persistence.backup import Backup, BackupHeader, EventualPart, save_backup
 from persistence.directory import DataDirectory
@@ -80,6 +79,7 @@ from raftkv.offline.state import load_snapshot
 from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
 from raftkv.store.rdb.rebuild import index_commands
+from raftkv.store.value_types.registry import newest_snapshot_version
 from raftkv.versions import V4
 
 HERE = Path(__file__).parent
@@ -487,7 +487,7 @@ def current() -> Iterator[tuple[str, Any]]:
     yield name, lambda path: write_snapshot(path, streams)  # has no streams: the alarm rejects the commands
     yield f"{name}-streams", lambda path: write_snapshot(path, clear_alarm, streams)
     yield (
-        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{raftkv.store.dump.VERSION}",
+        f"snapshot-{persistence.snapshot_file.FORMAT_VERSION}-state-{state_version(state())}-keys-{newest_snapshot_version()}",
         lambda path: write_snapshot(path, clear_alarm, plain_group(*(row.encode().split() for row in DOCUMENTS))),
     )
     memory = (

@@ -12,8 +12,8 @@ from raftkv.eventual.disk_format import dump
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import FOREVER, WHOLE_KEY, TtlChange
 from raftkv.eventual.retention import EXPIRED_PER_STEP
-from raftkv.eventual.runner import UNSUPPORTED_GROUPS
 from raftkv.server.eventual.fence import WriteFence
+from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
 from tests.simulation.eventual_model import check_against_model
 from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
 
@@ -41,7 +41,7 @@ def test_the_single_writer_sends_every_supported_write():
         if command.scope == "data"
         and command.write
         and command.blocking is None
-        and command.group not in {*UNSUPPORTED_GROUPS, "scripting", "eventual"}
+        and command.group not in {*NOT_EVENTUAL_GROUPS, "scripting", "eventual"}
     }
     # MOVE and SWAPDB are refused, a script calls RESTORE, and RAFT.AS wraps scripts.
     assert supported - sent == {"MOVE", "SWAPDB", "RESTORE", "RAFT.AS"}
@@ -55,7 +55,7 @@ def test_the_single_writer_sends_every_supported_read():
         for command in all_commands()
         if command.scope == "data"
         and not command.write
-        and command.group not in {*UNSUPPORTED_GROUPS, "scripting", "eventual"}
+        and command.group not in {*NOT_EVENTUAL_GROUPS, "scripting", "eventual"}
     }
     # A script calls DUMP. The others depend on the node: its memory, its order of keys, expired keys it has not removed.
     assert supported - sent == {"DUMP", "DBSIZE", "MEMORY", "OBJECT", "RANDOMKEY", "SCAN", "PFSELFTEST"}

@@ -23,7 +23,7 @@ from raftkv.errors import CommandError
 from raftkv.eventual.store import Store
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
-from raftkv.store.rdb import writer
+from raftkv.store.value_types.lists import LIST
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "412f4ba"
@@ -208,8 +208,8 @@ def test_a_snapshot_that_loses_a_field_is_found(monkeypatch):
 
 
 def test_an_rdb_file_that_loses_an_element_is_found(monkeypatch):
-    code, parts = writer._FORMS["list"]
-    monkeypatch.setitem(writer._FORMS, "list", (code, lambda value: parts(list(value)[:3])))
+    write_rdb = LIST.write_rdb
+    monkeypatch.setattr(LIST, "write_rdb", lambda value: write_rdb(list(value)[:3]))
     assert first_failure("single")[1].kind == "RDB round trip differs"
 
 

@@ -11,6 +11,7 @@ import re
 from typing import Final
 
 from raftkv.commands.registry import TABLE, Context
+from raftkv.store.value_types.json import JSON
 from raftkv.versions import V3
 
 _NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
@@ -27,7 +28,7 @@ def _mentions_json_command(text: bytes) -> bool:
 
 def documents_allowed(ctx: Context) -> bool:
     """Return whether the entry being applied may use JSON documents."""
-    return ctx.version >= V3 or ctx.keyspace.has_documents
+    return ctx.version >= V3 or ctx.keyspace.may_hold(JSON)
 
 
 def record_json_use(ctx: Context, text: bytes) -> None:
@@ -36,4 +37,4 @@ def record_json_use(ctx: Context, text: bytes) -> None:
     Version 4 needs no record, because a lower-version entry never follows a version 4 entry.
     """
     if ctx.version == V3 and _mentions_json_command(text):
-        ctx.keyspace.has_documents = True
+        ctx.keyspace.mark_used(JSON)

@@ -17,6 +17,7 @@ from raftkv.documents.paths import Path, parse_condition, parse_path
 from raftkv.documents.planner import candidates, plan
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.store.value_types.json import JSON
 
 
 def _collections(ctx: Context) -> Collections:
@@ -44,7 +45,8 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     known = collections.by_name.get(name)
     prefix = argv[5] if len(argv) > 4 else name + b":" if known is None else known.prefix
     added = collections.add(Definition(name, prefix, argv[3]), ctx.db.items())
-    ctx.db.collections, ctx.keyspace.has_documents = collections, True
+    ctx.db.collections = collections
+    ctx.keyspace.mark_used(JSON)
     return int(added)
 
 

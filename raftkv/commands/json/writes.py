@@ -28,6 +28,7 @@ from raftkv.documents.evaluator import PathEvaluator, is_definite, outermost
 from raftkv.documents.paths import Path, parse_path, parse_paths
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
+from raftkv.store.value_types.json import JSON
 
 _MOVES_PER_STEP: Final = 4096
 """The number of array elements that a deletion can shift for one step of work."""
@@ -84,7 +85,7 @@ def _set(ctx: Context, assignment: _Assignment, work: WorkBudget, only: bytes = 
         return False
     if assignment.path.segments:
         raise _not_at_root_error()
-    ctx.keyspace.has_documents = True
+    ctx.keyspace.mark_used(JSON)
     ctx.db.replace(assignment.key, Document.of(assignment.value))
     return True
 

@@ -16,6 +16,7 @@ from raftkv.commands.streams.args import check_trim, parse_end, parse_id, parse_
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
 from raftkv.store.stream import ID_MAX, ID_MIN, Entry, Id, Stream, id_after, id_of, id_text
+from raftkv.store.value_types.streams import STREAM
 from raftkv.versions import V4
 
 _ENTRY_BYTES_MAX: Final = 1 << 30
@@ -29,7 +30,7 @@ def entries_reply(entries: list[Entry]) -> list[Reply]:
 def create_stream(ctx: Context, key: bytes) -> Stream:
     """Create an empty stream at ``key`` and return it."""
     stream = Stream()
-    ctx.keyspace.has_streams = True
+    ctx.keyspace.mark_used(STREAM)
     ctx.db.set(key, stream)
     return stream
 

@@ -32,6 +32,8 @@ from raftkv.migration.live.importer import Counts
 from raftkv.offline.entries import argument_text, quoted
 from raftkv.protocol.encoder import encode_command
 from raftkv.store.rdb.rebuild import Piece
+from raftkv.store.value_types.lists import LIST
+from raftkv.store.value_types.strings import STRING
 
 STAMP_MS = 1_700_000_000_000
 THREE = Configuration.of([Member("n1", "h1:1", "d1"), Member("n2", "h2:1", "d2"), Member("n3", "h3:1", voter=False)])
@@ -282,7 +284,7 @@ def test_snapshot_dump_prints_the_keys(data):
 
 def test_a_key_that_expires_while_its_parts_are_sent_is_sent_whole():
     """The last piece carries the expiry, so a key without its last piece would never expire."""
-    part = Piece(0, b"k", "list", [b"a"], expire_at_ms=1000, last=False)
+    part = Piece(0, b"k", LIST, [b"a"], expire_at_ms=1000, last=False)
     counts = Counts()
     assert counts.record(part, 999)
     assert counts.record(part._replace(first=False), 1000)
@@ -291,7 +293,7 @@ def test_a_key_that_expires_while_its_parts_are_sent_is_sent_whole():
     assert not counts.record(part, 1000)
     assert not counts.record(part._replace(first=False, last=True), 1000)
     assert (counts.keys["list"], counts.expired) == (1, 1)
-    assert counts.record(Piece(0, b"other", "string", [b"a"]), 1000)
+    assert counts.record(Piece(0, b"other", STRING, [b"a"]), 1000)
 
 
 def test_import_errors_are_reported_before_anything_is_sent(tmp_path):

@@ -12,18 +12,18 @@ from raftkv.commands.args import (
     INT64_MAX,
     INT64_MIN,
     format_float,
-    is_canonical_int,
     parse_expiry,
     parse_float,
     parse_int,
 )
 from raftkv.errors import CommandError
+from raftkv.store.listpack import integer_in
 
 
 @given(st.integers(INT64_MIN, INT64_MAX))
 def test_every_64_bit_integer_is_read(value: int) -> None:
     assert parse_int(b"%d" % value) == value
-    assert is_canonical_int(b"%d" % value)
+    assert integer_in(b"%d" % value) == value
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_every_64_bit_integer_is_read(value: int) -> None:
     ],
 )
 def test_integers_that_redis_rejects_are_rejected(raw: bytes) -> None:
-    assert not is_canonical_int(raw)
+    assert integer_in(raw) is None
     with pytest.raises(CommandError, match="value is not an integer or out of range"):
         parse_int(raw)
 

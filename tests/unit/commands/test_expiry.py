@@ -16,7 +16,7 @@ from raftkv.machine.expiry import WORK_PER_ENTRY
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.writes import Ticker
-from raftkv.store.sizes import ELEMENTS_PER_UNIT
+from raftkv.store.value_types.base import ELEMENTS_PER_UNIT
 from raftkv.versions import V3, V4
 
 START_MS = 1_700_000_000_000

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Keyspace
-from raftkv.store.rdb.payloads import PayloadError, decode_payload
+from raftkv.store.rdb.payloads import decode_payload
 from raftkv.store.rdb.writer import payload as dumped
+from raftkv.store.value_types.base import PayloadError
 from tests.differential import old_rdb
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection

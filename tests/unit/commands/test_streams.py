@@ -24,6 +24,7 @@ from raftkv.store.id_rows import CHUNK_ROWS, IdRows
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb.encodings import listpack
 from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Stream, id_of, id_text
+from raftkv.store.value_types.streams import STREAM
 from raftkv.store.value_types.streams.rdb_writer import node
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock
 
@@ -201,11 +202,11 @@ def test_idle_time_uses_log_timestamps():
 # ------------------------------------------------------------------ snapshots and eventual databases
 def test_only_a_keyspace_that_had_a_stream_needs_a_newer_reader():
     keyspace = Keyspace()
-    assert not keyspace.has_streams
+    assert not keyspace.may_hold(STREAM)
     for row in (b"XADD s NOMKSTREAM * f v", b"XADD s 1 f v"):
         argv = row.split()
         lookup(argv).function(Context(keyspace), argv)
-        assert keyspace.has_streams == (b"NOMKSTREAM" not in argv)
+        assert keyspace.may_hold(STREAM) == (b"NOMKSTREAM" not in argv)
 
 
 @pytest.mark.parametrize("row", ["XADD s * f v", "XLEN s", "XREAD STREAMS s 0", "XGROUP CREATE s g 0 MKSTREAM"])

@@ -19,11 +19,11 @@ import raftkv.consensus.repair.aborts
 import raftkv.eventual.disk_format
 import raftkv.machine.batch
 import raftkv.machine.snapshot
-import raftkv.store.dump
 from persistence.files import OsFiles
 from persistence.snapshots import SnapshotContent
 from persistence.wal import Log
 from raftkv.offline.entries import explain
+from raftkv.store.value_types.registry import newest_snapshot_version
 from tests.golden import write
 
 GOLDEN = Path(write.__file__).parent
@@ -86,7 +86,7 @@ def test_there_is_a_file_of_each_version(kind, version):
 
 def test_every_version_of_the_keyspace_has_a_snapshot():
     # Those of version 1 do not say so in their names.
-    for version in range(2, raftkv.store.dump.VERSION + 1):
+    for version in range(2, newest_snapshot_version() + 1):
         assert list(GOLDEN.glob(f"snapshot-*-keys-{version}")), "python -m tests.golden.write"
 
 

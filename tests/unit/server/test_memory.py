@@ -22,8 +22,6 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import MEMORY, evict_group, full_group, settings_group
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.memory import MemoryBudget, memory_available
-from raftkv.store.memory import SIZERS
-from raftkv.store.value_types import VALUE_TYPES
 from raftkv.versions import LATEST
 from tests.differential.groups import GROUPS
 from tests.unit.fast.fast_twins import FAST_PATH_COMMANDS, NOW_MS
@@ -133,10 +131,6 @@ def test_a_modified_document_has_the_same_size_as_its_copy():
     node.apply(commands("JSON.DEL old $.gone", 'JSON.STRAPPEND old $.list[*] "c"', "COPY old new"))
     assert [node.machine.keyspace[0].get(key).strings for key in (b"old", b"new")] == [5, 5]
     assert node.read("MEMORY USAGE old") == node.read("MEMORY USAGE new")
-
-
-def test_each_type_has_a_weight():
-    assert set(SIZERS) == {kind.name for kind in VALUE_TYPES}
 
 
 def test_a_log_entry_does_not_depend_on_node_local_access_data():
