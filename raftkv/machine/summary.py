@@ -37,9 +37,7 @@ class StateSummary:
                 at = self._number(at)[1]
             return self._number(at)[0], keys
         except (IndexError, KeyError):
-            msg = (
-                "snapshot data is damaged: its first bytes are not those of a state. Choose another snapshot or backup"
-            )
+            msg = "snapshot data is damaged: it does not begin with a state header. Choose another snapshot or backup"
             raise InvariantError(msg) from None
 
     def _number(self, at: int) -> tuple[int, int]:

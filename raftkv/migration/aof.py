@@ -111,7 +111,7 @@ def _check_supported(argv: list[bytes], empty: Database, where: str, *, skip: bo
     except CommandError as error:
         if not skip:
             raise UnsupportedError(
-                f"{where}: {error.message}; --skip-unsupported leaves such commands out, and names them"
+                f"{where}: {error.message}; --skip-unsupported skips such commands and lists them"
             ) from None
         yield Skipped(argv[0].upper().decode(errors="backslashreplace")[:40], _key(argv))
         return False
@@ -181,7 +181,7 @@ def manifest_of(path: Path) -> Path | None:
         return path if path.name.endswith(MANIFEST_SUFFIX) else None
     found = sorted(path.glob("*" + MANIFEST_SUFFIX))
     if len(found) != 1:
-        raise ImportedFileError(f"{path} has {len(found)} manifests of an append-only file; give one by name")
+        raise ImportedFileError(f"{path} has {len(found)} manifests of an append-only file; specify one by name")
     return found[0]
 
 

@@ -91,7 +91,9 @@ class ImportSource:
             manifest = aof.manifest_of(path)
             paths = tuple(aof.parts(manifest)) if manifest is not None else (path,)
             if path.is_fifo():
-                raise ImportedFileError(f"{path} is a pipe, and a file is read twice; give it as standard input: -")
+                raise ImportedFileError(
+                    f"{path} is a pipe, but a named file is read twice; pass it on standard input with -"
+                )
             total = sum(path.stat().st_size for path in paths)
         except OSError as error:
             raise ImportedFileError(f"cannot read {error.filename or path}: {error.strerror or error}") from error
@@ -182,7 +184,7 @@ class ImportSource:
             raise source.error_here("it is neither an RDB nor an append-only file")
         if has_rdb and self.stream is not None and not self.has_commands:
             raise source.error_here(
-                "commands follow an RDB that does not announce them; save this to a file, and import that"
+                "commands follow an RDB that is not marked as an AOF preamble; save the input to a file and import that"
             )
         self.has_commands = True
         yield from aof.read(source, skip_unsupported=self.skip_unsupported, last=last)

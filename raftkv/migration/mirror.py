@@ -100,9 +100,7 @@ class Mirror:
         self._changed.clear()
         if self._loader.failed:
             name = event.key if isinstance(event, Piece) else event.text.partition(b"\n")[0]
-            raise RaftKVError(
-                f"raftkv cannot load '{printable_arg(name)}' as Redis has it: remove it there, and try again"
-            )
+            raise RaftKVError(f"raftkv cannot load '{printable_arg(name)}' from Redis: remove it there and try again")
 
     def run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> list[Skipped]:
         """Run a command and add its effect to ``batch``. Return the unsupported parts that were skipped.
@@ -119,8 +117,8 @@ class Mirror:
                     wrote |= self._run(source, item, now_ms, batch)
         except CommandError as error:
             raise UnsupportedError(
-                f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; --skip-unsupported leaves such "
-                "commands out, and names them"
+                f"Redis ran '{printable_arg(b' '.join(argv[:2]))}', and raftkv replies: {error}; --skip-unsupported skips such "
+                "commands and lists them"
             ) from None
         batch.writes += wrote or bool(skipped)
         return skipped

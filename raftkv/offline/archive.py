@@ -51,7 +51,7 @@ def verify_archive(path: str, files: Files | None = None) -> list[dict[str, str]
     files = files or OsFiles()
     with translate_errors(path):
         if not runs(path, files):
-            raise RaftKVError(f"{path} holds no run: it is not an archive, or nothing was archived yet")
+            raise RaftKVError(f"{path} contains no archived entries: it is not an archive, or nothing was archived yet")
         return [{"path": name, "reason": reason} for name, reason in verify(path, files)]
 
 
@@ -67,7 +67,7 @@ def prune_archive(path: str, keep_from: str, files: Files | None = None) -> list
             last = max((restore_range.last for restore_range in restore_ranges(path, files)), default=0)
             if index > last:  # probably a time written as digits, which would delete nearly everything
                 raise RaftKVError(
-                    f"{path} ends with entry {last}, and --keep-from {keep_from} is an index after it. Nothing was deleted; write a time "
+                    f"{path} ends with entry {last}, and --keep-from {keep_from} is beyond that entry. Nothing was deleted; write a time "
                     "as 2026-11-21T14:03:07Z"
                 )
             return prune(path, files, from_index=index)

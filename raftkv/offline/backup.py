@@ -79,7 +79,7 @@ def verify(path: str, files: Files | None = None) -> BackupInfo:
             pass
         found, facts = summary.finish(), backup.facts
         if found != (facts.stamp_ms, facts.keys):
-            raise RaftKVError(f"{path} does not hold what its trailer says: {found[1]} keys, not {facts.keys}")
+            raise RaftKVError(f"{path} does not match its trailer: it has {found[1]} keys, expected {facts.keys}")
         return backup.info
 
 

@@ -56,7 +56,7 @@ class RestoreTarget:
 
     def __post_init__(self) -> None:
         if self.index is not None and self.stamp_ms is not None:
-            raise RaftKVError("an index and a time were given; give one of them")
+            raise RaftKVError("specify either an index or a time, not both")
 
     def __str__(self) -> str:
         if self.index is not None:
@@ -246,7 +246,7 @@ def from_backup_and_archive(
     for restore_range in found:
         if restore_range.cluster_id != start.cluster_id:
             raise RaftKVError(
-                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {restore_range.cluster_id!r}: they do not go together"
+                f"{backup} belongs to cluster {start.cluster_id!r}, {archive} to {restore_range.cluster_id!r}: they cannot be combined"
             )
     early = target.index is not None and target.index < start.index
     early = early or (target.stamp_ms is not None and target.stamp_ms < start.machine.stamp_ms)
@@ -282,12 +282,12 @@ def _run_after(
         if target == NEWEST and any(later.last > run.last for later in everything if later.number > run.number):
             raise RaftKVError(
                 f"{archive} has a gap after entry {run.last}, which {start.source} does not bridge; it holds {held}. "
-                f"--to-index {run.last} stops before the gap; {archive} without {start.source} gets to the newest point"
+                f"--to-index {run.last} stops before the gap; {archive} without {start.source} reaches the newest point"
             )
         return run
-    newer = f"; {start.source} is as new as all of it: restore it without --archive"
+    newer = f"; {start.source} is at least as recent as the whole archive: restore it without --archive"
     hint = newer if all(run.last <= start.index for run in everything) else ""
-    raise RaftKVError(f"{archive} does not lead from entry {start.index} to {target}; it holds {held}{hint}")
+    raise RaftKVError(f"{archive} does not cover the range from entry {start.index} to {target}; it holds {held}{hint}")
 
 
 def _replay_run(
@@ -324,7 +324,7 @@ def _apply(
                 f"entry {index - 1}; a node started on this log recovers by itself"
             ) from error
     if not index or (target.index is not None and index != target.index):
-        raise RaftKVError(f"{source} ends with entry {index}, {target} was asked for")
+        raise RaftKVError(f"{source} ends with entry {index}, before the requested {target}")
     return replace(start, source=source, index=index, term=term)
 
 
@@ -347,7 +347,7 @@ def _from_node(path: str, files: Files) -> RestoredState:
                     start.index, start.term = newest.index, newest.term
                 if holding.last_index > start.index:
                     start.note = (
-                        f"entries {start.index + 1} to {holding.last_index} of {path} are taken from its log as they are: the "
+                        f"entries {start.index + 1} to {holding.last_index} of {path} are replayed from its log: the "
                         "last ones may never have been committed"
                     )
                     aborts = Aborts()

@@ -74,7 +74,7 @@ def new_cluster_id(wanted: str, random: str, point: RestoredState, members: dict
         chosen += "." + sha256((fingerprint + point.eventual_id).encode()).hexdigest()[:STATE_HASH_DIGITS]
     if point.cluster_id in (wanted, chosen):
         raise RaftKVError(
-            f"--cluster-id is {point.cluster_id}, the id that the data comes from: old nodes could mix with the new; choose another"
+            f"--cluster-id is {point.cluster_id}, the ID of the source cluster: old nodes could mix with the new; choose another"
         )
     return chosen
 
@@ -86,7 +86,7 @@ def check_destination(path: str, files: Files | None = None) -> None:
         if files.exists(path):
             require_empty(path, files)
         elif not files.exists(parent := str(Path(path).absolute().parent)):
-            raise RaftKVError(f"cannot make {path}: there is no directory {parent}; create it")
+            raise RaftKVError(f"cannot create {path}: there is no directory {parent}; create it")
 
 
 def restore(
@@ -105,7 +105,7 @@ def restore(
     """
     files = files or OsFiles()
     if point.index < INDEX_MIN:
-        raise RaftKVError(f"entry {point.index} cannot be restored to, {INDEX_MIN} is the first that can")
+        raise RaftKVError(f"entry {point.index} cannot be restored; the lowest valid index is {INDEX_MIN}")
     if node_id not in members:
         raise RaftKVError(f"{node_id} is not among the members: {', '.join(members)}")
     machine = point.machine
@@ -115,7 +115,7 @@ def restore(
         machine.eventual = make_eventual(machine.keyspace, machine.eventual, views)
     except CommandError as error:
         raise RaftKVError(
-            f"at entry {point.index} a database holds linearizable keys that is eventual in the backup; restore a later "
+            f"a database that is eventual in the backup holds linearizable keys at entry {point.index}; restore a later "
             "point, or use --no-eventual"
         ) from error
     digest, _ = machine.digest()

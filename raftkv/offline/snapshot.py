@@ -44,7 +44,7 @@ def snapshot_directory(path: Path) -> Path:
         return path / _SNAPSHOTS
     if path.is_dir():
         return path
-    raise RaftKVError(f"{path}: no such directory; give a node's data directory, or the directory snapshots in it")
+    raise RaftKVError(f"{path}: no such directory; specify a node's data directory or its snapshots subdirectory")
 
 
 def list_snapshots(path: Path) -> list[dict[str, Any]]:

@@ -28,7 +28,7 @@ def log_directory(path: Path) -> Path:
         what = "no segments of a log" if path.is_dir() else "no such directory"
     except OSError as error:
         raise RaftKVError(f"cannot read {path}: {error.strerror or error}") from error
-    raise RaftKVError(f"{path}: {what}; give a node's data directory, or the directory log in it")
+    raise RaftKVError(f"{path}: {what}; specify a node's data directory or its log subdirectory")
 
 
 def lock_holder(data: Path) -> int | None:

@@ -441,5 +441,5 @@ class _FrameLoader:
         if keys != sum(database.size for database in databases) or expiries != sum(
             database.expires_count for database in databases
         ):
-            raise corrupt_snapshot("the number of keys is not what the end frame says")
+            raise corrupt_snapshot("the number of keys does not match the end frame")
         self._ended = True

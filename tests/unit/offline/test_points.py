@@ -168,11 +168,13 @@ def test_a_missing_point_is_refused_with_the_available_ranges():
     disk, entries = small()
     with pytest.raises(RaftKVError, match=r"entry 31 is not in /archive, which holds entries 1 to 30"):
         from_archive("/archive", RestoreTarget(31), disk)
-    with pytest.raises(RaftKVError, match=r"does not lead from entry 10 to entry 31; it holds entries 1 to 30"):
+    with pytest.raises(
+        RaftKVError, match=r"does not cover the range from entry 10 to entry 31; it holds entries 1 to 30"
+    ):
         from_backup_and_archive("/b.backup", "/archive", RestoreTarget(31), disk)
     with pytest.raises(RaftKVError, match=r"is before /b.backup, which was taken at entry 10"):
         from_backup_and_archive("/b.backup", "/archive", RestoreTarget(stamp_ms=entries[8].stamp_ms), disk)
-    with pytest.raises(RaftKVError, match="does not lead"):
+    with pytest.raises(RaftKVError, match="does not cover the range"):
         from_backup_and_archive("/b.backup", "/archive", RestoreTarget(stamp_ms=entries[-1].stamp_ms + 1), disk)
     disk.unlink("/archive/00000001/00000000000000000009-00000000000000000020.entries")
     with pytest.raises(RaftKVError, match="entries 11 to 20 are missing"):
@@ -202,7 +204,7 @@ def test_restoring_the_newest_point_from_a_backup_does_not_stop_silently_at_a_ga
 def test_an_index_that_the_archive_does_not_have_prunes_nothing(keep_from):
     disk, _ = small()
     names = set(disk.names)
-    with pytest.raises(RaftKVError, match=r"ends with entry 30.*is an index after it\. Nothing was deleted"):
+    with pytest.raises(RaftKVError, match=r"ends with entry 30.*is beyond that entry\. Nothing was deleted"):
         archives.prune_archive("/archive", keep_from, disk)
     assert set(disk.names) == names
     assert archives.prune_archive("/archive", "20", disk)
@@ -219,7 +221,7 @@ def test_a_time_beyond_a_run_whose_base_is_gone_is_refused_as_well():
     assert (
         from_backup_and_archive("/b.backup", "/other", RestoreTarget(stamp_ms=entries[19].stamp_ms), disk).index == 20
     )
-    with pytest.raises(RaftKVError, match="does not lead"):
+    with pytest.raises(RaftKVError, match="does not cover the range"):
         from_backup_and_archive("/b.backup", "/other", RestoreTarget(stamp_ms=entries[19].stamp_ms + 1), disk)
 
 
@@ -227,7 +229,8 @@ def test_a_backup_as_new_as_the_archive_does_not_need_it():
     disk, entries = small()
     backups.save("/new.backup", *raw_snapshot(entries, disk), files=disk)
     with pytest.raises(
-        RaftKVError, match=r"entry 30 to the newest point; .* is as new as all of it: .* without --archive"
+        RaftKVError,
+        match=r"entry 30 to the newest point; .* is at least as recent as the whole archive: .* without --archive",
     ):
         from_backup_and_archive("/new.backup", "/archive", NEWEST, disk)
 
@@ -260,7 +263,7 @@ def test_a_backup_and_another_clusters_archive_are_not_mixed():
     from dataclasses import replace
 
     backups.save("/other.backup", replace(origin, cluster_id="c-other"), read, files=disk)
-    with pytest.raises(RaftKVError, match="belongs to cluster 'c-other', /archive to 'c-old': they do not go together"):
+    with pytest.raises(RaftKVError, match="belongs to cluster 'c-other', /archive to 'c-old': they cannot be combined"):
         from_backup_and_archive("/other.backup", "/archive", NEWEST, disk)
 
 
@@ -317,7 +320,7 @@ def test_points():
     assert parse_point("/a/b") == ("/a/b", NEWEST)
     assert parse_point("/a/b@12345678901") == ("/a/b", RestoreTarget(12_345_678_901))
     assert parse_point("/a/b@1970-01-01T00:00:01Z") == ("/a/b", RestoreTarget(stamp_ms=1000))
-    with pytest.raises(RaftKVError, match="give one of them"):
+    with pytest.raises(RaftKVError, match="not both"):
         RestoreTarget(3, 4)
     with pytest.raises(RaftKVError, match="no such entry"):
         parse_point("/a/b@" + "9" * 5000)
@@ -458,7 +461,7 @@ def test_the_id_of_the_new_cluster():
     assert new_cluster_id("", "abc", point, alone) == "c-abc"
     assert new_cluster_id("mine", "abc", point, alone) == "mine"
     for members in (alone, three):
-        with pytest.raises(RaftKVError, match="the id that the data comes from"):
+        with pytest.raises(RaftKVError, match="the ID of the source cluster"):
             new_cluster_id("c-old", "abc", point, members)
     with pytest.raises(RaftKVError, match="--cluster-id is needed"):
         new_cluster_id("", "abc", point, three)
@@ -485,7 +488,7 @@ def test_an_unusable_destination_is_refused_before_the_source_is_read(tmp_path):
 def test_what_cannot_be_restored_is_refused_before_anything_is_made():
     disk, _ = small()
     for index, members, why in (
-        (1, {"n1": ""}, "2 is the first"),
+        (1, {"n1": ""}, "the lowest valid index is 2"),
         (5, {"n2": "h:1"}, "n1 is not among the members: n2"),
     ):
         point = from_archive("/archive", RestoreTarget(index), disk)
