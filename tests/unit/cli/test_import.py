@@ -30,4 +30,4 @@ def test_a_pipe_is_refused_because_it_cannot_be_read_twice(tmp_path):
     os.mkfifo(pipe)
     done = CliRunner().invoke(app, ["import", str(pipe)])
     assert done.exit_code == 1
-    assert f"{pipe} is a pipe, and a file is read twice; give it as standard input: -" in done.stderr
+    assert f"{pipe} is a pipe, but a named file is read twice; pass it on standard input with -" in done.stderr

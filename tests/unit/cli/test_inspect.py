@@ -195,7 +195,7 @@ def test_a_directory_without_a_log_or_snapshot_is_reported(tmp_path):
         assert "there is no snapshot" in shown
     code, shown = run("archive", "verify", tmp_path)
     assert code == 2, "a wrong directory must not pass as an intact archive"
-    assert "holds no run: it is not an archive, or nothing was archived yet" in shown
+    assert "contains no archived entries: it is not an archive, or nothing was archived yet" in shown
     code, shown = run("snapshot", "ls", tmp_path / "nowhere")
     assert code == 2
     assert "no such directory" in shown
