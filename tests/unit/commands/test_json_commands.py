@@ -22,6 +22,7 @@ from raftkv.offline.snapshot import as_resp
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import ByProtocol
 from raftkv.store.rdb import writer
+from raftkv.store.value_types.json import JSON
 from tests.unit.commands.json_nodes import NAMES, VALUES, Node
 from tests.unit.eventual import eventual_nodes
 
@@ -249,7 +250,7 @@ def test_documents_round_trip_through_rdb_and_commands():
         loaded = AofLoader(0)
         for event in ImportSource(stream=io.BytesIO(data)):
             loaded.apply(event)
-        assert [piece[:5] for piece in loaded.content()] == [(0, b"u:1", "ReJSON-RL", [b"[1]"], 5000)]
+        assert [piece[:5] for piece in loaded.content()] == [(0, b"u:1", JSON, [b"[1]"], 5000)]
         assert not loaded.failed
 
 
