@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raftkv.store.value_types.base import ELEMENTS_PER_UNIT
-from raftkv.store.value_types.registry import BY_CLASS, value_type_of
+from raftkv.store.value_types.registry import BY_CLASS, LENGTH_PER_WORK_UNIT, value_type_of
 
 KEY_BYTES: Final = 160
 """The fixed overhead of a key, excluding its name and the contents of its value."""
@@ -20,8 +20,7 @@ KEY_BYTES: Final = 160
 
 def freeing_work(value: Any) -> int:
     """Return the work of deleting a key with this value, in units of one small key."""
-    value_type = BY_CLASS.get(type(value))
-    return 1 + len(value) // (ELEMENTS_PER_UNIT if value_type is None else value_type.length_per_work_unit)
+    return 1 + len(value) // LENGTH_PER_WORK_UNIT.get(type(value), ELEMENTS_PER_UNIT)
 
 
 def charged_length(value: Any) -> int:

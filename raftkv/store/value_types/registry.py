@@ -28,6 +28,8 @@ class RdbEncoding(NamedTuple):
 
 BY_CLASS: Final[dict[type[Any], ValueType[Any]]] = {}
 BY_NUMBER: Final[dict[int, ValueType[Any]]] = {}
+LENGTH_PER_WORK_UNIT: Final[dict[type[Any], int]] = {}
+""":attr:`ValueType.length_per_work_unit` by class, because expiry reads it for every key."""
 RDB_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
 MODULE_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
 REDIS_IMPORT_ENCODINGS: Final[dict[int, RdbEncoding]] = {}
@@ -58,6 +60,7 @@ def unregister(value_type: ValueType[Any]) -> None:
 def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, Any, Any]]:
     """Yield (table, description of its keys, key, entry) for each table entry of a type."""
     yield BY_CLASS, "class", value_type.value_class, value_type
+    yield LENGTH_PER_WORK_UNIT, "class", value_type.value_class, value_type.length_per_work_unit
     yield BY_NUMBER, "number", value_type.number, value_type
     if value_type.eventual_refusal is not None:
         yield NOT_EVENTUAL_GROUPS, "command group", value_type.command_group, value_type
