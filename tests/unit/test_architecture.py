@@ -310,14 +310,14 @@ INJECTED: Final[list[tuple[Rule, str, str, str]]] = [
     (
         server_layers,
         "raftkv/server/client_state/x.py",
-        "from raftkv.server.disk import SaveTracker as Saves",
+        "from raftkv.server.disk import SaveTracker",
         "client_state imports disk; it may import",
     ),
     (
         server_layers,
         "raftkv/cli/x.py",
-        "from raftkv.server.disk.saves import SaveTracker as Saves",
-        "from raftkv.server.disk import SaveTracker as Saves",
+        "from raftkv.server.disk.saves import SaveTracker",
+        "from raftkv.server.disk import SaveTracker",
     ),
     (owners, "persistence/wal.py", "import asyncio", "asyncio is imported in"),
     (owners, "raftkv/client/x.py", "import pickle", "no place"),
