@@ -149,7 +149,8 @@ def entries_after(files: Files, run: Run, start: LogPosition, cluster_id: str) -
             )
         if before is not None and header.chain != before.digest:
             raise ArchiveError(
-                f"{entries_file.path} was not written after {before.first} to {before.last}: a file was replaced"
+                f"{entries_file.path} does not continue the file with entries {before.first} to {before.last}: a file "
+                "was replaced"
             )
         before = header
         file = files.open_read(entries_file.path)

@@ -185,12 +185,14 @@ class Backup:
         if magic != MAGIC:
             raise self._corruption(0, "it does not begin with a backup's header")
         if length > JSON_BYTES_MAX:
-            raise self._corruption(16, f"a header of {length} bytes is declared")
+            raise self._corruption(16, f"the header length is invalid ({length} bytes)")
         rest = self._read_exact(_PREFIX.size, length)
         if crc32c(rest, crc32c(prefix[12:])) != crc:
             raise self._corruption(8, "the checksum of the header does not match")
         if not 1 <= version <= FORMAT_VERSION:
-            raise self._corruption(12, f"format version {version} is unknown, this program reads 1 to {FORMAT_VERSION}")
+            raise self._corruption(
+                12, f"format version {version} is unknown; this release reads versions 1 to {FORMAT_VERSION}"
+            )
         self.origin = self._decode(rest, BackupHeader, _PREFIX.size)
         if version > 1:
             self.origin = replace(self.origin, eventual=self._decode(rest, EventualPart, _PREFIX.size, "eventual"))
@@ -234,7 +236,7 @@ class Backup:
     def _read_trailer(self, at: int) -> tuple[bytes, BackupTrailer]:
         length, crc = _TRAILER.unpack(self._read_exact(at, _TRAILER.size))
         if length > JSON_BYTES_MAX:
-            raise self._corruption(at, f"a trailer of {length} bytes is declared")
+            raise self._corruption(at, f"the trailer length is invalid ({length} bytes)")
         trailer = self._read_exact(at, _TRAILER.size + length + _U32.size)
         text = trailer[_TRAILER.size : -_U32.size]
         if crc32c(text) != crc:

@@ -432,8 +432,8 @@ def _read_identity(path: str, files: Files) -> Identity:
         )
     if fields["format"] not in range(1, FORMAT_VERSION + 1):
         raise IdentityError(
-            f"{path} was written in format {fields['format']}, this program knows up to {FORMAT_VERSION}; "
-            "start it with the version that wrote it, or a newer one"
+            f"{path} was written in format {fields['format']}, but this release supports formats up to "
+            f"{FORMAT_VERSION}; start it with the version that wrote it, or a newer one"
         )
     known = {name: str(fields[name]) for name in Identity._fields if name in fields}
     former = tuple(map(str, fields.get("repairs", ())))

@@ -147,12 +147,12 @@ def read_header(file: Readable) -> EntriesHeader:
     if magic != MAGIC:
         raise CorruptArchiveError(file.path, 0, "it does not begin with the header of archived entries")
     if not _FIELDS.size <= length <= _FIELDS.size + CLUSTER_ID_BYTES_MAX:
-        raise CorruptArchiveError(file.path, 16, f"a header of {length} bytes is declared")
+        raise CorruptArchiveError(file.path, 16, f"the header length is invalid ({length} bytes)")
     rest = _read_exact(file, _PREFIX.size, length)
     if crc32c(rest, crc32c(prefix[12:])) != crc:
         raise CorruptArchiveError(file.path, 8, "the checksum of the header does not match")
     if version != FORMAT_VERSION:
-        reason = f"format version {version} is unknown, this program reads {FORMAT_VERSION}"
+        reason = f"format version {version} is unknown; this release reads version {FORMAT_VERSION}"
         raise CorruptArchiveError(file.path, 12, reason)
     cluster_id = rest[_FIELDS.size :].decode("utf-8", "replace")
     header = EntriesHeader(cluster_id, *_FIELDS.unpack_from(rest))
@@ -201,7 +201,7 @@ class _BodyReader:
 
     def take(self, length: int) -> bytes:
         if length > self.remaining:
-            raise self.corruption(f"a record of {length} bytes is declared, {self.remaining} are left")
+            raise self.corruption(f"a record declares {length} bytes, but only {self.remaining} remain")
         self.remaining -= length
         pieces = []
         while length:
@@ -220,7 +220,7 @@ class _BodyReader:
         try:
             return self._read(length)
         except zstandard.ZstdError as error:
-            raise self.corruption(f"it does not decompress: {error}") from error
+            raise self.corruption(f"decompression failed: {error}") from error
 
     def corruption(self, reason: str) -> CorruptArchiveError:
         return CorruptArchiveError(self._file.path, self._offset, reason)

@@ -299,7 +299,7 @@ class OsFiles:
         file = OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
         if file.is_pipe():  # a pipe reports size 0 and would be mistaken for a truncated file
             file.close()
-            raise OSError(errno.ESPIPE, "it is a pipe, and has to be a file", path)
+            raise OSError(errno.ESPIPE, "it is a pipe, but a regular file is required", path)
         return file
 
     def make_dir(self, path: str) -> None:

@@ -94,7 +94,7 @@ class IncomingSnapshot:
             self.close()
         else:
             self.abort()
-        reason = f"{os.strerror(errno.ENOSPC)}: {missing} bytes are needed, {free} are left"
+        reason = f"{os.strerror(errno.ENOSPC)}: {missing} bytes are needed, {free} are free"
         raise OSError(errno.ENOSPC, reason, self._path)
 
     def _reset_reader(self) -> None:
@@ -116,8 +116,8 @@ class IncomingSnapshot:
         """
         if self._file is None or offset != self.offset or offset + len(data) > self.total_bytes:
             raise SnapshotError(
-                f"a piece of {len(data)} bytes at {offset} does not fit snapshot {self.name}: "
-                f"{self.offset} of {self.total_bytes} bytes are here"
+                f"a chunk of {len(data)} bytes at offset {offset} does not fit snapshot {self.name}: {self.offset} of "
+                f"{self.total_bytes} bytes received so far"
             )
         written = False
         while not written:
@@ -157,7 +157,7 @@ class IncomingSnapshot:
                 sink(piece)
         except zstandard.ZstdError as error:
             self._truncate(0)
-            raise CorruptSnapshotError(self._path, 0, f"it does not decompress: {error}") from error
+            raise CorruptSnapshotError(self._path, 0, f"decompression failed: {error}") from error
         return True
 
     def _end_of_next(self, file: File) -> int:

@@ -34,7 +34,7 @@ class LogReader:
         for number, offset in enumerate(span.offsets, index):
             record = decode_at(content, offset - start, marker, start)
             if record is None or record.kind != ENTRY or record.entry_index != number:
-                raise CorruptLogError(file.path, offset, f"entry {number} does not verify any more")
+                raise CorruptLogError(file.path, offset, f"entry {number} no longer passes verification")
             try:
                 body = body_of(content, record)
             except ValueError as error:

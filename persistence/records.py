@@ -146,7 +146,7 @@ def body_of(buffer: memoryview, record: Record) -> bytes:
     if not record.flags & FLAG_LZ4:
         return bytes(stored)
     if record.raw_bytes > min(BODY_BYTES_MAX, COMPRESSION_RATIO_MAX * len(stored)):
-        raise ValueError(f"{record.raw_bytes} bytes cannot come out of {len(stored)}")
+        raise ValueError(f"{len(stored)} compressed bytes cannot expand to the declared {record.raw_bytes}")
     try:
         body: bytes = lz4.block.decompress(stored, uncompressed_size=record.raw_bytes)
     except lz4.block.LZ4BlockError as error:

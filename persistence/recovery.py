@@ -125,7 +125,7 @@ def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tai
     """Oldest segment that the log still needs. Raises CorruptLogError when one of them is missing."""
     first, segment = newest.state.first_segment, newest.segments[-1]
     if first > segment.number:
-        raise CorruptLogError(segment.file.path, 0, f"it says that nothing before segment {first} is needed")
+        raise CorruptLogError(segment.file.path, 0, f"it marks all segments before {first} as obsolete")
     missing = [number for number in range(first, segment.number) if number not in numbers]
     if missing and tail.marker_offsets:
         # This cannot be a torn write: a segment is deleted only after the record that obsoletes it is durable.
@@ -207,7 +207,9 @@ class LoadedSegment:
         path, end = self.segment.file.path, self.segment.end
         if expected_end is not None:
             if end != expected_end:
-                raise CorruptLogError(path, end, f"no valid record here, though records followed to {expected_end}")
+                raise CorruptLogError(
+                    path, end, f"no valid record here, though records used to extend to offset {expected_end}"
+                )
             return
         proof = find_proof_of_damage(self.content, self.segment.marker, end)
         if proof is not None:
@@ -264,7 +266,7 @@ class Replay:
 
     def _check_continuity(self, segment: Segment, initial: DiskState) -> None:
         if initial != self.state:
-            reason = f"its header says {initial}, the records before it {self.state}"
+            reason = f"its header has state {initial}, but the preceding records give {self.state}"
             raise CorruptLogError(segment.file.path, 0, reason)
 
     def _record(self, state: DiskState, record: Record, segment: Segment) -> None:
@@ -319,7 +321,7 @@ def _hard_state(path: str, record: Record, content: memoryview) -> HardState:
     try:
         return hard_state_of(record, body_of(content, record))
     except ValueError as error:
-        raise CorruptLogError(path, record.offset, f"a vote that cannot be read: {error}") from error
+        raise CorruptLogError(path, record.offset, f"unreadable vote record: {error}") from error
 
 
 def _initial_state(header: SegmentHeader) -> DiskState:

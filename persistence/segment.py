@@ -118,7 +118,7 @@ def decode_segment_header(block: Buffer, path: str, number: int) -> SegmentHeade
         raise CorruptLogError(path, 0, "the checksum of the segment header does not match")
     if version not in range(1, FORMAT_VERSION + 1):
         raise UnknownVersionError(
-            path, 0, f"format version {version} is unknown, this program reads up to {FORMAT_VERSION}"
+            path, 0, f"format version {version} is unknown; this release reads up to version {FORMAT_VERSION}"
         )
     *numbers, voted, vote_bytes = _FIELDS.unpack_from(block, _PREFIX.size)
     fixed, salt = _FIELDS.size, 0

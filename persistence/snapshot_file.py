@@ -123,7 +123,7 @@ class ChunkReader:
             self._read_footer(expected)
             return b""
         if stored > CHUNK_BYTES_MAX:
-            raise self.corruption(f"a chunk of {stored} bytes is declared")
+            raise self.corruption(f"the chunk length is invalid ({stored} bytes)")
         body = self._read_exact(stored)
         running = crc32c(body, self._running)
         if running != expected:
@@ -153,12 +153,12 @@ class ChunkReader:
         if magic != MAGIC:
             raise self.corruption("it does not begin with a snapshot header")
         if not _META.size <= length <= _META.size + EXTRA_BYTES_MAX:
-            raise self.corruption(f"a header of {length} bytes is declared")
+            raise self.corruption(f"the header length is invalid ({length} bytes)")
         rest = self._read_exact(length)
         if crc32c(rest, crc32c(prefix[12:])) != crc:
             raise self.corruption("the checksum of the header does not match")
         if version != FORMAT_VERSION:
-            reason = f"format version {version} is unknown, this program reads {FORMAT_VERSION}"
+            reason = f"format version {version} is unknown; this release reads version {FORMAT_VERSION}"
             raise UnknownVersionError(self._file.path, self.offset, reason)
         self._running = crc32c(prefix[8:12])
         index, term = _META.unpack_from(rest)
@@ -229,7 +229,7 @@ class SnapshotContent:
                     self._progress(reader.offset, reader.size)
                     yield piece
             except zstandard.ZstdError as error:
-                raise reader.corruption(f"it does not decompress: {error}") from error
+                raise reader.corruption(f"decompression failed: {error}") from error
         while reader.read():
             raise reader.corruption("chunks follow the end of the compressed stream")
         if (self.content_bytes, crc) != (reader.content_bytes, reader.content_crc):

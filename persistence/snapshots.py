@@ -164,7 +164,7 @@ class SnapshotStore:
     def begin(self, meta: SnapshotMeta, level: int = 3) -> SnapshotWriter:
         """Start a snapshot; ``level`` is zstd's (1 fast .. 19 small)."""
         if len(meta.extra) > EXTRA_BYTES_MAX:
-            raise SnapshotError(f"{len(meta.extra)} bytes of extra are more than {EXTRA_BYTES_MAX}")
+            raise SnapshotError(f"the extra metadata has {len(meta.extra)} bytes; the limit is {EXTRA_BYTES_MAX}")
         return SnapshotWriter(self, meta, level)
 
     def newest(self) -> SnapshotInfo | None:

@@ -246,11 +246,11 @@ class Log:
     def _check_append(self, index: int, payload_bytes: int) -> None:
         self._check_usable()
         if payload_bytes > BODY_BYTES_MAX:
-            raise OutOfRangeError(f"an entry of {payload_bytes} bytes, {BODY_BYTES_MAX} are the most")
+            raise OutOfRangeError(f"the entry has {payload_bytes} bytes; the limit is {BODY_BYTES_MAX}")
         if self.last_index and index != self.last_index + 1:
             raise OutOfRangeError(f"cannot append entry {index} after entry {self.last_index}")
         if index < 1:
-            raise OutOfRangeError(f"entries count from 1, not {index}")
+            raise OutOfRangeError(f"entry indexes start at 1, not {index}")
         if not self.last_index:
             self.first_index = self._cache_first = index
 
@@ -305,7 +305,7 @@ class Log:
         """
         self._check_usable()
         if voted_for is not None and len(voted_for.encode()) > VOTE_BYTES_MAX:
-            raise ValueError(f"a node id of more than {VOTE_BYTES_MAX} bytes")
+            raise ValueError(f"the node id is longer than {VOTE_BYTES_MAX} bytes")
         self.hard_state = HardState(term, voted_for)
         self._pending.append(hard_state_control(self.hard_state))
         self.sequence += 1
@@ -440,7 +440,7 @@ class Log:
         self._check_usable()
         with self._round:
             if self._in_flight:
-                raise PersistenceError("a round is in flight: finish_sync() comes first")
+                raise PersistenceError("a sync round is in flight: call finish_sync() first")
             items = self._take()
             self._guarded(lambda: self._writer.write(items, sync=False))
             self._in_flight = bool(items)
@@ -541,7 +541,7 @@ class Log:
         """
         self._check_usable()
         if self._committer is not None:
-            raise PersistenceError("the committer runs already")
+            raise PersistenceError("the committer is already running")
         self._committer = Committer(self, self._spares, self.options.fsync, on_durable, on_failed)
         self._committer.start()
 

@@ -102,7 +102,7 @@ class Endpoint:
             case socket.gaierror() | UnicodeError():
                 return "unknown host; check --address"
             case TimeoutError():
-                return f"no answer within {self.timeout_s:g} s; the node may be frozen or blocked, see --timeout"
+                return f"no reply within {self.timeout_s:g} s; the node may be frozen or blocked, see --timeout"
             case ConnectionResetError():
                 return "the server closed the connection; check the port, and whether it needs --tls"
             case ProtocolError():

@@ -65,7 +65,7 @@ def wait_leader(addresses: Sequence[Address], *, password: str = "", user: str =
         if index is not None and serves(addresses[index], password=password, user=user):
             return index
         if time.monotonic() > deadline:
-            raise TimeoutError(f"no leader served within {within_s:g} s")
+            raise TimeoutError(f"no leader was available within {within_s:g} s")
         time.sleep(POLL_S)
 
 

@@ -91,7 +91,7 @@ class Parser:
         end = self._buffer.find(b"\r\n", self._at)
         if end < 0:
             if len(self._buffer) - self._at > LINE_MAX:
-                raise ProtocolError("a reply's line has no end; is this a Redis protocol port?")
+                raise ProtocolError("a reply line is not terminated; is this a Redis protocol port?")
             raise _Incomplete
         line = bytes(self._buffer[self._at : end])
         self._at = end + 2
@@ -195,7 +195,7 @@ def _word(line: str, at: int) -> tuple[bytes, int]:
         char = line[at]
         if quote and char == quote:
             if at + 1 < len(line) and not line[at + 1].isspace():
-                raise ValueError("a closing quote is followed by more than a space")
+                raise ValueError("a closing quote must be followed by a space")
             return bytes(out), at + 1
         if not quote and char.isspace():
             return bytes(out), at

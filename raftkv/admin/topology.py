@@ -103,7 +103,7 @@ def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
         if 0 < port <= PORT_MAX and port not in own and _is_free(port)
     }
     if first is not None and len(free) < len(members):
-        raise ConfigError(f"--api-port is {first}; {first} to {first + len(members) - 1} must be ports that are free")
+        raise ConfigError(f"--api-port is {first}; ports {first} to {first + len(members) - 1} must be free")
     return free
 
 

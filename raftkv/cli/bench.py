@@ -349,11 +349,16 @@ def report(rows: list[dict[str, object]], fast_path: str, *, as_json: bool) -> s
         shown = ", ".join(f"{kind} {count}" for kind, count in errors.items()) or "none"
         lines.append("".join(f"{row[name]!s:>12}" for name in columns) + f"  {shown}")
     busiest = max(float(str(row["generator_busy"])) for row in rows)
-    lines += ["", f"The load generator (Python) was busy {busiest:.0%} of its processes' time at most."]
+    lines += ["", f"The load generator (Python) used up to {busiest:.0%} of its processes' CPU time."]
     if busiest >= BUSY_THRESHOLD:
-        lines.append("That is its limit, not the server's: try more --processes, or a generator in C (benchmarks/).")
+        lines.append(
+            "The load generator is the bottleneck, not the server: try more --processes, or a generator in C "
+            "(benchmarks/)."
+        )
     if fast_path:
-        lines.append(f"The server runs the {'compiled' if fast_path == 'c' else 'Python'} form of its fast path.")
+        lines.append(
+            f"The server uses the {'compiled' if fast_path == 'c' else 'Python'} implementation of its fast path."
+        )
     return "\n".join(lines)
 
 
@@ -361,7 +366,7 @@ def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
     """Raise ConfigError for an unknown workload or an invalid option value."""
     for name in workloads or [""]:
         if name not in WORKLOADS:
-            raise ConfigError(f"no workload {name!r}; known: {', '.join(WORKLOADS)}")
+            raise ConfigError(f"unknown workload {name!r}; valid workloads: {', '.join(WORKLOADS)}")
     for option, number in (
         ("--clients", plan.clients),
         ("--pipeline", plan.pipeline),
@@ -447,7 +452,7 @@ def _remove(plan: Plan, keys: list[str]) -> None:
         except (OSError, RaftKVError) as error:
             problem = str(error)
         if keys and (_SIGNALS[0] or time.monotonic() >= deadline):
-            raise RaftKVError(f"keys that match *:bench-{plan.run}:* are left behind: {problem}")
+            raise RaftKVError(f"could not delete the keys that match *:bench-{plan.run}:*: {problem}")
         time.sleep(RECONNECT_DELAY_S if keys else 0)
 
 

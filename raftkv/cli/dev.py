@@ -107,11 +107,11 @@ class Cluster:
             return
         lines = [f"in use: {', '.join(f'{LOOPBACK}:{port}' for port in taken)}; nothing was started."]
         lines += [
-            f"{member.pid_file} names process {pid}, which still runs; to stop it: kill {pid}"
+            f"{member.pid_file} refers to process {pid}, which is still running; to stop it: kill {pid}"
             for member in self.members
             if set(member.ports) & set(taken) and (pid := _running_pid(member))
         ]
-        lines.append("Stop what listens there, or choose other ports: raftkv dev --port PORT")
+        lines.append("Stop the process that listens there, or choose other ports: raftkv dev --port PORT")
         raise ConfigError("\n".join(lines))
 
     def _start(self, member: Member) -> NodeProcess:
@@ -168,7 +168,7 @@ class Cluster:
                 return
             self._sleep(wake, READY_POLL_S)
         for member in waiting:
-            echo(f"{LOOPBACK}:{member.client_port} does not serve yet")
+            echo(f"{LOOPBACK}:{member.client_port} is not serving yet")
 
     def _announce(self, leader: int) -> None:
         first, last, leader_member = self.members[0], self.members[-1], self.members[leader]
@@ -177,7 +177,7 @@ class Cluster:
         if self.has_admin:
             cli, for_api = f"{cli} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
         echo("")
-        echo("Any node takes any command. In another terminal, try:")
+        echo("Every node accepts every command. In another terminal, try:")
         echo(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
         echo(f"  redis-cli{cli} -p {last.client_port} get greeting")
         if api := self._api_url(first):
@@ -186,10 +186,10 @@ class Cluster:
             f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
         )
         echo(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
-        echo(f"  kill -9 $(cat {leader_member.pid_file})   the leader; what was acknowledged stays")
-        echo("Ctrl-C here stops all nodes; their data stays.")
+        echo(f"  kill -9 $(cat {leader_member.pid_file})   kill the leader; acknowledged writes survive")
+        echo("Ctrl-C here stops all nodes and keeps their data.")
         echo("")
-        echo(f"ready: {leader_member.node_id} leads at {LOOPBACK}:{leader_member.client_port}")
+        echo(f"ready: {leader_member.node_id} is the leader at {LOOPBACK}:{leader_member.client_port}")
 
     # ------------------------------------------------------------------ watch
     def _supervise(self, wake: int) -> None:
@@ -198,12 +198,12 @@ class Cluster:
             self._report_exits()
             due = [node.restart_at for node in self.nodes if node.restart_at is not None]
             if not due and not any(node.alive for node in self.nodes):
-                echo("no node is left")
+                echo("all nodes have exited")
                 return
             for index, node in enumerate(self.nodes):
                 if node.restart_at is not None and node.restart_at <= time.monotonic():
                     self.nodes[index] = self._start(node.member)
-                    echo(f"{node.member.node_id} started again, pid {self.nodes[index].process.pid}")
+                    echo(f"{node.member.node_id} restarted, pid {self.nodes[index].process.pid}")
             now = time.monotonic()
             due = [node.restart_at for node in self.nodes if node.restart_at is not None]
             self._sleep(wake, max(0.0, min(due) - now) if due else None)
@@ -213,9 +213,9 @@ class Cluster:
             if node.alive or node.reported:
                 continue
             node.reported = True
-            echo(f"{node.member.node_id} (pid {node.process.pid}) ended: {describe_exit(node.process.returncode)}")
+            echo(f"{node.member.node_id} (pid {node.process.pid}) exited: {describe_exit(node.process.returncode)}")
             if tail := log_tail(node.member, since=node.log_start):
-                echo(f"the end of {node.member.log}:")
+                echo(f"last lines of {node.member.log}:")
                 echo("\n".join("  | " + line for line in tail.splitlines()))
             if self.restart and not self.stop_requests:
                 node.restart_at = time.monotonic() + RESTART_DELAY_S
@@ -247,7 +247,8 @@ class Cluster:
         for node in failed:
             if not node.reported:
                 echo(
-                    f"{node.member.node_id} ended: {describe_exit(node.process.returncode)}; its log: {node.member.log}"
+                    f"{node.member.node_id} exited: {describe_exit(node.process.returncode)}; its log: "
+                    f"{node.member.log}"
                 )
         if running and not failed:
             echo("all stopped")

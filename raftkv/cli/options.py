@@ -103,7 +103,7 @@ def _host_and_port(context: typer.Context, alias: str, address: str, host: str, 
     if not _is_flag(context, "node_port"):
         return host, own_port
     if _is_flag(context, "node_host") and own_port != port:
-        raise typer.BadParameter(f"--host names port {own_port}, not {port}", param_hint="--port")
+        raise typer.BadParameter(f"--host specifies port {own_port}, not {port}", param_hint="--port")
     return host, port
 
 
@@ -120,7 +120,7 @@ def connects(command: Callable[..., None], *, alias: str = "", retries: bool = F
             context, alias, *(given.pop(f"node_{name}") for name in ("address", "host", "port"))
         )
         if not (timeout := min(given.pop("node_timeout"), TIMEOUT_S_MAX)) > 0:
-            raise typer.BadParameter("more than 0 seconds are needed", param_hint="--timeout")
+            raise typer.BadParameter("must be more than 0 seconds", param_hint="--timeout")
         endpoint = Endpoint(host, port, given.pop("node_user"), given.pop("node_password"), timeout, retries)
         try:
             command(endpoint=endpoint, **given)

@@ -75,23 +75,23 @@ _SWITCHES: Final = {
 }
 """Maps each switch to the aliases ignored when it is off, and the settings of which one is required when it is on."""
 
-_LOGGED: Final = "every write is logged; fsync = no is the cheapest way"
+_LOGGED: Final = "every write is logged; fsync = no has the lowest overhead"
 _ALWAYS_ON: Final = {
     "aof_enabled": _LOGGED,
     "persist": _LOGGED,
     "wal_enabled": _LOGGED,
-    "metrics_enabled": "metrics are always served at http_listen, by default to this machine alone",
+    "metrics_enabled": "metrics are always served at http_listen, by default only to this machine",
     "tcp_nodelay": "it is always on",
     "tcp_keepalive": "it is always on",
 }
-_SYNC: Final = "write fsync = always (before each acknowledgement, the default), everysec or no"
+_SYNC: Final = "use fsync = always (before each acknowledgement, the default), everysec or no"
 _UNSUPPORTED: Final = {
-    "aof_path": "the log is a directory of files: name it with data_dir (--data)",
+    "aof_path": "the log is a directory of files: set it with data_dir (--data)",
     "sync_interval": _SYNC,
     "wal_flush_interval_ms": _SYNC,
-    "wal_batch_size": "a batch is all that waits; max_batch_bytes limits it",
-    "cluster_port": "write peer_listen = host:port, or leave it to this node's entry in peers",
-    "cluster_peers": "write peers = id=host:port,id=host:port,... with this node among them",
+    "wal_batch_size": "a batch takes all pending writes; max_batch_bytes limits it",
+    "cluster_port": "use peer_listen = host:port, or omit it to use this node's entry in peers",
+    "cluster_peers": "use peers = id=host:port,id=host:port,... including this node",
 }
 TUNING: Final = (
     "aof_compression",
@@ -140,7 +140,7 @@ def translate(given: Mapping[str, RawSetting]) -> dict[str, RawSetting]:
     for name in _PARTS:
         _merge_address(name, given, translated)
     problems = [
-        f"setting {name} ({setting.source}) is refused: {advice}"
+        f"setting {name} ({setting.source}) is not supported: {advice}"
         for name, setting in given.items()
         if (advice := _ALWAYS_ON.get(name) if name in off else _advice(name, setting, translated))
     ]
@@ -153,7 +153,7 @@ def _advice(name: str, one: RawSetting, translated: Mapping[str, RawSetting]) ->
     if name in _SWITCHES:
         needed = _SWITCHES[name][1]
         if not any(translated[other].value for other in needed if other in translated):
-            return f"it is on, so give {' or '.join(needed)}"
+            return f"enabling it requires {' or '.join(needed)}"
     if name == "metrics_path" and one.value != "/metrics":
         return "the path is always /metrics"
     return _UNSUPPORTED.get(name)
@@ -188,7 +188,7 @@ def _merge_address(name: str, given: Mapping[str, RawSetting], translated: dict[
 
 
 def _invalid_error(name: str, one: RawSetting, error: ValueError) -> ConfigError:
-    return ConfigError(f"setting {name} = {str(one.value)!r} ({one.source}) is refused: {error}")
+    return ConfigError(f"setting {name} = {str(one.value)!r} ({one.source}) is invalid: {error}")
 
 
 def _duplicate_error(name: str, first: RawSetting, second: RawSetting) -> ConfigError:

@@ -79,7 +79,7 @@ def invalid_value_error(setting: Setting, value: object, source: str, error: Val
     """Build the error for a setting that has an invalid value."""
     shown = "***" if setting.secret else repr(str(value))
     where = f" ({source})" if source else ""
-    return ConfigError(f"setting {setting.name} = {shown}{where} is refused: {error}; allowed: {setting.kind.allowed}")
+    return ConfigError(f"setting {setting.name} = {shown}{where} is invalid: {error}; allowed: {setting.kind.allowed}")
 
 
 def change(settings: Settings, name: str, value: str) -> Settings:

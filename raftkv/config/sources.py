@@ -118,7 +118,7 @@ def _read_secret_files(given: dict[str, RawSetting]) -> None:
         if reference is None or reference.value == "":
             continue
         if direct is not None and direct.rank == reference.rank:
-            msg = f"{name} and {name}_file are both given ({direct.source}; {reference.source}); give one of them"
+            msg = f"{name} and {name}_file are both given ({direct.source}; {reference.source}); keep one of them"
             raise ConfigError(msg)
         if direct is not None and direct.rank > reference.rank:
             continue
@@ -137,5 +137,5 @@ def _read_secret_files(given: dict[str, RawSetting]) -> None:
 
 def _unknown(name: str, source: str, known: Sequence[str]) -> ConfigError:
     close = difflib.get_close_matches(name, known, n=1)
-    hint = f"; did you mean {close[0]}?" if close else "; docs/reference/configuration.md lists all"
+    hint = f"; did you mean {close[0]}?" if close else "; docs/reference/configuration.md lists all settings"
     return ConfigError(f"unknown setting {name} in {source}{hint}")

@@ -102,7 +102,9 @@ class AppendGuard:
         while entries and log.term_at(entries[0][1]) == entries[0][2]:
             payload, prev, prev_term = entries.pop(0)
             if log.entry(prev)[0] != payload:
-                core.halt(f"entry {prev} of term {prev_term} differs from the leader's: log matching is broken")
+                core.halt(
+                    f"entry {prev} of term {prev_term} differs from the leader's: the Log Matching property is violated"
+                )
                 return
         if not entries:
             self._acknowledge(peer, message, prev)

@@ -146,7 +146,7 @@ class JournalAdapter(Journal):
             msg = f"gap in the log: entry {idx} after {log.last_index}"
             raise InvariantError(msg)
         if term < log.last_term:
-            msg = f"terms go back in the log: entry {idx} of term {term} after one of term {log.last_term}"
+            msg = f"terms decrease in the log: entry {idx} of term {term} follows one of term {log.last_term}"
             raise InvariantError(msg)
         if not log.last_index:
             self.view_first = idx
@@ -163,7 +163,7 @@ class JournalAdapter(Journal):
         index = self.view_first + entryFrom
         if index <= self.log.last_index:
             if index <= self.committed():
-                msg = f"entry {index} would be cut off the log, and {self.committed()} is committed"
+                msg = f"cannot truncate the log at entry {index}: entry {self.committed()} is committed"
                 raise InvariantError(msg)
             self.log.truncate_from(index)
             self.on_truncated(index)
@@ -183,7 +183,7 @@ class JournalAdapter(Journal):
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         known = self.log.hard_state
         if term < known.term:
-            msg = f"the term would go back from {known.term} to {term}"
+            msg = f"the term would decrease from {known.term} to {term}"
             raise InvariantError(msg)
         if term == known.term and known.voted_for not in (None, votedForNodeId):
             msg = f"a second vote in term {term}: for {votedForNodeId} after {known.voted_for}"

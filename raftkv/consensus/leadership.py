@@ -50,16 +50,16 @@ class LeadershipTransfer:
         core = self._core
         target = target or self.target or self.best_successor()
         if not core.is_leader:
-            done(NoLeaderError("this node does not lead; ask the leader"))
+            done(NoLeaderError("this node is not the leader; send the request to the leader"))
         elif target == core.node_id:
             done(None)
         elif not target:
-            done(NoLeaderError("no other voter answers; this node remains the leader", code="ERR"))
+            done(NoLeaderError("no other voter is reachable; this node remains the leader", code="ERR"))
         elif target not in core.peers:
-            what = "a learner, which cannot lead" if target in core.learners else "not a member"
+            what = "a learner, which cannot become the leader" if target in core.learners else "not a member"
             done(NoLeaderError(f"'{target}' is {what}; the voters are: {', '.join(core.voters)}", code="ERR"))
         elif self.target and self.target != target:
-            done(NoLeaderError(f"leadership is being handed to {self.target}", code="TRYAGAIN"))
+            done(NoLeaderError(f"leadership is being transferred to {self.target}", code="TRYAGAIN"))
         else:
             self._waiting.append(done)
             if not self.target:
@@ -87,7 +87,7 @@ class LeadershipTransfer:
             if core.engine.leader_id:
                 self._finish(None)
             elif now > self._deadline:
-                self._finish(NoLeaderError("this node has stepped down, and knows no other leader yet"))
+                self._finish(NoLeaderError("this node has stepped down, and no new leader is known yet"))
         elif now > self._deadline:
             self._finish(
                 NoLeaderError(f"{self.target} did not take over in time; this node remains the leader", code="ERR")

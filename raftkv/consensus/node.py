@@ -344,7 +344,7 @@ class RaftNode:
         reason = "" if success else snapshots.failure
         error = None if success else NoLeaderError(f"the snapshot could not be written: {reason}", code="ERR")
         if reason not in {"", self._snapshot_error}:  # retries with the same error are not logged
-            self._report.warning("snapshot failed, and will be tried again", index=index, reason=reason)
+            self._report.warning("snapshot failed and will be retried", index=index, reason=reason)
         self._snapshot_error = reason
         self._notify_snapshot_waiters(index if success else 0, error)
 
@@ -355,12 +355,12 @@ class RaftNode:
 
     def _on_received(self, name: str, size: int, error: OSError | None) -> None:
         if error is None:
-            self._report.info("the leader's snapshot was taken", snapshot=name, bytes=size)
+            self._report.info("installed the leader's snapshot", snapshot=name, bytes=size)
             for listener in self.on_received:
                 listener()
         else:
             self._report.warning(
-                "the leader's snapshot cannot be taken, and will be tried again",
+                "the leader's snapshot cannot be installed; will retry",
                 snapshot=name,
                 bytes=size,
                 reason=error.strerror or str(error),
@@ -395,7 +395,7 @@ class RaftNode:
         if not halted and self.leader_id:  # fast path: called before every read
             return None
         if self.replica.membership.latest.get(self.me.node_id) is None:
-            return NoLeaderError(halted or "this node is no member of the cluster yet; nothing was done")
+            return NoLeaderError(halted or "this node is not a member of the cluster yet; nothing was done")
         if self.replica.isolation.is_isolated and not halted:
             return Cause.WAIT_HOPELESS.error()
         return NodeStoppedError(halted) if halted else None

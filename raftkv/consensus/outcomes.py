@@ -36,10 +36,10 @@ class Cause(Enum):
 
     # -- a proposal that was rejected
     STOPPED = CauseInfo("write", "this node had stopped", NodeStoppedError, "{}")
-    NOT_LEADER = CauseInfo("write", "this node is not the leader", NoLeaderError, "this node does not lead")
-    LOG_FAILED = CauseInfo("write", "the disk fails", NodeStoppedError, "the log cannot be written: {}")
+    NOT_LEADER = CauseInfo("write", "this node is not the leader", NoLeaderError, "this node is not the leader")
+    LOG_FAILED = CauseInfo("write", "the disk has failed", NodeStoppedError, "the log cannot be written: {}")
     HANDING_OVER = CauseInfo(
-        "write", "leadership is being handed over", NoLeaderError, "leadership is being handed to {}"
+        "write", "leadership is being transferred", NoLeaderError, "leadership is being transferred to {}"
     )
     QUEUE_FULL = CauseInfo(
         "write",
@@ -52,7 +52,7 @@ class Cause(Enum):
         "write",
         "another leader's entry was committed in its place",
         NoLeaderError,
-        "another leader's entry took the place of this one; it was not applied",
+        "the entry was overwritten by another leader's entry; it was not applied",
     )
     DISPLACED = CauseInfo(
         "write",
@@ -64,7 +64,7 @@ class Cause(Enum):
         "write",
         "another leader's snapshot covers its index",
         UnknownOutcomeError,
-        "a snapshot took the place of the log",
+        "a snapshot from the leader replaced the log; the entry may have been applied",
     )
     LATE = CauseInfo(
         "write",
@@ -76,11 +76,11 @@ class Cause(Enum):
         "write",
         "this node lost leadership and cannot reach a majority",
         UnknownOutcomeError,
-        "this node hears too few members to have a leader; the entry may be committed elsewhere",
+        "this node has no leader and cannot reach a majority; the entry may be committed elsewhere",
     )
     STOPPED_MEANWHILE = CauseInfo(
         "write",
-        "this node stopped meanwhile",
+        "this node stopped while the write was pending",
         UnknownOutcomeError,
         "this node stopped before the outcome was known: {}",
     )
@@ -89,27 +89,29 @@ class Cause(Enum):
     READS_FULL = CauseInfo("read", "too many reads are waiting", BusyError, "{} reads are waiting; try again")
     READ_LATE = CauseInfo(
         "read",
-        "no leader confirmed it, or its entries did not come, within `request_timeout_ms`",
+        "not confirmed by a leader, or its read index not applied, within `request_timeout_ms`",
         NoLeaderError,
-        "no leader confirmed the read, or its entries did not come, within request_timeout_ms; nothing was read, try again",
+        "no leader confirmed the read, or this node did not catch up, within request_timeout_ms; nothing was read, "
+        "try again",
     )
     WAIT_HOPELESS = CauseInfo(
         "read",
         "this node has no leader and cannot reach a majority",
         NoLeaderError,
-        "this node hears too few members to have a leader; nothing was done, ask another node",
+        "this node has no leader and cannot reach a majority; nothing was done, try another node",
     )
     TOKEN_LATE = CauseInfo(
         "read",
         "this node has not applied its token's entry within `request_timeout_ms`",
         BusyError,
-        "entry {} was not applied at this node within request_timeout_ms; nothing was read, try again, or ask another node",
+        "entry {} was not applied at this node within request_timeout_ms; nothing was read, try again, or try "
+        "another node",
     )
     READ_PAUSED = CauseInfo(
         "read",
         "apply was paused at this node for longer than `request_timeout_ms`",
         BusyError,
-        "{}; nothing was read, try again, or ask another node",
+        "{}; nothing was read, try again, or try another node",
     )
     SYNCS_FULL = CauseInfo(
         "read", "too many commands are waiting for a sync", BusyError, "{} commands are waiting for a sync; try again"

@@ -21,15 +21,15 @@ from raftkv.errors import InvariantError
 PINNED: Final = "0.3.17"
 
 OVERRIDDEN: Final = {
-    "_SyncObj__applyLogEntries": "unpickles commands; ours are handed to the state machine as bytes",
-    "_SyncObj__sendAppendEntries": "sends again what is in flight; ours keeps a window for each follower",
+    "_SyncObj__applyLogEntries": "unpickles commands; raftkv passes them to the state machine as bytes",
+    "_SyncObj__sendAppendEntries": "resends entries that are in flight; raftkv keeps a window for each follower",
     "_checkCommandsToApply": "takes commands from the engine's queue; proposals go to the log directly",
 }
 """Methods that :class:`raftkv.consensus.engine.Engine` replaces, and why."""
 
 CALLED: Final = {
     "_getLeader": "the leader that this node follows",
-    "_SyncObj__updateClusterConfiguration": "sets the voters; the rules for changing them are ours",
+    "_SyncObj__updateClusterConfiguration": "sets the voters; raftkv has its own rules for membership changes",
 }
 """Private methods that this package calls."""
 
@@ -39,17 +39,17 @@ REPLACED: Final = {
     "_poller": "the event loop polls, not the engine",
     "_SyncObj__lastResponseTime": "last reply times, for check-quorum; a new voter starts with a fresh one",
     "_SyncObj__raftMatchIndex": "what each voter acknowledged to this leader, up to what is durable here",
-    "_SyncObj__raftCommitIndex": "what a majority holds is committed at once, and without reading each entry before it",
+    "_SyncObj__raftCommitIndex": "commits entries as soon as a majority holds them, without reading each earlier entry",
     "_SyncObj__raftLastApplied": "entries are applied here",
 }
 """Engine attributes that this package writes."""
 
 READ: Final = {
     "_SyncObj__raftElectionDeadline": "0 from the trigger of an election until the tick that begins it",
-    "_SyncObj__raftState": "whether this node leads",
+    "_SyncObj__raftState": "whether this node is the leader",
     "_SyncObj__raftCurrentTerm": "the term",
     "_SyncObj__raftCommitIndex": "the commit index",
-    "_SyncObj__noopIDx": "the first entry of the term that this node leads",
+    "_SyncObj__noopIDx": "the first entry of this leader's term",
 }
 """Engine attributes that this package reads."""
 
@@ -71,7 +71,9 @@ def _create_journal(journal: Any) -> Any:
 def check() -> None:
     """Raise InvariantError when the installed engine is not the one that the guards were written for."""
     if VERSION != PINNED:
-        msg = f"pysyncobj {VERSION} is installed but the guards were proved on {PINNED}; install pysyncobj=={PINNED}"
+        msg = (
+            f"pysyncobj {VERSION} is installed, but raftkv was verified only with {PINNED}; install pysyncobj=={PINNED}"
+        )
         raise InvariantError(msg)
     missing = [name for name in (*OVERRIDDEN, *CALLED) if not hasattr(SyncObj, name)]
     attributes = SyncObj.__init__.__code__.co_names  # assigned in __init__, so no instance is needed

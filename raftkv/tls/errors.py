@@ -10,25 +10,25 @@ PLAIN_CODE: Final = "NOTLS"
 
 _NOT_TLS: Final = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"})
 _UNTRUSTED: Final = (
-    "it was signed by no authority that is trusted here: give the right CA file, or have it send its chain"
+    "it is not signed by a trusted CA: specify the right CA file, or make the other side send its full chain"
 )
 _REMEDIES: Final = {
     **dict.fromkeys((2, 7, 18, 19, 20, 21), _UNTRUSTED),
     9: "check the clocks of both machines",
     10: "renew it, or check this machine's clock",
     26: "servers need the extended key usage serverAuth, clients clientAuth, members both",
-    28: "the trust settings of its authority (a TRUSTED CERTIFICATE in the CA file) do not allow this purpose",
-    **dict.fromkeys((62, 64), "connect by a name that it has, or issue one with this name"),
+    28: "the trust settings of its CA (a TRUSTED CERTIFICATE in the CA file) do not allow this purpose",
+    **dict.fromkeys((62, 64), "connect using a name listed in the certificate, or issue a certificate for this name"),
 }
 """The suggested fix for each of OpenSSL's X509_V_ERR codes."""
 _REASONS: Final = {
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it showed no certificate, and needs one here",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate, but one is required",
     "ALERT_CERTIFICATE_REQUIRED": "it requires a client certificate (--cert and --key; ssl_certfile and ssl_keyfile)",
-    "ALERT_UNKNOWN_CA": "it does not trust the authority that signed our certificate",
-    "ALERT_CERTIFICATE_EXPIRED": "it says that our certificate has expired",
-    "ALERT_BAD_CERTIFICATE": "it refuses our certificate, which may lack the name that it connected to",
-    "ALERT_UNSUPPORTED_CERTIFICATE": "it refuses our certificate, which was issued for another usage",
-    "UNSUPPORTED_PROTOCOL": "it speaks neither TLS 1.2 nor 1.3",
+    "ALERT_UNKNOWN_CA": "it does not trust the CA that signed our certificate",
+    "ALERT_CERTIFICATE_EXPIRED": "it reports that our certificate has expired",
+    "ALERT_BAD_CERTIFICATE": "it rejected our certificate, which may lack the name that it connected to",
+    "ALERT_UNSUPPORTED_CERTIFICATE": "it rejected our certificate, which was issued for another usage",
+    "UNSUPPORTED_PROTOCOL": "it supports neither TLS 1.2 nor 1.3",
 }
 """Messages keyed by the suffix of OpenSSL's reason name, because the prefix differs between OpenSSL versions."""
 
@@ -47,8 +47,8 @@ def is_tls_failure(error: BaseException) -> bool:
 def explain(error: BaseException) -> str:
     """Describe a TLS error in a sentence whose subject, "it", is the remote side."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        remedy = _REMEDIES.get(error.verify_code, "issue another one")
-        return f"its certificate is refused ({error.verify_message.rstrip('.')}); {remedy}"
+        remedy = _REMEDIES.get(error.verify_code, "issue a new certificate")
+        return f"its certificate was rejected ({error.verify_message.rstrip('.')}); {remedy}"
     if is_plain(error):
         return "it does not speak TLS on this port"
     reason = getattr(error, "reason", None) or ""

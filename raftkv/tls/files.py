@@ -66,7 +66,9 @@ class Pem:
         except OSError as error:
             raise ConfigError(f"{origin} cannot be read: {error.strerror or error}") from None
         if len(data) > FILE_BYTES_MAX:
-            raise ConfigError(f"{origin} has more than {FILE_BYTES_MAX} bytes: it is no file of certificates or keys")
+            raise ConfigError(
+                f"{origin} is larger than {FILE_BYTES_MAX} bytes, too large for a certificate or key file"
+            )
         return cls(origin, data)
 
     def certificates(self) -> str:
@@ -88,7 +90,7 @@ class Pem:
         text = "\n".join(line for line in map(str.strip, decoded.splitlines()) if not line.startswith("#"))
         found = list(_BLOCK.finditer(text))
         if _BEGIN.search(_BLOCK.sub("\n", text)):
-            raise ConfigError(f"{self.origin} is cut short or damaged: a BEGIN line has no END")
+            raise ConfigError(f"{self.origin} is truncated or damaged: a BEGIN line has no END")
         try:
             wanted = [_decode(item[1], item[2]) for item in found if is_wanted(item[1])]
         except ValueError:

@@ -63,7 +63,7 @@ class _PendingConnection(asyncio.Protocol):
         pending = self._port.pending
         pending[self] = None
         if len(pending) > self._capacity:
-            next(iter(pending))._abort("too many connections are open, and its handshake was the oldest")
+            next(iter(pending))._abort("too many connections are open, and this was the oldest pending handshake")
 
     def data_received(self, data: bytes) -> None:
         if self._refused:
@@ -73,7 +73,7 @@ class _PendingConnection(asyncio.Protocol):
             TlsTransport(self._port.context(), self._admit, self._failed).take_over(self.transport, data)
         elif self._port.required:
             self.transport.write(self._refusal)
-            self._refuse("it came without TLS")
+            self._refuse("it connected without TLS")
         else:
             self._admit_plain(data)
 

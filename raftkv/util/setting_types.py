@@ -304,7 +304,7 @@ class Members:
                 msg = f"'{node_id}' is not a node id (a-z 0-9 -, at most 32 characters)"
                 raise ValueError(msg)
             if node_id in members:
-                msg = f"member '{node_id}' is there twice"
+                msg = f"member '{node_id}' is listed twice"
                 raise ValueError(msg)
             members[node_id] = join_address(*split_address(address))
         return dict(sorted(members.items()))

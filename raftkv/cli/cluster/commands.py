@@ -24,15 +24,17 @@ app = typer.Typer(
     no_args_is_help=True,
 )
 
-NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Id of a node.", show_default=False)]
+NodeId = Annotated[str, typer.Argument(metavar="NODE", help="Node id.", show_default=False)]
 Address = Annotated[
     str,
-    typer.Argument(metavar="HOST:PORT", help="Its peer address: where the other nodes reach it.", show_default=False),
+    typer.Argument(
+        metavar="HOST:PORT", help="Its peer address, at which the other nodes reach it.", show_default=False
+    ),
 ]
 Wait = Annotated[
-    bool, typer.Option("--wait", help="Wait until the node votes. Interrupting the wait does not undo the change.")
+    bool, typer.Option("--wait", help="Wait until the node is a voter. Interrupting the wait does not undo the change.")
 ]
-WaitFor = Annotated[float, typer.Option("--wait-timeout", help="Seconds for which --wait waits.")]
+WaitFor = Annotated[float, typer.Option("--wait-timeout", help="Timeout for --wait, in seconds.")]
 WAIT_S: Final = 600.0
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
@@ -115,14 +117,14 @@ def _add(
     node: NodeId,
     address: Address,
     learner: Annotated[
-        bool, typer.Option("--learner", help="Do not let it vote until `raftkv cluster promote`.")
+        bool, typer.Option("--learner", help="Keep it a learner until `raftkv cluster promote`.")
     ] = False,
     wait: Wait = False,
     wait_timeout: WaitFor = WAIT_S,
 ) -> None:
     """Add a new node and print how to start it. It joins as a learner and becomes a voter once it has caught up."""
     if learner and wait:
-        raise typer.BadParameter("a node with --learner does not become a voter by itself", param_hint="--wait")
+        raise typer.BadParameter("a node added with --learner is not promoted automatically", param_hint="--wait")
     args = ["RAFT.ADD", node, address, *(["LEARNER"] if learner else [])]
     end = "a learner until: raftkv cluster promote " + node if learner else "a voter as soon as it has caught up"
     _join(admin, link, args, f"{node} is a member, {end}", wait_s=wait_timeout if wait else None)
@@ -132,7 +134,7 @@ def _add(
 def _replace(
     admin: Admin,
     link: Output,
-    old: Annotated[str, typer.Argument(metavar="OLD", help="Id of the member that leaves.")],
+    old: Annotated[str, typer.Argument(metavar="OLD", help="Id of the member to replace.")],
     node: NodeId,
     address: Address,
     wait: Wait = False,
@@ -140,7 +142,7 @@ def _replace(
 ) -> None:
     """Add a new node that replaces OLD once it has caught up; OLD may be dead."""
     args = ["RAFT.ADD", node, address, "REPLACES", old]
-    text = f"{node} is a member; {old} is removed and {node} votes as soon as it has caught up"
+    text = f"{node} is a member; {old} will be removed and {node} promoted to voter as soon as it has caught up"
     _join(admin, link, args, text, wait_s=wait_timeout if wait else None)
 
 
@@ -151,7 +153,7 @@ def _join(admin: Admin, output: Output, args: list[str], text: str, *, wait_s: f
     node, address = args[1], args[2]
     group = admin.change(args, lambda now: now.get(node) is not None)
     cluster = group.fields["cluster"]
-    advice = f"{text}. If it does not run yet, {start_advice(node, address, cluster)}"
+    advice = f"{text}. If it is not running yet, {start_advice(node, address, cluster)}"
     if wait_s is None:
         output.show(group, advice, start=start_command(node, address, cluster))
         return
@@ -182,9 +184,8 @@ def _remove(admin: Admin, output: Output, node: NodeId) -> None:
     group = admin.change(["RAFT.REMOVE", node], lambda now: now.get(node) is None)
     output.show(
         group,
-        f"{node} is removed ({group.fault_tolerance}). Its process, if it runs, stops serving; stop "
-        f"it and delete its data directory, which no node of this cluster admits any more. Take it out of the clients' "
-        f"lists of nodes.",
+        f"{node} is removed ({group.fault_tolerance}). If its process is running, it stops serving: stop it and "
+        "delete its data directory, which can never rejoin this cluster. Remove it from the clients' node lists.",
     )
 
 
@@ -208,7 +209,7 @@ def _alarms(
     cleared = 0
     if action is not None:
         if action != "clear" or node is None:
-            raise typer.BadParameter("either nothing, or: clear NODE [KIND]")
+            raise typer.BadParameter("expected no arguments, or: clear NODE [KIND]")
         cleared = admin.clear_alarm(node, kind)
     active = admin.alarms()
     text = alarms_text(active) if action is None else f"{cleared or 'no'} alarm cleared; {alarms_text(active)}"

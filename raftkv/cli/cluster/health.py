@@ -79,9 +79,9 @@ def assess(reports: Sequence[Report]) -> Health:
             problems.append(f"{'' if member['voter'] else 'learner '}{member['node']} is {state}: {detail}")
     outage = _outage(view, members, confirmed=confirmed)
     blockers = [outage] if outage else []
-    blockers += [f"writes that need disk space are refused: {alarm}" for alarm in view.status.get("alarms", ())]
+    blockers += [f"writes that need disk space are rejected: {alarm}" for alarm in view.status.get("alarms", ())]
     if view.memory_full:
-        blockers.append("writes that need memory are refused (OOM): delete keys or raise maxmemory")
+        blockers.append("writes that need memory are rejected (OOM): delete keys or raise maxmemory")
     verdict = UNAVAILABLE if blockers else DEGRADED if problems else HEALTHY
     running = [member["node"] for member in members if member["node"] in by_node and member["state"] != "halted"]
     eventual_at = running if outage and view.membership.get("eventual_databases") else []
@@ -109,12 +109,12 @@ def _state(member: Fields, own: Report | None, view: Report, *, confirmed: bool)
     # Followers exchange no heartbeats, so a follower's last contact with another one means nothing.
     silent = not 0 <= member["last_contact_ms"] < SILENT_MS and (view.is_leader or not confirmed)
     if own is None and not member["connected"]:
-        return "down", f"it does not answer, and {view.node or view.address} has no link to it"
+        return "down", f"it does not respond, and {view.node or view.address} has no link to it"
     if own is None and silent:
         return "unresponsive", "its link is open, but it sends nothing (frozen or cut off)"
     if own and own is not view and own.confirmed is False and confirmed:
         if silent or not member["connected"] or not own.membership["leader_id"]:
-            return "disconnected", "it runs, but is cut off from the leader"
+            return "disconnected", "it is running, but is cut off from the leader"
         return "lagging", "it did not catch up with the leader in time"
     if member["lag"] > LAG_MAX:
         return "lagging", f"{member['lag']} entries behind"

@@ -173,7 +173,7 @@ def describe(member: Fields) -> str:
     """Describe how far a learner has caught up."""
     node_id = member["node"]
     if not member["connected"]:
-        return f"{node_id} is not connected to the leader: is it started?"
+        return f"{node_id} is not connected to the leader: is it running?"
     if member["lag"] < 0:
         return f"{node_id}: waiting for a leader"
     return f"{node_id} is a learner, {member['lag']} entries behind"

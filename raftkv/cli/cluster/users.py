@@ -26,7 +26,7 @@ Generate = Annotated[bool, typer.Option("--generate", help="Generate a random pa
 def add_user(connection: Connection, name: str | bytes, password: str | bytes, role: str | bytes) -> None:
     """Create a user. Raises RaftKVError on failure, including if the user already exists."""
     if connection.request("ACL", "GETUSER", os.fsencode(name)) is not None:
-        raise RaftKVError(f"there is a user {os.fsdecode(name)} already: change the password, or remove the user first")
+        raise RaftKVError(f"user {os.fsdecode(name)} already exists: change the password, or remove the user first")
     connection.request(
         "ACL", "SETUSER", os.fsencode(name), "reset", "on", _rule(password), b"role:" + os.fsencode(role)
     )
@@ -64,7 +64,7 @@ def list_users(connection: Connection) -> list[dict[str, str]]:
 
 def _rule(password: str | bytes) -> bytes:
     if not password:
-        raise RaftKVError("the password is empty: type one, give it on standard input, or use --generate")
+        raise RaftKVError("the password is empty: type one, pass it on standard input, or use --generate")
     return b">" + os.fsencode(password)
 
 

@@ -27,7 +27,7 @@ def export(
         typer.Option(
             "--database",
             metavar="N[:M]",
-            help="To a Redis: only this database, into its database M; may be given several times.",
+            help="When exporting to Redis: only this database, into its database M; may be repeated.",
         ),
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
@@ -38,7 +38,10 @@ def export(
     from raftkv.migration.live.remote import Remote
 
     if "://" not in to and (database or to == "-"):
-        raise typer.BadParameter("a file needs a name, and gets all databases: --database is for a running Redis")
+        raise typer.BadParameter(
+            "exporting to a file needs a file name and includes all databases: --database applies only to a running "
+            "Redis"
+        )
     try:
         chosen = parse_databases(database or ())
         remote = Remote(to, redis_password) if "://" in to else None

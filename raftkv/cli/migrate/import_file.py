@@ -24,7 +24,7 @@ RedisPassword = Annotated[
     ),
 ]
 Follow = Annotated[
-    bool, typer.Option("--follow", help="After the copy of a running Redis, import every change, until Ctrl-C.")
+    bool, typer.Option("--follow", help="After copying a running Redis, keep importing its changes until Ctrl-C.")
 ]
 
 
@@ -34,8 +34,9 @@ def import_file(
         str,
         typer.Argument(
             metavar="FILE|URL",
-            help="An RDB file; an append-only file; Redis 7's directory of append-only files, or the manifest in it; - for standard input; "
-            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS. Any node of a Redis Cluster stands for all of it.",
+            help="An RDB file; an append-only file; a Redis 7 AOF directory or its manifest; - for standard input; or "
+            "a running Redis: redis://USER:PASSWORD@HOST:PORT, or rediss:// for TLS. Any node of a Redis Cluster "
+            "imports the whole cluster.",
         ),
     ],
     skip_unsupported: Annotated[
@@ -47,7 +48,7 @@ def import_file(
         typer.Option(
             "--database",
             metavar="N[:M]",
-            help="Only this database of the file, into database M; may be given several times.",
+            help="Import only this database, into database M; may be repeated.",
         ),
     ] = None,
     follow: Follow = False,
@@ -66,7 +67,7 @@ def import_file(
     from raftkv.migration.live.remote import Remote
 
     if follow and "://" not in file:
-        raise typer.BadParameter("--follow takes a running Redis: redis://HOST:PORT")
+        raise typer.BadParameter("--follow requires a running Redis: redis://HOST:PORT")
     try:
         chosen = parse_databases(database or ())
         remote = Remote(file, redis_password) if "://" in file else None

@@ -69,7 +69,7 @@ def _select(connection: Connection, database: str) -> None:
         if error.code != "ERR":
             raise
         raise RaftKVError(
-            f"there is no database '{database}': give 0 to 15, or a name from the nodes' setting databases"
+            f"there is no database '{database}': use 0 to 15, or a name from the nodes' `databases` setting"
         ) from None
 
 

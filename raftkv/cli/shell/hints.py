@@ -156,7 +156,7 @@ def describe(words: list[str]) -> str:
         return "\n".join(f"{group}: {' '.join(names)}" for group, names in sorted(groups.items()))
     found = find(words)
     if found is None:
-        return f"no command {' '.join(words).upper()}; `help` lists all"
+        return f"unknown command {' '.join(words).upper()}; `help` lists all commands"
     command, _ = found
     lines = [
         f"{command.full_name} {command.syntax}".rstrip(),

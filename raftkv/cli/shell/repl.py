@@ -108,7 +108,9 @@ class Shell:
             return
         commands = split(words)
         if several and commands is None:
-            self._report_error(f"--several takes whole commands out of {', '.join(ARGUMENTS)}; --file takes any")
+            self._report_error(
+                f"--several accepts only complete commands among {', '.join(ARGUMENTS)}; use --file for others"
+            )
             return
         if not several and commands and len(commands) > 1 and is_single_command(words):
             print(f"raftkv cli: this is sent as one {words[0].upper()}; --several would split it", file=sys.stderr)

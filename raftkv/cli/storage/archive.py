@@ -72,7 +72,11 @@ def _verify(directory: Directory, as_json: AsJson = False) -> None:
     else:
         for problem in problems:
             print(f"{problem['path']}: {problem['reason']}")
-        print("verified: every file, and that they follow each other" if not problems else f"{len(problems)} problems")
+        print(
+            "verified: every file is intact and the sequence has no gaps"
+            if not problems
+            else f"{len(problems)} problems"
+        )
     if problems:
         raise typer.Exit(EXIT_DAMAGED)
 

@@ -58,7 +58,8 @@ def backup(
         bool,
         typer.Option(
             "--stale",
-            help="Take the node's newest snapshot of linearizable databases: this needs no leader, and lacks later writes.",
+            help="Use the node's latest snapshot of the linearizable databases: this needs no leader, but omits later "
+            "writes.",
         ),
     ] = False,
     no_eventual: Annotated[bool, typer.Option("--no-eventual", help="Leave eventual databases out.")] = False,
@@ -72,9 +73,9 @@ def backup(
     if context.invoked_subcommand is not None:
         return
     if not output:
-        raise typer.BadParameter("say where to write the backup", param_hint="--output")
+        raise typer.BadParameter("specify where to write the backup", param_hint="--output")
     if output == "-" and as_json:
-        raise typer.BadParameter("standard output is taken by the backup", param_hint="--json")
+        raise typer.BadParameter("standard output is already used for the backup", param_hint="--json")
     from raftkv.offline import backup as files
 
     began = time.monotonic()
@@ -91,8 +92,8 @@ def backup(
     except (RaftKVError, OSError) as error:
         _fail(error)
     if remote.left_out:
-        remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE takes them, too"
-        print(f"not in it: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
+        remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE includes them"
+        print(f"not included: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
     if as_json:
         print(omissions(info.origin), end="", file=sys.stderr)
         took = {"seconds": round(time.monotonic() - began, 3)}
@@ -154,8 +155,8 @@ def omissions(origin: BackupHeader) -> str:
         )
     if part is not None and part.quarantined:
         lines += (
-            f"warning: eventual databases lack {part.quarantined:,} key(s) quarantined on {origin.node_id}: "
-            "its log names them, and another node may have them intact\n"
+            f"warning: eventual databases lack {part.quarantined:,} key(s) quarantined on {origin.node_id}: its log "
+            "lists them, and another node may have them intact\n"
         )
     return lines
 

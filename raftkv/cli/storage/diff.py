@@ -25,9 +25,13 @@ _SOURCE_HELP: Final = (
 
 def diff(
     a: Annotated[str, typer.Argument(metavar="A", help=_SOURCE_HELP, show_default=False)],
-    b: Annotated[str, typer.Argument(metavar="B", help="What to compare it with; the same kinds.", show_default=False)],
+    b: Annotated[
+        str, typer.Argument(metavar="B", help="The source to compare with; accepts the same forms.", show_default=False)
+    ],
     keys_only: Annotated[bool, typer.Option("--keys-only", help="Leave out types, sizes and values.")] = False,
-    match: Annotated[str, typer.Option("--match", metavar="PATTERN", help="Only keys that match, as KEYS does.")] = "*",
+    match: Annotated[
+        str, typer.Option("--match", metavar="PATTERN", help="Only keys that match this pattern, as in KEYS.")
+    ] = "*",
     as_json: Annotated[
         bool, typer.Option("--json", help="One line of JSON per difference; the last line has the counts.")
     ] = False,
@@ -99,7 +103,7 @@ def _line(found: Difference, *, keys_only: bool) -> str:
         what = (
             f"{_type_and_size(old)}"
             if old.expire_at_ms != new.expire_at_ms
-            else f"{_type_and_size(old)} {old.value}, different further on"
+            else f"{_type_and_size(old)} {old.value}, differs after this prefix"
         )
     if old.expire_at_ms != new.expire_at_ms:
         what += f", expires {_when(old)} -> {_when(new)}"

@@ -27,11 +27,13 @@ EXIT_NOT_DONE: Final = 1
 """The inspected directory is damaged, or the user did not confirm."""
 EXIT_REFUSED: Final = 2
 
-SURVIVOR_ADVICE: Final = """\
-Quorum lost for good? Run this on every survivor, all of them stopped, and compare the first line: the highest last term wins,
-among equals the highest last index (as in an election). Copy that directory to a safe place, then, on that node only:
-  raftkv recover --force-new-cluster --data {path}
-While a majority of the voters can still be brought back with its data, start those instead: nothing is lost then."""
+SURVIVOR_ADVICE: Final = (
+    "If quorum is permanently lost: stop all survivors, run this on each, and compare the first line.\n"
+    "Choose the highest last term, then the highest last index (as in an election).\n"
+    "Copy that directory to a safe place, then, on that node only:\n"
+    "  raftkv recover --force-new-cluster --data {path}\n"
+    "If a majority of the voters can still be restarted with their data, do that instead: it loses nothing."
+)
 
 
 def recover(
@@ -64,7 +66,7 @@ def recover(
     best survivor. See docs/runbooks/quorum-loss.md.
     """
     if not force_new_cluster and (cluster_id or accept or even_if_not_a_member):
-        _refuse("--cluster-id, --yes-i-accept-data-loss and --even-if-not-a-member belong to --force-new-cluster")
+        _refuse("--cluster-id, --yes-i-accept-data-loss and --even-if-not-a-member require --force-new-cluster")
     from raftkv.offline.recover import StoppedNode
 
     try:
@@ -112,7 +114,7 @@ def format_report(report: SurvivorReport) -> Iterable[str]:
     yield f"node         {report.node_id}"
     yield f"cluster      {report.cluster_id}"
     if report.next_cluster_id:
-        yield f"             on its way to {report.next_cluster_id}: a recovery was interrupted; run it again"
+        yield f"             moving to {report.next_cluster_id}: a recovery was interrupted; run it again"
     yield f"disk         {report.disk_id or 'without an id (written by an older version)'}"
     log, snapshot = report.log, report.snapshot
     if log is not None:
@@ -137,9 +139,9 @@ def _format_members(report: SurvivorReport) -> Iterable[str]:
     if report.log is None:
         return
     if not report.members:
-        yield "members      neither log nor snapshot names any: those of the setting peers"
+        yield "members      none recorded in the log or snapshot: the `peers` setting applies"
         return
-    yield f"members      by entry {report.configuration_index}:"
+    yield f"members      as of entry {report.configuration_index}:"
     for member in report.members:
         here = ", this node" if member.node_id == report.node_id and report.is_member else ""
         yield f"  {_member_label(member)}{'' if member.voter else ', learner'}{here}"
@@ -165,9 +167,9 @@ def _confirm(report: SurvivorReport, new_id: str, echo: Callable[[str], None], *
     if accepted:
         return
     if not sys.stdin.isatty():
-        _refuse("there is no terminal to confirm at; --yes-i-accept-data-loss confirms. Nothing was changed")
+        _refuse("no terminal to ask for confirmation; pass --yes-i-accept-data-loss to confirm. Nothing was changed")
     print(
-        f"To go on, type the id of the cluster that is given up ({report.cluster_id}): ",
+        f"To continue, type the id of the cluster to abandon ({report.cluster_id}): ",
         end="",
         file=sys.stderr,
         flush=True,
@@ -181,14 +183,17 @@ def warning(report: SurvivorReport, new_id: str) -> Iterable[str]:
     """Yield the warning that explains what the recovery does and which data may be lost."""
     covered = report.snapshot.index if report.snapshot else 0
     learner = next((member for member in report.members if member.node_id == report.node_id and not member.voter), None)
-    yield f"FORCING A NEW CLUSTER: cluster {report.cluster_id} is given up, {report.node_id} alone begins cluster {new_id}."
-    yield f"It goes on from entry {report.last_index} (last term {report.last_term})."
+    yield (
+        f"FORCING A NEW CLUSTER: cluster {report.cluster_id} is abandoned, and {report.node_id} becomes the only "
+        f"member of cluster {new_id}."
+    )
+    yield f"It continues from entry {report.last_index} (last term {report.last_term})."
     yield "WHAT MAY BE LOST: every write that was acknowledged by the other members and had not reached this node."
     if learner is not None or not report.is_member:
         yield "  THIS NODE WAS NOT A VOTER: the loss may be large."
     yield (
-        f"WHAT MAY APPEAR: entries after {covered} may never have been committed; they are applied now, also those "
-        "whose clients were told that the outcome is unknown."
+        f"WHAT MAY APPEAR: entries after {covered} may never have been committed; they will be applied, including "
+        "those whose clients were told that the outcome is unknown."
     )
     yield from (f"DAMAGED: {item}" for item in report.damage)
     yield "The other members, WHICH MUST NEVER BE STARTED AGAIN WITH THEIR OLD DATA (two clusters would serve side by side):"
@@ -197,7 +202,7 @@ def warning(report: SurvivorReport, new_id: str) -> Iterable[str]:
 
 def _abandoned_members(report: SurvivorReport) -> Iterable[str]:
     if not report.others:
-        yield "  all that the setting peers named, but for this node"
+        yield "  every node in the `peers` setting except this one"
     for other in report.others:
         yield f"  {_member_label(other)}{f', disk {other.disk_id}' if other.disk_id else ''}"
 
@@ -207,11 +212,23 @@ def next_steps(report: SurvivorReport, new_id: str, index: int, data: Path) -> I
     node_id = report.node_id
     yield ""
     yield f"DONE: {node_id} is the only member of cluster {new_id} (entry {index})."
-    yield f"1. Set cluster_id = {new_id} in its settings; what follows from peers is the old id. Its peers need no change: only the"
-    yield "   log says who the members are. Then start it; it elects itself, applies its whole log, and serves:"
-    yield f"     raftkv server --id {node_id} --cluster-id {new_id} --data {quote(str(data))} ...   (the rest as before)"
-    yield "2. Delete, or lock away, the old data of the other members. Never start it again."
-    yield "3. A single voter tolerates no failure: add fresh nodes, each with an empty directory, and wait until it is a voter:"
+    yield (
+        f"1. Set cluster_id = {new_id} in its settings; the id derived from peers is the old one. Leave peers "
+        "unchanged: the log"
+    )
+    yield "   defines the membership. Then start the node; it elects itself, applies its whole log, and serves:"
+    yield (
+        f"     raftkv server --id {node_id} --cluster-id {new_id} --data {quote(str(data))} ...   (other options as "
+        "before)"
+    )
+    yield "2. Delete or isolate the old data of the other members. Never start a node with it again."
+    yield (
+        "3. A single voter tolerates no failure: add new nodes, each with an empty directory, and wait until each is "
+        "a voter:"
+    )
     yield f"     raftkv server --id NEW --join --cluster-id {new_id} --data EMPTY ...   (peer_listen reachable, same peer_secret)"
     yield "     raftkv cluster add NEW HOST:PORT                                        (its peer address)"
-    yield "4. Tell the clients' owners: acknowledged writes may be missing, and unknown ones may be there."
+    yield (
+        "4. Notify the owners of client applications: acknowledged writes may be missing, and indeterminate ones may "
+        "be present."
+    )

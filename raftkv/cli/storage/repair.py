@@ -74,9 +74,12 @@ def _confirmed(finding: Diagnosis, *, as_json: bool) -> bool:
     if as_json:
         print(json.dumps({"done": False, "aside": "", **asdict(finding)}))
     if not sys.stdin.isatty():
-        print("raftkv repair: there is no terminal to confirm at; --yes confirms. Nothing was changed", file=sys.stderr)
+        print(
+            "raftkv repair: no terminal to ask for confirmation; pass --yes to confirm. Nothing was changed",
+            file=sys.stderr,
+        )
         return False
-    print(f"To go on, type the id of the node ({finding.node_id}): ", end="", file=sys.stderr, flush=True)
+    print(f"To continue, type the id of the node ({finding.node_id}): ", end="", file=sys.stderr, flush=True)
     if sys.stdin.readline().strip() == finding.node_id:
         return True
     print("raftkv repair: not confirmed; nothing was changed", file=sys.stderr)
@@ -98,14 +101,20 @@ def format_finding(finding: Diagnosis) -> Iterator[str]:
     covered = finding.snapshot_index
     yield f"             {f'a snapshot up to entry {covered}' if covered else 'no snapshot'}"
     if not finding.members:
-        yield "members      none can be read: those of the setting peers are asked"
+        yield "members      unreadable: the node will contact those in the `peers` setting"
     for member in finding.members:
         here = ", this node" if member.node_id == finding.node_id else ""
         yield f"member       {member.node_id} at {member.address or 'an unknown address'}{'' if member.voter else ', learner'}{here}"
     yield ""
     yield "What happens: the data is moved aside and kept, and this node starts empty, with a new disk id. When it starts, the"
-    yield "leader makes it a learner, sends it all data, and promotes it to voter again. For that a majority of the OTHER"
-    yield "voters must be up, with their data. If another one is damaged, too: copy both directories first (docs/runbooks/repair.md)."
+    yield (
+        "leader makes it a learner, sends it all data, and promotes it to voter again. This requires a majority of "
+        "the OTHER"
+    )
+    yield (
+        "voters to be up, with their data. If another node is also damaged, copy both directories first "
+        "(docs/runbooks/repair.md)."
+    )
 
 
 def _print_done(finding: Diagnosis, aside: str, *, as_json: bool) -> None:
@@ -113,5 +122,5 @@ def _print_done(finding: Diagnosis, aside: str, *, as_json: bool) -> None:
         print(json.dumps({"done": True, "aside": aside, **asdict(finding)}))
         return
     print()
-    print(f"DONE: what was damaged is in {aside}; delete it when you no longer need it.")
-    print("Start the node as before. Until it votes again, /ready answers 503 and says what it waits for.")
+    print(f"DONE: the damaged data is in {aside}; delete it when you no longer need it.")
+    print("Start the node as before. Until it is a voter again, /ready returns 503 and reports what it is waiting for.")

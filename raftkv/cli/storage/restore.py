@@ -122,12 +122,16 @@ def _point(source: Path, archive: Path | None, target: RestoreTarget) -> Restore
         is_archive = source.is_dir()
     if is_archive:
         if archive is not None:
-            raise RaftKVError("--archive goes with a backup; an archive alone needs no other one")
+            raise RaftKVError(
+                "--archive can be combined only with a backup; to restore from an archive alone, omit --archive"
+            )
         return points.from_archive(str(source), target)
     if archive is not None:
         return points.from_backup_and_archive(str(source), str(archive), target)
     if target != points.NEWEST:
-        raise RaftKVError(f"{source} is one point; to go to {target}, give the --archive that goes on from it")
+        raise RaftKVError(
+            f"{source} holds a single point in time; to reach {target}, pass the --archive that continues it"
+        )
     return points.from_backup(str(source))
 
 
@@ -160,9 +164,15 @@ def next_steps(
         yield f"eventual     {restored.eventual_keys:,} keys"
     yield f"digest       {restored.digest}"
     yield f"new cluster  {restored.cluster_id} (was {point.cluster_id})"
-    yield f"start        raftkv server --id {node_id} --cluster-id {restored.cluster_id} --data {quote(str(data))}{given} ...   (the rest as before)"
+    yield (
+        f"start        raftkv server --id {node_id} --cluster-id {restored.cluster_id} --data "
+        f"{quote(str(data))}{given} ...   (other options as before)"
+    )
     if given:
         yield "others       restore each from the same source to the same point, with the same --peers and --cluster-id;"
-        yield "             the new id must come out the same, or their states differ and they will not talk to each other"
+        yield (
+            "             each must print the same new id; otherwise their states differ and they will reject each "
+            "other"
+        )
     else:
         yield f"others       raftkv server --id NEW --join --cluster-id {restored.cluster_id} --data EMPTY ..., then raftkv cluster add"

@@ -142,10 +142,10 @@ def _sums(one: dict[str, Any]) -> tuple[int, int, int, int]:
 
 def _members(found: dict[str, Any]) -> str:
     if found["members"] is None:
-        return "none named: it was written by an older version"
+        return "not recorded: the snapshot was written by an older version"
     voters, learners = found["members"]["voters"], found["members"]["learners"]
     shown = [voter["id"] for voter in voters] + [f"{learner['id']} (learner)" for learner in learners]
-    return f"{', '.join(shown) or 'none'}, by entry {found['configuration_index']}"
+    return f"{', '.join(shown) or 'none'}, as of entry {found['configuration_index']}"
 
 
 @app.command("dump")

@@ -58,7 +58,7 @@ def _ls(directory: Directory, as_json: AsJson = False) -> None:
 
 def _state(found: dict[str, Any]) -> list[str]:
     if found["term"] is None:
-        return ["the log is DAMAGED: no node starts with it"]
+        return ["the log is DAMAGED: a node cannot start with it"]
     entries = f"{found['first_index']} to {found['last_index']}" if found["last_index"] else "none"
     return [
         f"entries        {entries}" + (f", last term {found['last_term']}" if found["last_index"] else ""),
@@ -86,13 +86,13 @@ def _row(one: dict[str, Any]) -> list[str]:
 def _notes(found: dict[str, Any]) -> list[str]:
     notes = []
     if found["in_use_by"] is not None:
-        notes.append(f"process {found['in_use_by']} uses the directory: the end of the log moves")
+        notes.append(f"process {found['in_use_by']} is using the directory: the end of the log may change")
     elif found["moving"]:
-        notes.append("it was written to while it was read: the end of the log moves")
+        notes.append("the log was written to while it was being read: its end may change")
     if found["tail_bytes"]:
         notes.append(
-            f"{found['tail_bytes']:,} bytes after the last record: a write in progress, or one that was interrupted and "
-            "never acknowledged (the next start cuts it)"
+            f"{found['tail_bytes']:,} bytes after the last record: a write in progress, or one that was interrupted "
+            "and never acknowledged (the next start truncates it)"
         )
     notes += [f"DAMAGED  {item['file']} at offset {item['offset']}: {item['reason']}" for item in found["damage"]]
     return notes
@@ -162,6 +162,9 @@ def _verdict(found: dict[str, Any]) -> list[str]:
     lost = sum(gap["end"] - gap["start"] for item in needed for gap in item["gaps"])
     return [
         *_notes(found),
-        f"{records:,} records verify, {behind:,} of them after damage in their segment; {lost:,} bytes do not",
-        "No node leads or votes with this log: acknowledged entries may be among what is damaged. Its peers have them.",
+        f"{records:,} records are valid, {behind:,} of them after damage in their segment; {lost:,} bytes are invalid",
+        (
+            "A node with this log cannot vote or become leader: the damaged part may hold acknowledged entries. Its "
+            "peers have them."
+        ),
     ]

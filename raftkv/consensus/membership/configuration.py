@@ -127,7 +127,7 @@ class Configuration:
         existing = self.get(change.node_id)
         _refuse_if(
             existing is not None,
-            f"{change.node_id} is a member already ({_role(existing)}); remove it first, or add another id",
+            f"{change.node_id} is already a member ({_role(existing)}); remove it first, or use another id",
         )
         user = next((member.node_id for member in self.members if member.address == change.address != ""), "")
         _refuse_if(bool(user), f"{change.address} is the address of {user}; each member needs its own")
@@ -135,9 +135,9 @@ class Configuration:
         if change.replaces:
             old = self.get(change.replaces)
             _refuse_if(
-                old is None, f"{change.replaces}, which is to be replaced, is not a member: {self.describe_members()}"
+                old is None, f"cannot replace {change.replaces}, which is not a member: {self.describe_members()}"
             )
-            _refuse_if(not change.promote, "a member that replaces another one has to become a voter")
+            _refuse_if(not change.promote, "a replacement member must become a voter")
         new = Member(change.node_id, change.address, "", False, change.promote, change.replaces)
         return self._with((*self.members, new))
 
@@ -146,7 +146,8 @@ class Configuration:
         if old is None:
             raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
         _refuse_if(
-            self.voters == (change.node_id,), f"{change.node_id} is the last voter; without it there is no cluster"
+            self.voters == (change.node_id,),
+            f"{change.node_id} is the last voter and cannot be removed; add another voter first",
         )
         left = self._with(
             replace(member, replaces="") if member.replaces == old.node_id else member
@@ -161,7 +162,7 @@ class Configuration:
         old = self.get(change.node_id)
         if old is None:
             raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
-        _refuse_if(old.voter, f"{change.node_id} is a voter already")
+        _refuse_if(old.voter, f"{change.node_id} is already a voter")
         _refuse_if(len(self.voters) >= VOTERS_MAX, f"at most {VOTERS_MAX} voters are allowed; remove one first")
         new = replace(old, voter=True, promote=False, replaces="")
         return self._with(new if member is old else member for member in self.members)

@@ -157,10 +157,12 @@ class Membership:
         own = self.latest.get(core.node_id)
         if core.engine.leader_id or (own is not None and own.disk == self.disk):
             waits = own is None or own.promote or own.disk != self.disk
-            return "repairing: this node gets from the leader what was damaged, and votes again after that" * waits
+            return (
+                "repairing: this node is recovering its damaged data from the leader, and will then vote again" * waits
+            )
         return (
-            f"repairing: what disk {core.former_disks[-1]} held was damaged; waits for a leader to take this node back with disk "
-            f"{self.disk}, for which a majority of the other voters must be up"
+            f"repairing: the data of disk {core.former_disks[-1]} was damaged; waiting for a leader to readmit this "
+            f"node with disk {self.disk}, which requires a majority of the other voters to be up"
         )
 
     def start(self, base: Configuration, log: WriteAheadLog, covered: int) -> None:
@@ -268,13 +270,15 @@ class Membership:
         """Handle a member's refusal to admit this node."""
         if reason == "removed":
             self.removed = True
-            self._core.halt(f"this node was removed from the cluster ({peer} says); its data directory may be deleted")
+            self._core.halt(
+                f"this node was removed from the cluster (reported by {peer}); its data directory may be deleted"
+            )
         elif reason == "foreign disk" and self._waits_to_join:
             self._place_taken_until = self._core.monotonic() + PLACE_TAKEN_S
         elif reason == "foreign disk" and self.latest.index == 0:
             self._core.halt(
-                f"{peer} knows this node with another data directory: its data was wiped or replaced, and it must not pass for "
-                "what it was; remove it from the cluster and add it again, or add a node with a new id"
+                f"{peer} knows this node with another data directory: its data was wiped or replaced, so it cannot "
+                "rejoin as the same member; remove it from the cluster and add it again, or add a node with a new id"
             )
 
     @property
@@ -304,9 +308,9 @@ class Membership:
     def _check_ready(self) -> None:
         core = self._core
         if not core.is_leader:
-            raise NoLeaderError("this node does not lead; ask the leader")
+            raise NoLeaderError("this node is not the leader; send the request to the leader")
         if self.busy:
-            raise BusyError("another membership change is not committed yet; one at a time")
+            raise BusyError("another membership change is not committed yet; retry when it is")
         if not self._has_committed_in_term:
             raise BusyError("this leader has not committed an entry of its term yet; try again")
 
@@ -336,7 +340,9 @@ class Membership:
         core = self._core
         if removed == core.node_id and core.peers:
             self.transfer_leadership()
-            raise NoLeaderError(f"{removed} leads and is handing over, so that another leader can remove it")
+            raise NoLeaderError(
+                f"{removed} is the leader and is transferring leadership; retry the removal at the new leader"
+            )
 
     def _check_quorum(self, voters: tuple[str, ...], changed: str) -> None:
         """Raise RaftKVError unless a majority of the new ``voters`` is reachable."""
@@ -344,8 +350,8 @@ class Membership:
         alive = [voter for voter in voters if voter == core.node_id or self._replication.is_alive(voter)]
         if 2 * len(alive) <= len(voters):
             raise RaftKVError(
-                f"with this change of {changed} only {len(alive)} of {len(voters)} voters would answer ({', '.join(alive)}): no "
-                "quorum; bring the others back first"
+                f"after this change to {changed}, only {len(alive)} of {len(voters)} voters would be reachable "
+                f"({', '.join(alive)}): no quorum; bring the others back first"
             )
 
     # ------------------------------------------------------------ automatic changes

@@ -68,4 +68,4 @@ def check_intact(log: Log, covered: int, store: SnapshotStore) -> None:
     if late := describe_log_gap(log, covered):
         raise UnsoundError(store.directory, None, late + because)
     if damaged > max(log.last_index, covered):
-        raise UnsoundError(store.directory, None, f"entries up to {damaged} are in a damaged snapshot only{because}")
+        raise UnsoundError(store.directory, None, f"entries up to {damaged} exist only in a damaged snapshot{because}")

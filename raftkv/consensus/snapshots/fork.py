@@ -94,7 +94,7 @@ class ForkedWriter:
         try:
             self._child = forked.start(f"snapshot at {index}", write)
         except OSError as error:
-            self._fork_error = OSError(error.errno, f"no process can be started for it: {error.strerror}")
+            self._fork_error = OSError(error.errno, f"cannot start a child process: {error.strerror}")
 
     def poll(self) -> bool | None:
         """Return None while the child runs, then, once, whether it succeeded.
@@ -154,7 +154,7 @@ class ForkedDigester:
         try:
             self._child = forked.start("digest", lambda: self._mailbox.put((*self._compute(), time.process_time())))
         except OSError as error:
-            self._on_failure(f"no process can be started for it: {error.strerror}")
+            self._on_failure(f"cannot start a child process: {error.strerror}")
         self._fork_s = time.thread_time() - began
 
     def poll(self) -> int | None:
@@ -165,7 +165,7 @@ class ForkedDigester:
         self._child = 0
         result = self._mailbox.take()
         if result is None:
-            self._on_failure(f"the process that computed it ended with status {status}")
+            self._on_failure(f"the child process exited with status {status}")
             return None
         digest, bad, child_s = result
         self.cpu_s = self._fork_s + child_s

@@ -152,7 +152,7 @@ class Snapshots:
         error = self.error
         if isinstance(error, BadValuesError):
             return error.message
-        return error.strerror or str(error) if error is not None else "the process that wrote it ended"
+        return error.strerror or str(error) if error is not None else "the snapshot writer process exited"
 
     def open_newest(self) -> OpenSnapshot | None:
         """Open the newest snapshot. Return None if there is none or its file has been deleted."""

@@ -36,8 +36,8 @@ class NotAdmittedError(HandshakeError):
     """The peer is no longer admitted to the cluster. ``verdict`` is the reason."""
 
     def __init__(self, peer: str, verdict: str) -> None:
-        problem = "has no place in the cluster" if verdict != REPAIRING else "takes the place of a damaged one"
-        super().__init__(f"node {peer!r} comes with a disk that {problem}: {verdict}")
+        problem = "is not part of the cluster" if verdict != REPAIRING else "replaces a damaged one"
+        super().__init__(f"node {peer!r} connected with a disk that {problem}: {verdict}")
         self.verdict = verdict
 
     @property
@@ -69,7 +69,7 @@ async def read_message(
     """
     (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
     if length > HANDSHAKE_BYTES_MAX:
-        msg = f"handshake message of {length} bytes, allowed are {HANDSHAKE_BYTES_MAX}"
+        msg = f"handshake message of {length} bytes exceeds the limit of {HANDSHAKE_BYTES_MAX}"
         raise HandshakeError(msg)
     try:
         value = json.loads(await reader.readexactly(length))

@@ -398,7 +398,7 @@ class Links:
     def _protocol_factory(self) -> asyncio.Protocol:
         return self.connector.accept(
             lambda: asyncio.StreamReaderProtocol(asyncio.StreamReader(READ_BYTES), self._accept),
-            pack_message({"error": "it requires TLS of members (tls_peers), and this node connected without TLS"}),
+            pack_message({"error": "it requires TLS between members (tls_peers), and this node connected without TLS"}),
         )
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -453,7 +453,7 @@ class Links:
         """Run the acceptor's handshake. Return (node id, boot id, whether the peer dialled only to reply)."""
         magic = await reader.readexactly(len(MAGIC))
         if magic[0] == HANDSHAKE_BYTE:
-            msg = "it came with TLS, and this node has tls_peers = no"
+            msg = "it connected with TLS, and this node has tls_peers = no"
             raise HandshakeError(msg)
         if magic != MAGIC:
             msg = "not a raftkv peer (wrong magic); clients use the other port"
@@ -481,8 +481,9 @@ class Links:
             raise HandshakeError(msg)
         if hello.get("cluster") != self.me.cluster_id:
             msg = (
-                f"cluster id {hello.get('cluster')!r}, but node {self.me.node_id!r} belongs to {self.me.cluster_id!r}: data of "
-                "another cluster, or of before a recovery, does not mix with it"
+                f"cluster id {hello.get('cluster')!r}, but node {self.me.node_id!r} belongs to "
+                f"{self.me.cluster_id!r}: the data is from another cluster, or from before a recovery; check "
+                "cluster_id and the data directory"
             )
             raise HandshakeError(msg)
         if hello.get("to") != self.me.node_id:

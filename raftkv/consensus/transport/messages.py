@@ -434,7 +434,7 @@ def _decode_chunk(body: memoryview, tail: bytes) -> SnapshotChunk:
     term, index, last_term, total_bytes, seal, offset = _CHUNK.unpack_from(body)
     data = _last(body, _CHUNK.size, tail)
     if not data or offset + len(data) > total_bytes:
-        msg = f"snapshot piece of {len(data)} bytes at {offset} is not in a file of {total_bytes}"
+        msg = f"snapshot chunk of {len(data)} bytes at offset {offset} lies outside a file of {total_bytes} bytes"
         raise ProtocolError(msg)
     return SnapshotChunk(term, index, last_term, total_bytes, seal, offset, data)
 
@@ -499,7 +499,7 @@ class FrameReader:
         while size - at >= 4:
             (length,) = _LENGTH.unpack_from(view, at)
             if not 0 < length <= MAX_FRAME_BYTES:
-                msg = f"peer frame of {length} bytes, allowed are 1 to {MAX_FRAME_BYTES}"
+                msg = f"peer frame of {length} bytes; the allowed size is 1 to {MAX_FRAME_BYTES}"
                 raise ProtocolError(msg)
             end = at + 4 + length
             if end > size:
@@ -519,19 +519,19 @@ class FrameReader:
         """Add one fragment. Return True if its frame is now complete."""
         piece = body[_FRAGMENT.size :]
         if not piece:
-            msg = f"fragment frame of {len(body)} bytes carries nothing"
+            msg = f"fragment frame of {len(body)} bytes has no payload"
             raise ProtocolError(msg)
         head, total, offset = _FRAGMENT.unpack_from(body)
         received, end = self._head.tell() + self._tail.tell(), offset + len(piece)
         whole = end <= head or offset >= head
         if (self._shape or (head, total)) != (head, total) or offset != received or not whole or end > total:
             msg = (
-                f"fragment at {offset} with {len(piece)} bytes of a frame of {head} and {total - head}; "
-                f"{received} are there, of a frame of {self._shape}"
+                f"fragment at offset {offset} ({len(piece)} bytes; frame head {head}, tail {total - head}) does not "
+                f"continue the {received} bytes received of frame {self._shape}"
             )
             raise ProtocolError(msg)
         if not 0 < head <= total <= MAX_FRAME_BYTES:
-            msg = f"fragment of a frame of {total} bytes, allowed are {MAX_FRAME_BYTES}, and {head} in its head"
+            msg = f"fragmented frame of {total} bytes (limit {MAX_FRAME_BYTES}) with a head of {head} bytes is invalid"
             raise ProtocolError(msg)
         self._shape = (head, total)
         (self._head if end <= head else self._tail).write(piece)

@@ -40,7 +40,7 @@ def to_file(node: Connection, path: Path) -> dict[str, Any]:
     """
     path = path.resolve()
     if not path.parent.is_dir() or (path.exists() and not path.is_file()):
-        raise RaftKVError(f"cannot write {path}: name a plain file in a directory that exists")
+        raise RaftKVError(f"cannot write {path}: the path must be a regular file in an existing directory")
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         try:
             size = _fetch(node, file)
@@ -73,8 +73,9 @@ def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | No
                 _send(connection, _commands(ImportSource(stream=file, databases=databases), counts))
         except RaftKVError as error:
             raise RaftKVError(
-                f"{error.message}\nRedis may have a part of the keys. Fix the cause and run the same command again: keys "
-                "are replaced, not duplicated."
+                f"{error.message}\n"
+                "Redis may have received some of the keys. Fix the cause and run the same command again: keys are "
+                "replaced, not duplicated."
             ) from error
     return {"to": remote.name, "bytes": size, "keys": counts.keys.total(), "libraries": counts.libraries}
 

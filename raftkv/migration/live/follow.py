@@ -74,7 +74,7 @@ class Follower:
         as_json: bool,
     ) -> None:
         if databases and len(set(databases.values())) < len(databases):
-            raise ValueError("--follow cannot put two databases of Redis into one: their keys may have the same names")
+            raise ValueError("--follow cannot merge two Redis databases into one: their key names may collide")
         self._remote = remote
         self._new_shard = partial(Shard, databases=databases, skip_unsupported=skip_unsupported)
         self._show = Display(as_json=as_json).show
@@ -113,12 +113,12 @@ class Follower:
             for shard in self._shards:
                 shard.disconnect()
         if not complete:
-            text = "the cluster may LACK CHANGES of Redis. Do not switch over; run the same command again"
+            text = "the cluster may be MISSING CHANGES from Redis. Do not switch over; run the same command again"
         elif quiet:
             masters = "" if self._view is None else f" Cluster ({len(self._shards)} masters)"
             text = f"the cluster has all {self._union.size:,} keys of Redis{masters}; switch over now"
         else:
-            text = "the cluster has all that Redis had a moment ago, but its writers may not have stopped"
+            text = "the cluster had caught up with Redis a moment ago, but Redis may still be receiving writes"
         skipped = Counts.skipped_in(shard.counts for shard in self._shards).skipped_report()
         text = "\n".join([text, *format_skipped(skipped)])
         self._show("ended", text, complete=complete, safe=quiet, skipped=skipped, **self._figures())
@@ -185,7 +185,7 @@ class Follower:
 
     def _before_copy(self, shard: Shard) -> None:
         self._unwritten.add(shard.mirror)
-        text = "a new copy: Redis cannot resume where the link broke" if self._copies else "the copy"
+        text = "a new copy: Redis cannot resume from where the connection was lost" if self._copies else "the copy"
         self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
 
     def _warn_of_min_replicas(self) -> None:
@@ -277,7 +277,7 @@ class Follower:
         views = [shard.view() for shard in self._shards]
         self._view = newest(views)
         if self._view.layout.keys() != before.layout.keys():
-            raise LinkError("the Redis Cluster has other masters now")
+            raise LinkError("the masters of the Redis Cluster have changed")
         self._assign(self._view.masters)
         if reason := instability(before, views):
             return reason
@@ -298,7 +298,7 @@ class Follower:
         lag_s = max(shard.lag.behind_s(now) for shard in self._shards)
         lag_bytes = sum(shard.lag.behind_bytes for shard in self._shards)
         if self._is_safe():
-            state, text = "safe", f"in step, and no write for {QUIET_S:g} s: press Ctrl-C, then switch over"
+            state, text = "safe", f"in sync, and no write for {QUIET_S:g} s: press Ctrl-C, then switch over"
         else:
             state, text = "following", f"{lag_s:.1f} s and {lag_bytes:,} bytes behind, {self._changes:,} changes so far"
         text += f"; {skipped:,} LEFT OUT" if skipped else ""

@@ -96,7 +96,7 @@ class Counts:
                 shown.append(event.name)
         else:
             self.truncated.append(
-                f"{event.name} ends in the middle of a write; what follows offset {event.offset} was left out"
+                f"{event.name} ends in the middle of a write; the data after offset {event.offset} was skipped"
             )
         return False
 
@@ -225,7 +225,7 @@ def _spool_standard_input(stack: ExitStack) -> Path:
             shutil.copyfileobj(sys.stdin.buffer, file)
     except OSError as error:
         raise RaftKVError(
-            f"cannot copy standard input to {path}: {error.strerror}; set TMPDIR, or name a file"
+            f"cannot copy standard input to {path}: {error.strerror}; set TMPDIR, or import from a file"
         ) from None
     return path
 

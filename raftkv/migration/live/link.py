@@ -207,11 +207,11 @@ class Link:
 
 def _refused(name: str, reply: str) -> RaftKVError:
     if is_transient(reply):
-        return LinkError(f"Redis at {name} answers: {reply}")
+        return LinkError(f"Redis at {name} replied: {reply}")
     return ProtocolError(
-        f"Redis at {name} does not let a replica copy it: {reply.strip()}\n"
-        "Its user needs +psync +replconf +info. Hosted services often switch PSYNC off: ask for it, or import one of their "
-        "backups (raftkv import FILE)."
+        f"Redis at {name} does not allow replication: {reply.strip()}\n"
+        "Its user needs +psync +replconf +info. Hosted services often disable PSYNC: ask the provider to enable it, "
+        "or import one of their backups (raftkv import FILE)."
     )
 
 

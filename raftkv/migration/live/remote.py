@@ -23,8 +23,8 @@ READ_TIMEOUT_S: Final = 60.0
 _PLAIN: Final = frozenset({"host", "port", "username", "password", "db"})
 _TLS: Final = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_check_hostname")
 _URL_HELP: Final = (
-    "a Redis is named redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], with special characters percent-encoded; "
-    f"rediss:// is TLS, and takes ?{'=...&'.join(_TLS)}=..."
+    "expected a Redis URL of the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], with special characters "
+    f"percent-encoded; rediss:// uses TLS and accepts ?{'=...&'.join(_TLS)}=..."
 )
 _TRANSIENT_CODES: Final = ("NOMASTERLINK", "LOADING", "BUSY ", "TRYAGAIN")
 
@@ -93,7 +93,7 @@ class Remote:
         if self._database is None:
             return chosen
         if chosen is not None:
-            raise ValueError("name databases either in the URL or with --database, not in both")
+            raise ValueError("select databases either in the URL or with --database, not both")
         return parse_databases([str(self._database)])
 
     @contextmanager
@@ -121,11 +121,12 @@ class Remote:
             yield
         except redis.AuthenticationError as error:
             raise RaftKVError(
-                f"Redis at {self.name} refuses the login ({error}): give redis://USER:PASSWORD@{self.name}, or --redis-pass"
+                f"Redis at {self.name} rejected the login ({error}): use redis://USER:PASSWORD@{self.name}, or "
+                "--redis-pass"
             ) from None
         except redis.ResponseError as error:
             kind = LinkError if is_transient(str(error)) else RaftKVError
-            raise kind(f"Redis at {self.name} answers: {error}") from None
+            raise kind(f"Redis at {self.name} replied: {error}") from None
         except redis.RedisError as error:
             raise LinkError(f"Redis at {self.name}: {error}") from None
 

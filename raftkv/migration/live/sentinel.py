@@ -37,5 +37,6 @@ class FailoverWatch:
         if not (self.monitored and self._left_at and info.get("role") == "master"):
             return ""
         return (
-            f"replica {min(self._left_at)} has left Redis, and Sentinel may have promoted it (up to {DEMOTION_S:g} s)"
+            f"replica {min(self._left_at)} has disconnected from Redis, and Sentinel may have promoted it (up to "
+            f"{DEMOTION_S:g} s)"
         )

@@ -104,7 +104,9 @@ class Shard:
         with self._control_connection() as connection:
             self.info = fetch_info(connection)
         if "raftkv_version" in self.info:
-            raise RaftKVError(f"{self.remote.name} is a raftkv node; it can be copied, without --follow")
+            raise RaftKVError(
+                f"{self.remote.name} is a raftkv node, which --follow does not support; import it without --follow"
+            )
         if self.node is None and self.info.get("cluster_enabled") == "1":
             raise RaftKVError(f"Redis at {self.remote.name} has become a node of a Redis Cluster")
         if "server_time_usec" in self.info:

@@ -134,8 +134,8 @@ class Target:
         """
         if eventual := self._eventual.intersection(number for number, _ in db_keys):
             raise RaftKVError(
-                f"database {min(eventual)} is eventual, and only a linearizable one can follow a Redis: put the keys "
-                "elsewhere (--database N:M), or copy them once, without --follow"
+                f"database {min(eventual)} is eventual, and --follow needs a linearizable one: import into another "
+                "database (--database N:M), or copy the keys once, without --follow"
             )
         names: dict[bool, list[bytes]] = {True: [], False: []}
         for db_key in db_keys:
@@ -177,7 +177,7 @@ class Target:
                 slow.cancel()
         for argv, reply in zip(commands, replies, strict=True):
             if isinstance(reply, RaftKVError) and argv[:2] != [b"FUNCTION", b"DELETE"]:
-                raise _RefusedError(f"the cluster refuses '{printable_arg(b' '.join(argv[:2]))}': {reply}")
+                raise _RefusedError(f"the cluster rejected '{printable_arg(b' '.join(argv[:2]))}': {reply}")
         self._timestamp_ms, self.committed_at = replies[-2] - _PROBE_MS, time.monotonic()
 
     def _attempt(self, commands: list[Argv]) -> Any:

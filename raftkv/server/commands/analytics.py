@@ -29,7 +29,7 @@ async def _query_members(
         raise CommandError("analytics are off on every node that replied: run CONFIG SET analytics yes on each node")
     weight = max(report.weight for report in reports.values())
     return reports, {
-        b"observed": b"every command" if weight == 1 else b"a sample, at times only 1 command in %d" % weight,
+        b"observed": b"every command" if weight == 1 else b"a sample, at times as low as 1 command in %d" % weight,
         b"nodes": [node.encode() for node in reports],
         b"nodes_missing": [node.encode() for node, report in answers if report is None],
     }
@@ -77,7 +77,7 @@ async def analyze(context: ServerContext, argv: Argv) -> Reply:
         b"first_seen_s_ago": _ago(usage.first_s) if usage.count.samples else None,
         b"last_read_s_ago": _ago(usage.read_s),
         b"last_write_s_ago": _ago(usage.written_s),
-        b"history": b"complete" if usage.complete else b"earlier uses may be forgotten",
+        b"history": b"complete" if usage.complete else b"earlier accesses may not be included",
         **coverage,
     }
 

@@ -244,7 +244,7 @@ def _hello_options(argv: Argv) -> _HelloOptions:
 def hello(context: ServerContext, argv: Argv) -> Reply:
     options = _hello_options(argv) if len(argv) > 1 else _HelloOptions(0)
     if options.proto == 2 and context.client.is_watcher:
-        raise CommandError("changes are pushed to this connection, which RESP2 cannot do: send RAFT.UNWATCH first")
+        raise CommandError("this connection has an active RAFT.WATCH, which requires RESP3: send RAFT.UNWATCH first")
     if options.credentials is not None:
         return _log_in_then(context, *options.credentials, lambda: _greet(context, options))
     if not context.client.authenticated:

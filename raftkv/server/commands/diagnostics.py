@@ -140,8 +140,8 @@ def latency_doctor(context: ServerContext, _argv: Argv) -> Reply:
     entries = context.node.slowlog.get()
     slowest = max((entry.micros for entry in entries), default=0)
     return text(
-        "raftkv keeps no latency events. LATENCY HISTOGRAM shows how long commands take, /metrics how long fsync does, "
-        f"SLOWLOG GET the slow ones: {len(entries)} kept, the slowest took {slowest} microseconds.\n"
+        "raftkv keeps no latency events. See LATENCY HISTOGRAM for command latency, /metrics for fsync latency, and "
+        f"SLOWLOG GET for slow commands: {len(entries)} recorded, the slowest took {slowest} microseconds.\n"
     )
 
 
@@ -203,8 +203,8 @@ def memory_doctor(context: ServerContext, _argv: Argv) -> Reply:
     usage = context.node.process_usage()
     keys = sum(database.size for database in context.node.machine.keyspace.databases)
     return text(
-        f"{keys} keys; the process takes {usage.rss_bytes} bytes, {usage.rss_peak_bytes} at its peak, "
-        f"of {usage.system_memory_bytes} that the machine has.\n"
+        f"{keys} keys; the process uses {usage.rss_bytes} bytes (peak {usage.rss_peak_bytes}), and the machine has "
+        f"{usage.system_memory_bytes}.\n"
     )
 
 

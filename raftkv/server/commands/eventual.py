@@ -82,11 +82,11 @@ def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
     databases = _databases(context, selected=True)
     name, _, time = argv[1].decode("ascii", "replace").rpartition(":")
     if not time.isdecimal() or len(time) > _TIME_DIGITS_MAX:
-        raise CommandError("a token of CRDT.TOKEN is needed")
+        raise CommandError("invalid token: use one returned by CRDT.TOKEN")
     if name == context.node.replicator.status().node_id:
         return 1
     if name not in databases.replicator.peers:
-        raise CommandError(f"the token is of {name[:64]}, which is no other member of this cluster")
+        raise CommandError(f"the token was issued by {name[:64]}, which is not a peer of this node")
     timeout_ms = read_timeout_ms(argv[2])
     if not context.may_block:
         return int(databases.replicator.is_caught_up_with(name, int(time)))

@@ -13,7 +13,9 @@ _SINCE = "raftkv 0.1.0"
 
 def _check_allowed(node: Node) -> None:
     if not node.settings.faults:
-        raise CommandError("faults are not allowed here: start the nodes with the setting faults (raftkv dev --faults)")
+        raise CommandError(
+            "fault injection is disabled: start the nodes with the `faults` setting (raftkv dev --faults)"
+        )
 
 
 @command(
@@ -32,7 +34,7 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
     peers = node.replicator.status().peers
     name = argv[2].decode("utf-8", "backslashreplace")
     if name != "*" and name not in peers:
-        raise CommandError(f"no other member is called '{name[:32]}'; there are: {', '.join(peers)}")
+        raise CommandError(f"unknown peer '{name[:32]}'; the peers are: {', '.join(peers)}")
     if len(argv) > 4:
         raise CommandError("syntax error")
     ms = parse_int(argv[3], "milliseconds must be positive", low=1) if len(argv) > 3 else 0

@@ -142,9 +142,11 @@ def require_leader(node: Node) -> None:
     if not status.leader_id and not status.is_member:
         raise NoLeaderError(f"{status.node_id} is not a member of the cluster yet; send this to a member")
     if not status.leader_id:
-        raise NoLeaderError(f"{status.node_id} does not lead, and knows no leader; try again")
+        raise NoLeaderError(f"{status.node_id} is not the leader, and no leader is known; try again")
     address = node.client_address(status.leader_id) or "an address that is not known yet"
-    raise NoLeaderError(f"{status.node_id} does not lead; the leader is {status.leader_id}, for clients at {address}")
+    raise NoLeaderError(
+        f"{status.node_id} is not the leader; the leader is {status.leader_id}, for clients at {address}"
+    )
 
 
 async def _commit_change(context: ServerContext, change: MembershipChange) -> Reply:

@@ -93,7 +93,9 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
     timeout_ms = parse_int(argv[5])
     setup = [*options.login, [b"SELECT", b"%d" % parse_int(argv[4])]]
     if context.client.eventual:
-        raise CommandError(f"database {database} is eventual: MIGRATE cannot know of writes at other nodes. Use DUMP")
+        raise CommandError(
+            f"database {database} is eventual: MIGRATE cannot detect concurrent writes on other nodes. Use DUMP"
+        )
     if not options.keys:
         return "NOKEY"
     since = 0 if options.copy else await _commit(context, WATCH, [options.keys])
@@ -120,12 +122,12 @@ async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None
     try:
         if await _commit(context, TXN, [[b"DEL", *keys]], watches) is not None:
             return
-        reason = "one was changed meanwhile"
+        reason = "one was modified during the migration"
     except RaftKVError as error:
         if not error.definite:
             raise
-        reason = f"their removal was refused ({error.code})"
-    raise TargetError(f"the keys were copied, but {reason}: all stay here, too. Migrate again with REPLACE")
+        reason = f"deleting them failed ({error.code})"
+    raise TargetError(f"the keys were copied, but {reason}: none was deleted here. Migrate again with REPLACE")
 
 
 async def _commit(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[WatchedKey, ...] = ()) -> Any:
@@ -146,7 +148,7 @@ async def _send_to_target(
         reader, writer = await asyncio.wait_for(asyncio.open_connection(host.decode(), number, ssl=tls), timeout_s)
     except (OSError, ValueError) as error:
         if is_tls_failure(error):
-            raise TargetError(f"no TLS with the target (see tls_migrate): {explain(error)}") from None
+            raise TargetError(f"TLS handshake with the target failed (see tls_migrate): {explain(error)}") from None
         raise TargetError("error or timeout connecting to the client") from None
     try:
         _check(

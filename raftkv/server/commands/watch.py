@@ -20,7 +20,7 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
     starts = [value for word, value in options if word == b"FROM"][:1]
     if not interests or 1 + 2 * (len(interests) + len(starts)) != len(argv):
         raise CommandError(f"syntax error: RAFT.WATCH {_SYNTAX}")
-    return interests, parse_int(starts[0], "FROM takes an index of the log, 1 or more", low=1) if starts else None
+    return interests, parse_int(starts[0], "FROM requires a log index of 1 or more", low=1) if starts else None
 
 
 @command(
@@ -40,11 +40,16 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     interests, first = _parse(argv, client.db)
     if client.proto != 3:
-        raise CommandError("changes are pushed, which RESP2 cannot do: send HELLO 3 first")
+        raise CommandError("RAFT.WATCH requires RESP3 push messages: send HELLO 3 first")
     if client.eventual:
-        raise CommandError(f"database {client.db} is eventual: its changes have no order. Watch a linearizable one")
+        raise CommandError(
+            f"database {client.db} is eventual: its changes have no total order. Watch a linearizable database"
+        )
     if client.is_watcher:
-        raise CommandError("this connection watches already: name all keys and prefixes at once, after RAFT.UNWATCH")
+        raise CommandError(
+            "this connection already has a RAFT.WATCH: send RAFT.UNWATCH, then watch all keys and prefixes in one "
+            "command"
+        )
     await completed(context.node.replicator.read_barrier)
     client.watch_command = argv
     context.node.access.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier

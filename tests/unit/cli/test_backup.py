@@ -122,7 +122,7 @@ def test_a_pipe_is_not_reported_as_a_damaged_backup(node, tmp_path):
         pipe.flush()
         for words in (("backup", "verify"), ("restore", "--data", tmp_path / "new"), ("diff", tmp_path / "b")):
             done = CliRunner().invoke(app, [*map(str, words), f"/dev/fd/{end}"])
-            assert "it is a pipe, and has to be a file" in done.stderr, words
+            assert "it is a pipe, but a regular file is required" in done.stderr, words
 
 
 @pytest.mark.parametrize(("lasts", "gone", "why"), [(0, False, "broken"), (3, True, "no backup 7 is being read")])

@@ -214,7 +214,7 @@ class TestWaiting:
         client = FakeClient(group(away), group(away), group(LEARNER), group({**LEARNER, "lag": 3}), group(member("n4")))
         done = run(client, "add", "n4", "db4:1", "--wait")
         assert done.exit_code == 0
-        assert "is it started?" in done.stderr
+        assert "is it running?" in done.stderr
         assert done.stdout.endswith("n4 is a voter now\n")
 
     def test_ends_when_it_was_removed(self, run):

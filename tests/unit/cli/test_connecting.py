@@ -71,7 +71,7 @@ def test_all_have_the_same_options():
     ("options", "explanation"),
     [
         ("--address 127.0.0.1:{closed}", "Connection refused"),
-        ("-h 127.0.0.1:{frozen} --timeout 0.02", "no answer within 0.02 s"),
+        ("-h 127.0.0.1:{frozen} --timeout 0.02", "no reply within 0.02 s"),
         ("-h a..b -p {closed}", "unknown host"),  # fails before any DNS query
         ("-p {locked}", "requires a password"),
         ("-p {locked} -a wrong", "rejects the password"),

@@ -60,4 +60,4 @@ def test_help_describes_one_command_or_lists_all():
     assert describe(["get"]).startswith("GET key\n")
     assert "sub-commands:" in describe(["client"])
     assert "string: " in describe([])
-    assert "no command NOPE" in describe(["nope"])
+    assert "unknown command NOPE" in describe(["nope"])

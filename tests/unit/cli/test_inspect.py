@@ -126,8 +126,8 @@ def test_wal_ls_shows_the_state_of_the_log(data, where):
 def test_a_running_node_is_mentioned_and_not_disturbed(data):
     with (data / "lock").open("r+") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert f"process {os.getpid()} uses the directory" in run("wal", "verify", data)[1]
-    assert "uses the directory" not in run("wal", "verify", data)[1]
+        assert f"process {os.getpid()} is using the directory" in run("wal", "verify", data)[1]
+    assert "is using the directory" not in run("wal", "verify", data)[1]
 
 
 def test_wal_dump_explains_every_entry(data):
@@ -264,7 +264,7 @@ def test_snapshot_info_counts_the_contents(data):
     assert found["largest"][0]["bytes"] == 56
     code, shown = run("snapshot", "info", data)
     assert code == 0
-    assert "members   n1, n2, n3 (learner), by entry 0" in shown
+    assert "members   n1, n2, n3 (learner), as of entry 0" in shown
     assert "2023-11-14T22:13:20.010Z" in shown
 
 

@@ -79,7 +79,7 @@ def test_invalid_replies_raise_a_protocol_error(wire: bytes):
 def test_a_line_without_end_and_endless_nesting_are_errors():
     parser = Parser()
     parser.feed(b"+" + b"x" * (LINE_MAX + 1))
-    with pytest.raises(ProtocolError, match="no end"):
+    with pytest.raises(ProtocolError, match="not terminated"):
         parser.next_reply()
     parser = Parser()
     parser.feed(b"*1\r\n" * (DEPTH_MAX + 1))

@@ -136,7 +136,7 @@ def test_error_names_the_setting_source_value_and_allowed_values(write):
         (refused(flags={"maxclients": 0}), "flag --maxclients"),
     ):
         assert message == (
-            f"setting maxclients = '0' ({source}) is refused: argument must be between 1 and 1000000 inclusive; "
+            f"setting maxclients = '0' ({source}) is invalid: argument must be between 1 and 1000000 inclusive; "
             "allowed: an integer from 1 to 1000000"
         )
 

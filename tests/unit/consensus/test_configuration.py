@@ -139,13 +139,13 @@ def test_a_disk_id_is_registered_once_and_an_address_on_every_change():
     ("change", "message"),
     [
         (Add("", "db4:1"), "a node needs an id"),
-        (Add("n3", "db4:1"), "n3 is a member already (a voter); remove it first, or add another id"),
+        (Add("n3", "db4:1"), "n3 is already a member (a voter); remove it first, or use another id"),
         (Add("n4", "db3:1"), "db3:1 is the address of n3; each member needs its own"),
-        (Add("n4", "db4:1", replaces="n9"), "n9, which is to be replaced, is not a member: n1, n2, n3"),
-        (Add("n4", "db4:1", promote=False, replaces="n3"), "a member that replaces another one has to become a voter"),
+        (Add("n4", "db4:1", replaces="n9"), "cannot replace n9, which is not a member: n1, n2, n3"),
+        (Add("n4", "db4:1", promote=False, replaces="n3"), "a replacement member must become a voter"),
         (Remove("n9"), "n9 is not a member; the members are: n1, n2, n3"),
         (Promote("n9"), "n9 is not a member; the members are: n1, n2, n3"),
-        (Promote("n3"), "n3 is a voter already"),
+        (Promote("n3"), "n3 is already a voter"),
     ],
 )
 def test_invalid_changes_are_refused(change, message):
@@ -154,13 +154,13 @@ def test_invalid_changes_are_refused(change, message):
 
 def test_the_last_voter_stays_and_learners_do_not_count():
     configuration = Configuration.of(["n1", Member("n2", voter=False)])
-    assert refusal(configuration, Remove("n1")) == "n1 is the last voter; without it there is no cluster"
+    assert refusal(configuration, Remove("n1")) == "n1 is the last voter and cannot be removed; add another voter first"
     assert configuration.changed(Remove("n2")).ids == ("n1",)
 
 
 def test_a_learner_is_not_added_twice():
     added = trio().changed(Add("n4", "db4:1"))
-    assert "n4 is a member already (a learner)" in refusal(added, Add("n4", "db5:1"))
+    assert "n4 is already a member (a learner)" in refusal(added, Add("n4", "db5:1"))
 
 
 def test_members_and_voters_are_limited():

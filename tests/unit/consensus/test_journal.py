@@ -155,7 +155,7 @@ def test_the_commit_index_is_not_kept_and_starts_at_the_snapshot():
 # ------------------------------------------------------------------ invariants
 def test_terms_never_go_back_in_the_log():
     journal = journal_of(count=20)
-    with pytest.raises(InvariantError, match="entry 21 of term 2 after one of term 3"):
+    with pytest.raises(InvariantError, match="entry 21 of term 2 follows one of term 3"):
         journal.add(b"x", 21, 2)
     assert len(journal) == 20
 
@@ -163,7 +163,7 @@ def test_terms_never_go_back_in_the_log():
 def test_committed_entries_are_never_truncated():
     journal = journal_of(count=20)
     journal.committed = lambda: 15
-    with pytest.raises(InvariantError, match="entry 15 would be cut off the log, and 15 is committed"):
+    with pytest.raises(InvariantError, match="cannot truncate the log at entry 15: entry 15 is committed"):
         journal.deleteEntriesFrom(14)
     assert len(journal) == 20
     journal.deleteEntriesFrom(15)
@@ -178,7 +178,7 @@ def test_a_term_never_goes_back_and_has_one_vote():
     for vote in ("n3", None):
         with pytest.raises(InvariantError, match="a second vote in term 4"):
             journal.setCurrentTerm(4, vote)
-    with pytest.raises(InvariantError, match="would go back from 4 to 3"):
+    with pytest.raises(InvariantError, match="would decrease from 4 to 3"):
         journal.setCurrentTerm(3, None)
     journal.setCurrentTerm(5, None)
     assert (journal.getCurrentTerm(), journal.getVotedForNodeId()) == (5, None)

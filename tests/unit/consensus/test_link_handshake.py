@@ -69,7 +69,7 @@ async def test_a_non_peer_protocol_is_refused():
 @pytest.mark.parametrize(
     ("sent", "text"),
     [
-        (struct.pack("!I", HANDSHAKE_BYTES_MAX + 1), "handshake message of 4097 bytes, allowed are 4096"),
+        (struct.pack("!I", HANDSHAKE_BYTES_MAX + 1), "handshake message of 4097 bytes exceeds the limit of 4096"),
         (packed([1, 2]), "handshake message is not an object"),
         (packed(NESTED), "handshake message is "),
         (packed({"error": "go away"}), "go away"),

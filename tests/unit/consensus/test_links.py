@@ -170,7 +170,7 @@ async def test_a_foreign_disk_is_refused_and_its_node_is_notified():
         one.gate.verdicts["disk-n2"] = "foreign disk"
         one.links._out["n2"].transport.abort()
         one.links._inbound["n2"][2].transport.abort()
-        await other.reported("has no place in the cluster: foreign disk")
+        await other.reported("is not part of the cluster: foreign disk")
         assert other.gate.refusals[-1] == ("n1", "foreign disk")
         assert not one.gate.refusals
         for member in (one, other):  # regardless of which side dialled
@@ -186,7 +186,7 @@ async def test_waiting_for_readmission_logs_no_warning():
         one.gate.verdicts["disk-n2"] = "repairing"
         one.links._out["n2"].transport.abort()
         one.links._inbound["n2"][2].transport.abort()
-        await asyncio.gather(*(member.reported("takes the place of a damaged one") for member in (one, other)))
+        await asyncio.gather(*(member.reported("replaces a damaged one") for member in (one, other)))
         assert not one.warnings + other.warnings
 
 

@@ -111,7 +111,7 @@ def test_an_unreachable_voter_does_not_count_for_the_quorum_after_a_removal(how)
         leader.replication.link_down("n3")  # a killed process is seen at once, and not an election timeout later
     leader.membership.change(Remove("n2"), lambda _, error: leader.refusals.append(error))
     [error] = leader.refusals
-    assert "only 1 of 2 voters would answer (n1): no quorum" in error.message
+    assert "only 1 of 2 voters would be reachable (n1): no quorum" in error.message
     assert error.definite
     assert leader.membership.latest.voters == ("n1", "n2", "n3")
 

@@ -115,7 +115,7 @@ def test_a_chunk_outside_its_file_is_refused(chunk, data):
     """The link is closed, so the snapshot receiver never sees the chunk."""
     end = chunk.offset + len(chunk.data)
     for bad in (replace(chunk, total_bytes=data.draw(st.integers(0, end - 1))), replace(chunk, data=b"")):
-        with pytest.raises(ProtocolError, match="snapshot piece"):
+        with pytest.raises(ProtocolError, match="snapshot chunk"):
             decode(wire(bad)[4:])
 
 
@@ -253,7 +253,7 @@ def test_a_length_out_of_bounds_is_refused_before_anything_is_kept(length, cut):
     head = struct.pack("!I", length)
     reader = FrameReader()
     reader.feed(wire(Vote(1)) + head[: cut - 1])
-    with pytest.raises(ProtocolError, match=f"frame of {length} bytes, allowed are 1 to {MAX_FRAME_BYTES}"):
+    with pytest.raises(ProtocolError, match=f"frame of {length} bytes; the allowed size is 1 to {MAX_FRAME_BYTES}"):
         reader.feed(head[cut - 1 :])
 
 

@@ -108,7 +108,7 @@ def test_readmission_needs_a_majority_of_the_other_voters():
         leader.fake.now += 1.0
     assert leader.membership.latest.get("n3").disk == "disk-3"
     assert len(reasons) == 1
-    assert "only 1 of 2 voters would answer (n1): no quorum" in reasons[0]
+    assert "only 1 of 2 voters would be reachable (n1): no quorum" in reasons[0]
     leader.record_contact("n2")
     leader.membership.tick()
     assert leader.membership.latest.get("n3").disk == "disk-3b"
@@ -210,8 +210,11 @@ def test_it_votes_only_by_a_configuration_that_has_its_new_disk(own, votes):
 
 def test_a_repairing_node_reports_what_it_is_waiting_for():
     waiting = damaged()
-    assert "disk disk-3 held was damaged; waits for a leader" in waiting.repairing
-    assert "gets from the leader" in damaged(Member("n3", disk="disk-3b", voter=False, promote=True)).repairing
+    assert "disk disk-3 was damaged; waiting for a leader" in waiting.repairing
+    assert (
+        "recovering its damaged data from the leader"
+        in damaged(Member("n3", disk="disk-3b", voter=False, promote=True)).repairing
+    )
     assert not damaged(Member("n3", disk="disk-3b", voter=False)).repairing, "a learner is what it was"
     assert not damaged(former=()).repairing
     waiting.on_refused("n1", "foreign disk")

@@ -433,7 +433,7 @@ def test_a_snapshot_that_does_not_fit_is_not_started():
     assert follower.disk.used_bytes == used, "the part that is here stays, and nothing was added"
     assert follower.receiver.shortage == (
         f"a snapshot of {total} bytes from the leader: No space left on device: {total - 4 * CHUNK} bytes are needed, "
-        f"{total - 4 * CHUNK - 1} are left"
+        f"{total - 4 * CHUNK - 1} are free"
     )
     follower.disk.capacity_bytes += 1
     follower.fake.now += RETRY_S

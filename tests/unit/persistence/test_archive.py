@@ -511,5 +511,5 @@ def test_a_version_that_is_not_known_is_refused_by_number():
     data[12:16] = (2).to_bytes(4, "little")
     length = int.from_bytes(data[16:20], "little")
     data[8:12] = crc32c(bytes(data[12 : 20 + length])).to_bytes(4, "little")
-    with pytest.raises(CorruptArchiveError, match="format version 2 is unknown, this program reads 1"):
+    with pytest.raises(CorruptArchiveError, match="format version 2 is unknown; this release reads version 1"):
         read_header(InMemory(data))

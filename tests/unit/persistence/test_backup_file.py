@@ -160,5 +160,5 @@ def test_a_version_that_is_not_known_is_refused_by_number(raw):
     data[12:16] = (3).to_bytes(4, "little")
     length = int.from_bytes(data[16:20], "little")
     data[8:12] = crc32c(bytes(data[12 : 20 + length])).to_bytes(4, "little")
-    with pytest.raises(CorruptBackupError, match="format version 3 is unknown, this program reads 1 to 2"):
+    with pytest.raises(CorruptBackupError, match="format version 3 is unknown; this release reads versions 1 to 2"):
         Backup(InMemory(data))

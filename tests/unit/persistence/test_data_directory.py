@@ -87,7 +87,7 @@ def test_a_newer_format_is_refused(tmp_path):
     fields = {"format": 3, "node_id": "n1", "cluster_id": "c1"}
     checksum = crc32c(json.dumps(fields, sort_keys=True).encode())
     (tmp_path / "d" / "identity").write_text(json.dumps({**fields, "crc32c": checksum}))
-    with pytest.raises(IdentityError, match="format 3, this program knows up to 2"):
+    with pytest.raises(IdentityError, match="format 3, but this release supports formats up to 2"):
         open_it(tmp_path / "d")
 
 

@@ -265,7 +265,7 @@ async def test_dialled_member_is_verified_too(authority, tmp_path, foreign):
         first,
         second,
     ):
-        await second.reported("signed by no authority" if foreign else "needs the DNS name n1.")
+        await second.reported("not signed by a trusted CA" if foreign else "needs the DNS name n1.")
         assert not first.gate.seen
 
 

@@ -121,11 +121,11 @@ def test_the_wrong_file_is_named(authority, tmp_path):
     for name, path, said in (
         ("tls_cert_file", "none", "tls_cert_file .*none cannot be read: No such file"),
         ("tls_cert_file", "n1.key", "holds no certificate but a private key"),
-        ("tls_cert_file", "half", "cut short"),
+        ("tls_cert_file", "half", "truncated"),
         ("tls_cert_file", "damaged", "damaged certificate"),
         ("tls_ca_cert_file", "der", "no certificate in PEM form"),
         ("tls_key_file", "ca.key", "ca.key is not the key of the first certificate"),
-        ("tls_ca_cert_file", Authority(tmp_path / "other").file, "signed by no authority that is trusted"),
+        ("tls_ca_cert_file", Authority(tmp_path / "other").file, "not signed by a trusted CA"),
     ):
         with pytest.raises(ConfigError, match=said):
             load_node_tls(**files | {name: tmp_path / path})
@@ -204,5 +204,5 @@ def test_dev_authority_is_reused_and_keeps_its_keys_private(tmp_path):
     assert (tmp_path / "ca.crt").read_text() == first
     assert [path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")] == [0o600] * 3
     (tmp_path / "ca.key").write_text("")
-    with pytest.raises(ConfigError, match="move it away"):
+    with pytest.raises(ConfigError, match="move the directory away"):
         issue_local_certificates(tmp_path, DOMAIN)

@@ -147,11 +147,11 @@ class TestChanges:
     def test_a_follower_names_the_leader(self, server, line):
         server.node.replicator.follow("n2")
         with pytest.raises(
-            NoLeaderError, match=r"n1 does not lead; the leader is n2, for clients at 127\.0\.0\.1:7380"
+            NoLeaderError, match=r"n1 is not the leader; the leader is n2, for clients at 127\.0\.0\.1:7380"
         ):
             server.line(line)
         server.node.replicator.follow("")
-        with pytest.raises(NoLeaderError, match="knows no leader"):
+        with pytest.raises(NoLeaderError, match="no leader is known"):
             server.line(line)
 
     def test_removed_node_reports_its_removal(self, removed):
@@ -159,7 +159,9 @@ class TestChanges:
             removed.line("RAFT.REMOVE n2")
 
     def test_rejection_from_the_raft_core_is_returned(self, server):
-        server.node.replicator.change_error = BusyError("another membership change is not committed yet; one at a time")
+        server.node.replicator.change_error = BusyError(
+            "another membership change is not committed yet; retry when it is"
+        )
         with pytest.raises(BusyError, match="TRYAGAIN another membership change"):
             server.line("RAFT.REMOVE n2")
 

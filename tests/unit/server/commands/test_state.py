@@ -506,7 +506,7 @@ def test_latency(server):
         0,
     )
     server.node.slowlog.record([b"GET"], 123, "", "", 0)
-    assert b"1 kept, the slowest took 123 microseconds" in server.line("LATENCY DOCTOR").text
+    assert b"1 recorded, the slowest took 123 microseconds" in server.line("LATENCY DOCTOR").text
 
 
 def test_memory(server):
@@ -519,7 +519,7 @@ def test_memory(server):
         b"keys.count": 1,
         b"peak.percentage": 50.0,
     }
-    assert server.line("MEMORY DOCTOR").text.startswith(b"1 keys; the process takes 50000000 bytes")
+    assert server.line("MEMORY DOCTOR").text.startswith(b"1 keys; the process uses 50000000 bytes")
     assert server.line("MODULE LIST") == []
 
 
