@@ -140,5 +140,7 @@ def test_below_cluster_version_4_a_backup_names_what_it_leaves_out(make_cluster,
     else:
         cluster = make_cluster(1, eventual="1", max_cluster_version=3)
     wait_served(cluster)
-    assert "not in it: eventual databases (1)" in run("backup", *address_flags(cluster, 0), "-o", tmp_path / "b").stderr
+    assert (
+        "not included: eventual databases (1)" in run("backup", *address_flags(cluster, 0), "-o", tmp_path / "b").stderr
+    )
     assert (tmp_path / "b").read_bytes()[12] == 1, "format 1"

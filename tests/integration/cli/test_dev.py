@@ -129,7 +129,7 @@ def test_a_second_cluster_on_the_same_ports_is_refused(start: Start):
     second = start(ready=False)
     assert second.process.wait(30) == 2
     assert second.reason("in use", str(dev.members[0].client_port))
-    assert second.reason("which still runs", str(dev.pids()[0]))
+    assert second.reason("which is still running", str(dev.pids()[0]))
     assert call(dev.members[0], "PING") == "PONG"
 
 
@@ -168,7 +168,7 @@ def test_nodes_that_cannot_start_are_reported_with_their_error(start: Start):
     second.data.rename(first.data)  # another node's data
     failed = start(ready=False)
     assert failed.process.wait(30) == 1
-    assert failed.reason("n1", "ended: exit code 2")
+    assert failed.reason("n1", "exited: exit code 2")
     assert failed.reason("n1 could not start")
 
 

@@ -197,10 +197,10 @@ def test_two_of_three_nodes_damaged_at_once_are_not_readmitted(cluster, wait_unt
         cluster.start(place)
     for place in victims:
         wait_until(lambda place=place: "a majority of the other voters" in why_not_ready(cluster, place), "it says so")
-        assert cluster.status(place)["repairing"].startswith("repairing: what disk")
+        assert cluster.status(place)["repairing"].startswith("repairing: the data of disk")
         with cluster.connect(place) as client:
             assert client.call(b"READ", b"LOCAL") == "OK"
-            assert str(client.call(b"GET", b"key")).startswith("CLUSTERDOWN repairing: what disk")
+            assert str(client.call(b"GET", b"key")).startswith("CLUSTERDOWN repairing: the data of disk")
     wait_until(lambda: cluster.status(leader)["role"] != "leader", "the leader without a quorum steps down")
     assert {cluster.status(place)["voter"] for place in victims} == {"0"}
 

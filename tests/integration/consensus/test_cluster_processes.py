@@ -57,7 +57,7 @@ def test_lone_survivor_reports_no_leader_until_a_peer_returns(make_cluster):
         def answer():
             """A node rejects writes after a second without a quorum, and queues them once it reaches a quorum again."""
             reply = connection.call("SET", "key", "1")
-            return None if "hears too few members" in reply else reply
+            return None if "has no leader and cannot reach a majority" in reply else reply
 
         assert cluster.wait_until(answer, "the other node is heard") == "OK"
         assert connection.request("CLUSTER", "INFO").startswith(b"cluster_state:ok")

@@ -175,7 +175,7 @@ def test_raft_abort_skips_the_entry_while_a_voter_is_down(buggy, tmp_path):
         assert FORKS.run("backup", "-o", str(backup), "--stale", "-p", str(cluster.ports[leader])).returncode == 0
         assert load_point(str(backup)).databases[0].get(b"before") == b"acknowledged"
 
-        with pytest.raises(redis.ResponseError, match="does not lead"):
+        with pytest.raises(redis.ResponseError, match="is not the leader"):
             client(cluster, other).execute_command("RAFT.ABORT", index)
         with pytest.raises(redis.ResponseError, match="is not waiting for a decision"):
             db.execute_command("RAFT.ABORT", index + 1)

@@ -30,7 +30,7 @@ SNAPSHOT_BYTES = 8 * MIB
 FREE_BYTES = 3 * MIB
 """Enough space for the next log segment, but not for the snapshot, even with the reserve and a compacted log."""
 
-REFUSED = "the leader's snapshot cannot be taken, and will be tried again"
+REFUSED = "the leader's snapshot cannot be installed; will retry"
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ def parts(cluster: Any, place: int) -> list[str]:
 def assert_snapshot_installed(cluster: Any, load: Any, place: int) -> None:
     """Assert that the follower installs the snapshot, the alarm clears, and no acknowledged write is lost."""
     leader = cluster.leader()
-    taken = "the leader's snapshot was taken"
+    taken = "installed the leader's snapshot"
     wait_until(lambda: taken in log_of(cluster, place).rpartition(REFUSED)[2], "the snapshot is taken", 60.0)
     wait_until(lambda: info(cluster, leader)["disk_alarms"] == "", "the alarm is cleared", 60.0)
     load.wait_acknowledged(50)

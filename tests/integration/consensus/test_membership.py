@@ -102,7 +102,7 @@ def test_a_node_joins_and_votes(make_cluster, load_on, settings):
     cluster.join(3)
     cluster.wait_until(lambda: "not a member yet" in http(cluster, 3, "/ready")[1], "the new node says that it waits")
     with cluster.connect(3) as outsider:
-        assert str(outsider.call("SET", "a", "b")).startswith("CLUSTERDOWN this node is no member")
+        assert str(outsider.call("SET", "a", "b")).startswith("CLUSTERDOWN this node is not a member")
     succeed(cluster, "add", "n4", peers(cluster, 3), "--wait")
     assert voters(cluster) == {"n1", "n2", "n3", "n4"}
     if settings:
@@ -125,7 +125,7 @@ def test_a_learner_stays_a_learner_until_promoted(make_cluster, load_on):
     code, body = http(cluster, 3, "/ready")
     assert (code, "learner" in body) == (503, True)
     done = run_cluster(cluster, "transfer", "n4")
-    assert (done.returncode, "'n4' is a learner, which cannot lead" in done.stderr) == (1, True)
+    assert (done.returncode, "'n4' is a learner, which cannot become the leader" in done.stderr) == (1, True)
     succeed(cluster, "promote", "n4")
     assert "n4" in voters(cluster)
     load.wait_acknowledged(100)

@@ -422,7 +422,7 @@ def test_rdb_saved_by_redis_cli_can_be_imported(shared, tmp_path):
         capture_output=True,
         text=True,
     ).stderr
-    assert "not in it: eventual databases (1)" in stderr
+    assert "not included: eventual databases (1)" in stderr
     one.flushdb()
     assert one.dbsize() == 0
     args = ["import", str(tmp_path / "all.rdb"), "--to", shared.addresses[1]]

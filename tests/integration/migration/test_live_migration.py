@@ -246,7 +246,7 @@ def test_tls_users_and_refusals(shared_cluster, tmp_path, follow):
         )
         for url, message in (
             (f"rediss://app:secret@{where}", "Its user needs +psync"),
-            (f"rediss://mover:secret@{where}", "refuses the login"),
+            (f"rediss://mover:secret@{where}", "rejected the login"),
             (f"rediss://127.0.0.1:{port}", "certificate verify failed"),
         ):
             done = FORKS.run("import", url, "--to", shared_cluster.addresses[0])

@@ -143,10 +143,10 @@ def test_client_tls_errors_are_explained_without_waiting_for_the_deadline(secure
 
     for host, options, said in (
         (HOST, {}, "requires TLS"),
-        ("localhost", good, "not valid for 'localhost'.*connect by a name that it has"),
-        (HOST, good | {"ssl_ca_certs": other.file}, "signed by no authority"),
+        ("localhost", good, "not valid for 'localhost'.*connect using a name listed in the certificate"),
+        (HOST, good | {"ssl_ca_certs": other.file}, "not signed by a trusted CA"),
         (HOST, showing((None, None)), "requires a client certificate"),
-        (HOST, showing(other.issue("eve")), "does not trust the authority"),
+        (HOST, showing(other.issue("eve")), "does not trust the CA"),
         (HOST, showing(authority.issue("old", days=(-2, -1))), "our certificate has expired"),
     ):
         nodes = [f"{host}:{port}" for port in secured.ports]
@@ -254,7 +254,7 @@ def test_every_subcommand_that_connects(secured, client, ada, tmp_path):
             assert done.returncode == 0, done
         for words, said in (
             (["--insecure"], "requires a client certificate"),
-            (["--tls"], "signed by no authority"),
+            (["--tls"], "not signed by a trusted CA"),
             (["--cacert", str(tmp_path / "none")], "none cannot be read"),
         ):
             done = FORKS.run("cli", *words, *port, "PING")

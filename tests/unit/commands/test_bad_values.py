@@ -114,6 +114,6 @@ def test_a_digest_whose_process_is_killed_or_cannot_start_is_reported(monkeypatc
     digester.start()
     assert not digester.running
     assert failures == [
-        "the process that computed it ended with status -9",
-        "no process can be started for it: Cannot allocate memory",
+        "the child process exited with status -9",
+        "cannot start a child process: Cannot allocate memory",
     ]

@@ -208,7 +208,7 @@ def test_each_difference_is_one_line_whatever_the_key_contains():
 def test_values_that_differ_beyond_what_is_shown_say_so():
     one, other = (machine_of([(0, (b"SET", b"k", b"x" * 50 + end))]).keyspace for end in (b"a", b"b"))
     (found,) = differences(one.databases, other.databases, DiffCounts())
-    assert line(found) == '~ 0 k  string of 51 bytes "' + "x" * 40 + '...(51B)", different further on'
+    assert line(found) == '~ 0 k  string of 51 bytes "' + "x" * 40 + '...(51B)", differs after this prefix'
 
 
 def test_as_json(places):

@@ -559,7 +559,13 @@ def test_the_report_starts_with_the_last_term_and_index(data):
     done = raftkv("--data", data)
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines()[0] == "last term 3, last index 8"
-    for part in ("n2 at h2:1", "this node", "voted for n2", "highest last term wins", "--force-new-cluster --data"):
+    for part in (
+        "n2 at h2:1",
+        "this node",
+        "voted for n2",
+        "Choose the highest last term",
+        "--force-new-cluster --data",
+    ):
         assert part in done.stdout
     found = json.loads(raftkv("--data", data, "--json").stdout)
     assert list(found)[:2] == ["last_term", "last_index"]
@@ -614,8 +620,8 @@ def test_the_closing_text_names_the_new_settings_and_the_nodes_never_to_start(da
     ("words", "told"),
     [
         (["--data", "no/such/place"], "no identity file"),
-        (["--data", ".", "--yes-i-accept-data-loss"], "belong to --force-new-cluster"),
-        (["--data", ".", "--cluster-id", "x"], "belong to --force-new-cluster"),
+        (["--data", ".", "--yes-i-accept-data-loss"], "require --force-new-cluster"),
+        (["--data", ".", "--cluster-id", "x"], "require --force-new-cluster"),
     ],
 )
 def test_errors_are_reported_in_one_line(words, told):

@@ -114,7 +114,7 @@ def test_the_only_voter_is_not_set_aside(tmp_path):
         ((10,), 10, 10, "the log begins at entry 10, and the newest valid snapshot ends at 0"),
         ((10, 15), 12, 15, "the log begins at entry 12, and the newest valid snapshot ends at 10"),
         ((10, 15), 9, 15, ""),
-        ((10, 30), 9, 30, "entries up to 30 are in a damaged snapshot only"),
+        ((10, 30), 9, 30, "entries up to 30 exist only in a damaged snapshot"),
     ],
 )
 def test_a_damaged_snapshot_matters_when_nothing_else_has_what_it_held(tmp_path, snapshots, first, damaged, unsound):
@@ -269,7 +269,7 @@ def test_the_command_reports_damage_and_repairs_only_with_confirmation(tmp_path)
     assert dry_run.returncode == 1
     report = json.loads(dry_run.stdout)
     assert (report["done"], report["damage"][0]["file"], report["damage"][0]["offset"]) == (False, file, offset)
-    assert "--yes confirms. Nothing was changed" in dry_run.stderr
+    assert "pass --yes to confirm. Nothing was changed" in dry_run.stderr
     assert not list(path.glob("damaged-*"))
     done = repair(path, "--yes")
     assert done.returncode == 0, done.stderr

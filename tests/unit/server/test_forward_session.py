@@ -163,7 +163,7 @@ class Node:
     def lose_proposals(self):
         lost, self.proposed = self.proposed, []
         for _, done in lost:
-            done(None, NoLeaderError("another leader's entry took the place of this one"))
+            done(None, NoLeaderError("the entry was overwritten by another leader's entry"))
         self.cluster.run_loop()
 
 
@@ -520,6 +520,6 @@ class TestOwnClientsOfALeader:
     def test_a_write_is_not_retried_after_a_later_one_of_its_connection(self, cluster):
         a = cluster.a
         first, second = a.push(b"0" + self.LARGE), a.push(b"1" + self.LARGE)
-        a.proposed.pop(0)[1](None, NoLeaderError("another leader's entry took the place of this one"))
+        a.proposed.pop(0)[1](None, NoLeaderError("the entry was overwritten by another leader's entry"))
         cluster.settle()
         assert replies(first, second) == ["CLUSTERDOWN", b":1\r\n"]

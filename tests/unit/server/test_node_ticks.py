@@ -65,5 +65,5 @@ def test_problems_that_need_an_operator_are_warnings_or_errors():
     assert node.reports == [
         ("error", "node stopped serving"),
         ("warning", "a damaged member cannot be readmitted"),
-        ("warning", "snapshot failed, and will be tried again"),
+        ("warning", "snapshot failed and will be retried"),
     ]

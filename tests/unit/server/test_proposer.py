@@ -349,7 +349,7 @@ def test_requests_of_a_deposed_leader_are_returned_not_failed(at_once):
     world.add(*requests)
     world.run_loop()
     if not at_once:
-        world.fail(NoLeaderError("another leader's entry took the place of this one; it was not applied"))
+        world.fail(NoLeaderError("the entry was overwritten by another leader's entry; it was not applied"))
     assert world.refused == [requests]
     assert requests[0].got == requests[2].got == []
     world.error_at_once = None
