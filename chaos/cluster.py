@@ -37,7 +37,7 @@ def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 3
         if value:
             return value
         if time.monotonic() > deadline:
-            raise AssertionError(f"not within {within_s:g} s: {what}")
+            raise AssertionError(f"timed out after {within_s:g} s waiting for: {what}")
         time.sleep(POLL_S)
 
 
@@ -104,7 +104,7 @@ class Cluster:
     def start(self, node: int) -> None:
         """Start a node that is down. Use :meth:`wait_ready` to wait until it serves requests."""
         process = self.processes[node]
-        assert process is None or process.poll() is not None, f"node {node} runs"
+        assert process is None or process.poll() is not None, f"node {node} is already running"
         args = self.extra_args.get(node, [])
         founders = [] if "--join" in args else self.founders
         if patch := self.patches.get(node):
@@ -257,7 +257,7 @@ class Cluster:
         """Raise AssertionError if a process has exited with an error."""
         for node, process in enumerate(self.processes):
             if process is not None and (process.poll() or 0) > 0:
-                raise AssertionError(f"node {node} ended with exit code {process.returncode}:\n{self.log(node)}")
+                raise AssertionError(f"node {node} exited with code {process.returncode}:\n{self.log(node)}")
 
     def wait_converged(self, within_s: float = 30.0) -> str:
         """Wait until all running nodes have applied the same entries, assert that their digests match, and return the
@@ -278,7 +278,7 @@ class Cluster:
         assert len(digests) == 1, f"the replicas differ: {states}"
         for node, member in enumerate(self.members):
             diverged = not self.may_diverge and member.log.exists() and b" diverged" in member.log.read_bytes()
-            assert not diverged, f"the replicas differed, by the log of node {node}:\n{self.log(node)}"
+            assert not diverged, f"the replicas diverged, according to the log of node {node}:\n{self.log(node)}"
         return digests.pop()
 
     def log(self, node: int, lines: int = LOG_LINES_SHOWN) -> str:

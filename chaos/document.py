@@ -17,7 +17,7 @@ class MarkedRegion:
         except (OSError, UnicodeDecodeError) as error:
             raise ValueError(str(error)) from error
         if self._begin not in text or self._end not in text[text.index(self._begin) :]:
-            raise ValueError(f"{document} has no place for the table: add the lines {self._begin} and {self._end}")
+            raise ValueError(f"{document} has no markers for the table: add the lines {self._begin} and {self._end}")
 
     def write(self, table: str) -> None:
         """Replace the region's content with ``table``."""

@@ -134,7 +134,7 @@ def _parse(text: str, atoms: dict[str, Any], fields: _Fields | None, *, unwrap: 
                 continue
             elif word in "])}":
                 if not stack or _CLOSING[stack[-1][0]] != word:
-                    raise ValueError(f"line {line}: {word!r} closes nothing")
+                    raise ValueError(f"line {line}: unmatched {word!r}")
                 opened, began, before = stack.pop()
                 if discards and items and items[-1] is _DISCARD:
                     raise ValueError(f"line {line}: #_ is not followed by a value")
@@ -179,7 +179,7 @@ def _lines(text: str) -> Iterator[tuple[int, str, str]]:
             assert match is not None, "the pattern matches any text"
             last = number + match[0].count("\n")
             if match["unterminated"]:
-                raise ValueError(f"line {last}: this string has no end")
+                raise ValueError(f"line {last}: unterminated string")
             yield number, match[0], ""
             number = last
         position = match.end()

@@ -168,7 +168,7 @@ class Recorder:
         """Add an event with the current time. Raise OverflowError if the history already holds EVENTS_MAX events."""
         with self._lock:
             if len(self._events) >= EVENTS_MAX:
-                raise OverflowError(f"the history holds {EVENTS_MAX} events already")
+                raise OverflowError(f"the history already holds the maximum of {EVENTS_MAX} events")
             event = {"time": self.now(), "type": kind, **fields, "value": value}
             self._events.append(event)
             if self._file is not None:
@@ -303,12 +303,14 @@ def pair(events: Iterable[dict[str, Any]]) -> list[Operation]:
         clocks[process] = event["time"]
         if kind == "invoke":
             if process in pending:
-                raise _error(event, f"process {excerpt(process)} began another operation before the end of the last")
+                raise _error(
+                    event, f"process {excerpt(process)} invoked another operation before the previous one completed"
+                )
             pending[process] = (len(operations), event)
             operations.append(None)
             continue
         if process not in pending:
-            raise _error(event, f"process {excerpt(process)} completed an operation that it had not begun")
+            raise _error(event, f"process {excerpt(process)} completed an operation that it had not invoked")
         index, invocation = pending.pop(process)
         for name in ("model", "action", "key"):
             if event[name] != invocation[name]:

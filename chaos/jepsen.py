@@ -117,7 +117,7 @@ def _pairs(events: Sequence[_Event]) -> list[_Pair]:
             pending[event.process] = len(pairs)
             pairs.append((event, None))
         elif position is None:
-            raise event.error(f"process {event.process} completes an operation that it has not begun")
+            raise event.error(f"process {event.process} completes an operation that it has not invoked")
         else:
             invoked = pairs[position][0]
             if event.f != invoked.f:

@@ -64,7 +64,7 @@ def _unwritten(
 ) -> Iterator[Violation]:
     for value in values:
         if not any(operation.invoked <= read.completed for operation in writes.get(frozen(value), ())):
-            yield Violation(key, f"{value!r} is there, but nobody {verb} it", (read,))
+            yield Violation(key, f"{value!r} is present, but no client {verb} it", (read,))
 
 
 def check_counter(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
@@ -84,14 +84,19 @@ def check_counter(key: str, history: Sequence[Operation]) -> Iterator[Violation]
             <= (read.result or 0)
             <= sum(max(amount, 0) for amount in amounts)
         ):
-            yield Violation(key, f"{read.result} is counted, which is beyond all increments so far", (read,))
+            yield Violation(
+                key, f"the counter is {read.result}, which the increments invoked so far cannot explain", (read,)
+            )
             break
     yield from _divergence(key, last, lambda result: result or 0)
     acknowledged = sum(operation.argument for operation in adds if operation.outcome == "ok")
     unknown = [operation.argument for operation in adds if operation.outcome == "info"]
     total = last[0].result or 0
     if not _is_subset_sum(total - acknowledged, unknown):
-        reason = f"{total} is counted; acknowledged is {acknowledged}, of unknown outcome {sum(unknown)}"
+        reason = (
+            f"the counter is {total}; acknowledged increments sum to {acknowledged}, and indeterminate ones to "
+            f"{sum(unknown)}"
+        )
         yield Violation(key, f"{reason} in {len(unknown)} increments", (last[0],))
 
 
@@ -105,7 +110,7 @@ def _is_subset_sum(target: int, amounts: Sequence[int]) -> bool:
         for item in amounts:
             sums |= {other + abs(item) for other in sums}
             if len(sums) * len(amounts) > _SUM_BITS_MAX:
-                raise UndecidedError("too many large increments have an unknown outcome")
+                raise UndecidedError("too many large increments are indeterminate")
         return target in sums
     reachable = 1
     for amount, times in Counter(map(abs, amounts)).items():
@@ -125,7 +130,7 @@ def check_or_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     for read in _reads(history):
         yield from _unwritten(key, read, read.result, added, "added")
         if has_duplicates(read.result):
-            yield Violation(key, "a set has an element twice", (read,))
+            yield Violation(key, "a set contains a duplicate element", (read,))
     last = final_reads(history)
     yield from _divergence(key, last, lambda result: set(map(frozen, result)))
     present = set(map(frozen, last[0].result))
@@ -135,9 +140,9 @@ def check_or_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
                 continue
             adds = added.get(value, [])
             if not any(add.invoked <= operation.completed for add in adds):
-                yield Violation(key, f"{operation.argument!r} was removed, but had not been added", (operation,))
+                yield Violation(key, f"{operation.argument!r} was removed, but was never added", (operation,))
             elif value in present and len(adds) == 1:  # of several adds, one may have been concurrent
-                yield Violation(key, f"{operation.argument!r} was removed, but it is there", (operation, last[0]))
+                yield Violation(key, f"{operation.argument!r} was removed, but is still present", (operation, last[0]))
     for value, adds in added.items():
         effective = [
             operation for operation in removed.get(value, ()) if operation.outcome == "info" or operation.result != 0
@@ -165,4 +170,6 @@ def check_lww_register(key: str, history: Sequence[Operation]) -> Iterator[Viola
     if last[0].result is None and any(
         operation.action == "write" and operation.outcome == "ok" for operation in history
     ):
-        yield Violation(key, "None is there, but nobody wrote it: an acknowledged write is lost", (last[0],))
+        yield Violation(
+            key, "the final value is None, which no client wrote: an acknowledged write is lost", (last[0],)
+        )

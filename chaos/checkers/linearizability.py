@@ -323,7 +323,11 @@ def _list_tasks(
     found = _unexpected_values(key, history, order, longest)
     for operation in reads:
         if [frozen(value) for value in operation.result] != order[: len(operation.result)] and longest is not None:
-            found.append(Violation(key, "one read is no beginning of another: lost or reordered", (operation, longest)))
+            found.append(
+                Violation(
+                    key, "one read is not a prefix of another: elements were lost or reordered", (operation, longest)
+                )
+            )
     positions = {value: number for number, value in enumerate(order, 1)}
     needed_beyond = _needed_beyond(effective, len(order))
     tasks = []
@@ -335,7 +339,7 @@ def _list_tasks(
         if operation.outcome == "ok" and operation.result is not None:
             length = int(operation.result)
             if longest is not None and at != length and (at is not None or length <= len(order)):
-                reason = f"appended at {length}, but its value is read {f'at {at}' if at else 'nowhere'}"
+                reason = f"the append returned length {length}, but its value is read {f'at {at}' if at else 'nowhere'}"
                 found.append(Violation(key, reason, (operation, longest)))
             at = length
         elif operation.outcome == "info" and at is None and not needed_beyond:
@@ -373,9 +377,11 @@ def _unexpected_values(
         if value in seen:
             found.append(Violation(key, f"{value!r} was applied twice", tuple(filter(None, (operation, longest)))))
         elif operation is None:
-            found.append(Violation(key, f"{value!r} was read, but nobody appended it", (longest,)))
+            found.append(Violation(key, f"{value!r} was read, but no client appended it", (longest,)))
         elif operation.outcome == "fail":
-            found.append(Violation(key, f"{value!r} was refused for certain, but it is there", (operation, longest)))
+            found.append(
+                Violation(key, f"{value!r} is present, although its write definitely failed", (operation, longest))
+            )
         seen.add(value)
     return found
 

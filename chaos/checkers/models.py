@@ -179,7 +179,7 @@ def _check_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     for read in reads:
         present = {frozen(value): value for value in read.result}
         if len(present) < len(read.result):
-            yield Violation(key, "a set has an element twice", (read,))
+            yield Violation(key, "a set contains a duplicate element", (read,))
         for element, value in present.items():
             if shown.setdefault(element, read) is read:
                 yield from _unexplained_element(key, value, read, adds.get(element, []))
@@ -206,11 +206,11 @@ def _check_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 def _unexplained_element(key: str, value: object, read: Operation, adds: Sequence[Operation]) -> Iterator[Violation]:
     possible = [operation for operation in adds if operation.outcome != "fail"]
     if not adds:
-        yield Violation(key, f"{value!r} was read, but nobody added it", (read,))
+        yield Violation(key, f"{value!r} was read, but no client added it", (read,))
     elif not possible:
-        yield Violation(key, f"{value!r} was refused for certain, but it is there", (adds[0], read))
+        yield Violation(key, f"{value!r} is present, although its write definitely failed", (adds[0], read))
     elif all(operation.invoked > read.completed for operation in possible):
-        yield Violation(key, f"{value!r} was read before somebody added it", (read, possible[0]))
+        yield Violation(key, f"{value!r} was read before it was added", (read, possible[0]))
 
 
 # ---------------------------------------------------------------- numbers
@@ -219,7 +219,7 @@ def _check_ids(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     seen: dict[int, Operation] = {}
     for operation in _acknowledged(history, "take"):
         if operation.result in seen:
-            yield Violation(key, f"{operation.result} was given out twice", (seen[operation.result], operation))
+            yield Violation(key, f"{operation.result} was issued twice", (seen[operation.result], operation))
         seen[operation.result] = operation
 
     def rank(one: Operation) -> tuple[float, bool]:
@@ -236,7 +236,7 @@ def _check_ids(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     for operation in by_end:
         before = bisect_left(ends, operation.invoked)
         if before and rank(highest[before - 1]) > rank(operation):
-            known, how = highest[before - 1], "read" if operation.action == "read" else "given out"
+            known, how = highest[before - 1], "read" if operation.action == "read" else "issued"
             yield Violation(key, f"{operation.result} was {how} after {known.result}", (known, operation))
 
 
@@ -244,7 +244,7 @@ def _check_bank(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     total = ACCOUNTS * FUNDS
     for operation in _reads(history):
         if sum(operation.result) != total:
-            yield Violation(key, f"the accounts hold {sum(operation.result)} together, not {total}", (operation,))
+            yield Violation(key, f"the accounts sum to {sum(operation.result)}, not {total}", (operation,))
         elif len(operation.result) != ACCOUNTS:
             yield Violation(key, f"there are {len(operation.result)} accounts, not {ACCOUNTS}", (operation,))
     _require_final_read(history, _acknowledged(history, "transfer"))
@@ -257,11 +257,17 @@ def _check_fenced(key: str, history: Sequence[Operation], until: float = NEVER) 
         for before, after in pairwise(read.result):
             if after <= before:
                 witnesses = tuple(admitted[item] for item in (before, after) if item in admitted)
-                yield Violation(key, f"holder {after} wrote behind holder {before}", (*witnesses, read))
+                yield Violation(
+                    key,
+                    f"the write with fencing token {after} was accepted after the one with token {before}",
+                    (*witnesses, read),
+                )
         present = set(read.result)
         for token, operation in admitted.items():
             if operation.completed < read.invoked and token not in present:
-                yield Violation(key, f"holder {token} was let in, and what it wrote is missing", (operation, read))
+                yield Violation(
+                    key, f"the write with fencing token {token} was accepted, but is missing", (operation, read)
+                )
     as_list = [replace(operation, model="list") for operation in _reads(history)]
     for operation in history:
         if operation.action == "enter":
@@ -276,30 +282,30 @@ def _check_block(key: str, history: Sequence[Operation], until: float = NEVER) -
     """Check that no read sees a partial transaction, and that the keys together behave as one linearizable register."""
     for operation in _reads(history):
         if isinstance(operation.result, list):
-            yield Violation(key, f"a transaction was seen in part: {operation.result[:WITNESSES_MAX]}", (operation,))
+            yield Violation(key, f"a read saw a partial transaction: {operation.result[:WITNESSES_MAX]}", (operation,))
             return
     yield from check_key(key, [replace(operation, model="register") for operation in history], until)
 
 
 _SEARCHES: Final = (check_key, check_queue, _check_fenced, _check_block)
 """The checkers that may take long on one key, and so are given the deadline."""
-LINEARIZABLE: Final = "one order of all operations explains every reply"
+LINEARIZABLE: Final = "a single order of all operations explains every reply"
 CHECKERS: Final[dict[Model, tuple[str, Checker]]] = {
     "register": (LINEARIZABLE, check_key),
     "counter": (LINEARIZABLE, check_key),
     "list": (LINEARIZABLE, check_key),
-    "expiring": (f"{LINEARIZABLE}, and no key goes early, late, or comes back", check_key),
+    "expiring": (f"{LINEARIZABLE}, and no key expires early or late, or reappears", check_key),
     "set": ("every acknowledged element is in every later read", _check_set),
-    "queue": ("every job goes to one client, in order", check_queue),
-    "ids": ("no number is given out twice, or after a larger one", _check_ids),
+    "queue": ("every job is delivered to one client, in order", check_queue),
+    "ids": ("ids are unique and monotonically increasing", _check_ids),
     "bank": ("the total never changes", _check_bank),
-    "fenced": ("nobody writes behind a later holder of the lock", _check_fenced),
-    "block": ("no part of a transaction is seen, and one order explains every reply", _check_block),
-    "tally": ("all nodes come to the sum of all acknowledged increments", check_counter),
-    "cart": ("all nodes come to the same: what was added, without what was removed", check_or_set),
-    "latest": ("all nodes come to the same value", check_lww_register),
+    "fenced": ("no write from a stale lock holder is accepted", _check_fenced),
+    "block": ("transactions are atomic, and a single order explains every reply", _check_block),
+    "tally": ("all nodes converge to the sum of all acknowledged increments", check_counter),
+    "cart": ("all nodes converge to the elements that were added and not removed", check_or_set),
+    "latest": ("all nodes converge to the same value", check_lww_register),
     "eventual-ttl": ("no TTL is lost, shortened or restored, on any replica", check_ttl),
-    "eventual-list": ("no element is lost, comes back or changes its order, on any replica", check_list),
-    "eventual-hash": ("no field or increment is lost and no replaced value comes back, on any replica", check_hash),
+    "eventual-list": ("no element is lost, resurrected or reordered, on any replica", check_list),
+    "eventual-hash": ("no field or increment is lost and no overwritten value reappears, on any replica", check_hash),
 }
 """The guaranteed property and the checker of each model."""

@@ -124,7 +124,7 @@ def _check(key: str, history: Sequence[Operation], read: Operation | None) -> It
     due = [job for job in missing if last is not None and (read is not None or job.pushed_by < last.invoked)]
     if last is not None and any(job.stays_until > last.completed for job in due):
         indeterminate_pops = sum(item <= last.completed for item in unknown)
-        reason = f"{len(due)} acknowledged jobs are gone, and only {indeterminate_pops} pops have an unknown outcome"
+        reason = f"{len(due)} acknowledged jobs are missing, and only {indeterminate_pops} pops have an unknown outcome"
         yield Violation(key, reason, (*(job.push for job in due[:_WITNESSES_MAX]), last))
         return
     yield from _overtaken(key, certain)
@@ -147,19 +147,19 @@ def _deliver(
         for value in values:
             job = jobs.get(frozen(value))
             if job is None or job.push.invoked > operation.completed:
-                reason = f"{value!r} was {'read' if operation is read else 'popped'}, but nobody had pushed it"
+                reason = f"{value!r} was {'read' if operation is read else 'popped'}, but no client had pushed it"
                 yield Violation(key, reason, (operation,) if job is None else (job.push, operation))
                 continue
             if job.removal is not None:
-                again = "is in the queue twice" if job.removal is read else "was popped, and is there again"
-                reason = f"{value!r} {again if operation is read else 'was given to two clients'}"
+                again = "is in the queue twice" if job.removal is read else "was popped, but is in the queue again"
+                reason = f"{value!r} {again if operation is read else 'was delivered to two clients'}"
                 yield Violation(key, reason, (job.removal, operation))
                 continue
             job.removal, job.pushed_by = operation, min(job.pushed_by, operation.completed)
             if operation is not read:
                 job.stays_until, job.gone_by = operation.invoked, operation.completed
             if newest is not None and job.pushed_by < newest.push.invoked:
-                reason = f"{newest.push.argument!r} comes before {value!r}, which was first"
+                reason = f"{newest.push.argument!r} is ahead of {value!r}, which was pushed first"
                 yield Violation(key, reason, (job.push, newest.push, operation))
             if newest is None or job.push.invoked > newest.push.invoked:
                 newest = job
@@ -181,7 +181,7 @@ def _overtaken(key: str, jobs: Sequence[_Job]) -> Iterator[Violation]:
         first = longest[before - 1]
         # A missing job is gone before the final read, in which the jobs that it shows are still there.
         if first.stays_until > job.gone_by or (job.removal is None and _staying(first)[1]):
-            reason = f"{job.push.argument!r} was popped before {first.push.argument!r}, which was first"
+            reason = f"{job.push.argument!r} was popped before {first.push.argument!r}, which was pushed first"
             yield Violation(key, reason, tuple(filter(None, (first.push, first.removal, job.push, job.removal))))
 
 

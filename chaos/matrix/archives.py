@@ -123,9 +123,11 @@ class ArchiveScenario:
         run = runs(PATH, disk)[-1]
         start = run.bases[0].index if run.bases else 0
         if self.base and (not run.bases or run.bases[-1].index < self.base):
-            raise DataLossError(f"the base at {self.base} is not there")
+            raise DataLossError(f"the base at {self.base} is missing")
         if start > self.first:
-            raise DataLossError(f"the archive begins at {start}, everything from {self.first} on was to be kept")
+            raise DataLossError(
+                f"the archive begins at {start}, but everything from {self.first} on should have been kept"
+            )
         try:
             found = list(entries_after(disk, run, LogPosition(start, 1), CLUSTER))
         except (ArchiveError, CorruptionError) as error:
@@ -133,6 +135,6 @@ class ArchiveScenario:
         if [entry.index for entry in found] != list(range(start + 1, start + 1 + len(found))) or start + len(
             found
         ) < last:
-            raise DataLossError(f"entries up to {last} were archived, there are {len(found)} after {start}")
+            raise DataLossError(f"entries up to {last} were archived, but {len(found)} were found after {start}")
         if any(archived_entry != entry(archived_entry.index) for archived_entry in found):
             raise DataLossError("an entry differs from what was archived")

@@ -13,7 +13,7 @@ JOBS_MAX = 64
 def matrix(
     scenario: Annotated[
         list[str] | None,
-        typer.Option("--scenario", metavar="NAME", help="Only this scenario; may be given several times."),
+        typer.Option("--scenario", metavar="NAME", help="Only this scenario; may be repeated."),
     ] = None,
     call: Annotated[
         int | None, typer.Option("--call", metavar="N", help="Only the N-th file operation of the scenario.")
@@ -33,7 +33,11 @@ def matrix(
     jobs: Annotated[
         int,
         typer.Option(
-            "--jobs", metavar="N", min=1, max=JOBS_MAX, help="Processes that share the work; the result is the same."
+            "--jobs",
+            metavar="N",
+            min=1,
+            max=JOBS_MAX,
+            help="Number of worker processes; the result does not depend on it.",
         ),
     ] = 1,
 ) -> None:
@@ -48,7 +52,7 @@ def matrix(
     names = scenario or list(SCENARIOS)
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
-        raise typer.BadParameter(f"no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
+        raise typer.BadParameter(f"unknown scenario {', '.join(unknown)}; valid scenarios: {', '.join(SCENARIOS)}")
     try:
         region = None if document is None else MarkedRegion(document, "matrix")
     except ValueError as error:

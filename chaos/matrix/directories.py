@@ -223,7 +223,7 @@ class MoveScenario:
             store = SnapshotStore(directory.snapshot_path, disk)
             newest = store.newest()
             if newest is None or b"".join(store.read(newest)) != STATE:
-                raise DataLossError("the snapshot is not there")
+                raise DataLossError("the snapshot is missing")
         payloads = {index: payload for payload, index, _ in entries}
         missing = [index for index in range(SNAPSHOT_INDEX + 1, LAST_INDEX + 1) if payloads.get(index) != _entry(index)]
         if missing and not (damaged and missing == [LAST_INDEX]):
@@ -231,7 +231,7 @@ class MoveScenario:
         last, index, _ = entries[-1]
         alone = Configuration.decode(last, index)
         if alone.ids != (NODE,):
-            raise DataLossError(f"the last entry says that the members are {', '.join(alone.ids)}")
+            raise DataLossError(f"the last entry lists the members {', '.join(alone.ids)}")
 
 
 def _entry(index: int) -> bytes:
@@ -274,7 +274,7 @@ class SetAsideScenario:
             with open_as(disk, OLD) as directory:
                 self._check(disk, directory)
                 if directory.disk_id != NEW_DISK:
-                    raise DataLossError("what was set aside after the recovery is back")
+                    raise DataLossError("data that was set aside after the recovery has reappeared")
         except IdentityError as error:
             if not damaged:
                 raise DataLossError(str(error)) from error

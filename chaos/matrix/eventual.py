@@ -102,7 +102,9 @@ class EventualScenario:
         )  # a bit flip in the last round looks like a torn write
         found = self._count(saved)
         if not least <= found <= self.attempted:
-            raise DataLossError(f"{found} writes are there, {self.acknowledged} of {self.attempted} were acknowledged")
+            raise DataLossError(
+                f"{found} writes were recovered; {self.acknowledged} of {self.attempted} were acknowledged"
+            )
         disk.power_cut(0, "nothing")
         again = self._open(disk)
         if self._count(again) != found:
@@ -110,7 +112,7 @@ class EventualScenario:
         self._write(again)
         disk.power_cut(0, "scattered")
         if self._count(self._open(disk)) != found + 1:
-            raise DataLossError("a write after the recovery is not there")
+            raise DataLossError("a write made after the recovery is missing")
         return "survived"
 
     @staticmethod
@@ -119,5 +121,5 @@ class EventualScenario:
         view = saved.store.views[DATABASE]
         counted, added = int(view.get(b"n") or 0), len(view.get(b"s") or ())
         if counted != added:
-            raise DataLossError(f"{counted} were counted, and {added} are in the set")
+            raise DataLossError(f"the counter is {counted}, but the set has {added} elements")
         return counted

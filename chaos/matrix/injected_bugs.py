@@ -156,7 +156,7 @@ INJECTED_BUGS: Final = {
         "entries count as durable before they are written", "log", Log, "_write_and_sync", _acknowledge_first
     ),
     "count-without-sync": InjectedBug(
-        "a round of group commit counts without its sync", "log", LogWriter, "sync", _count_without_sync
+        "a group commit round counts as durable without its fsync", "log", LogWriter, "sync", _count_without_sync
     ),
     "believe-the-cache": InjectedBug(
         "after a failed sync the tail in the page cache is trusted",
@@ -173,7 +173,7 @@ INJECTED_BUGS: Final = {
         _write_and_retire,
     ),
     "prune-first": InjectedBug(
-        "older snapshots are deleted before the new one is there", "snapshots", SnapshotStore, "publish", _prune_first
+        "older snapshots are deleted before the new one exists", "snapshots", SnapshotStore, "publish", _prune_first
     ),
     "identity-in-place": InjectedBug(
         "the identity is overwritten in place", "directory", directory, "_write_identity", _write_in_place

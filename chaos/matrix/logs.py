@@ -146,7 +146,7 @@ class LogScenario:
         self._log = log
         found = state_of(log)
         if found not in self.states[self.acknowledged :]:
-            raise DataLossError(f"the log came back in a state that was not among the last {len(self.states)}")
+            raise DataLossError(f"the log recovered to a state that was not among the last {len(self.states)}")
         self.states.append(found)
         self._opened_at = self.acknowledged = len(self.states) - 1  # a recovered state must be durable
         return log
@@ -204,7 +204,7 @@ class LogScenario:
         expected = state_of(log)
         disk.power_cut(0, "nothing")
         if state_of(Log.open(DIRECTORY, OPTIONS, disk)) != expected:
-            raise DataLossError("what was written and synced after the recovery is not there")
+            raise DataLossError("data written and synced after the recovery is missing")
 
 
 class FullDiskScenario(LogScenario):

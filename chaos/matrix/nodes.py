@@ -258,7 +258,7 @@ class NodeScenario:
         found = self._elements()
         rest = iter(self.attempted)
         if not all(item in rest for item in found):
-            raise DataLossError("an element is there twice, or in another order, or was never pushed")
+            raise DataLossError("an element is duplicated, out of order, or was never pushed")
         lost = [position for element, position in self.acknowledged if found[position - 1 : position] != [element]]
         if lost and not (damaged and self.nodes == 1 and len(lost) == 1):
             raise DataLossError(

@@ -110,7 +110,7 @@ class SnapshotStoreScenario:
         disk.power_cut(0, "scattered")
         again = SnapshotStore(DIRECTORY, disk)
         if self._newest(again) != 50:
-            raise DataLossError("a snapshot that was published after the recovery is not there")
+            raise DataLossError("a snapshot that was published after the recovery is missing")
         left = [name for name in disk.listdir(DIRECTORY) if name.endswith(PART_SUFFIX)]
         if left:
             raise DataLossError(f"{', '.join(left)} is left behind")
@@ -168,7 +168,7 @@ class StateRepairScenario:
             raise DataLossError(f"no snapshot at {self.OLD[-1]} is left")
         if b"".join(store.read(info)) != b"right":
             if self.replaced:
-                raise DataLossError("the snapshot that was replaced is back")
+                raise DataLossError("the replaced snapshot has reappeared")
             return "survived"
         names = [snapshot_name(index, 1) for index in self.OLD]
         if set(names[:-1]) & set(disk.listdir(DIRECTORY)):

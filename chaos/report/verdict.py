@@ -28,13 +28,13 @@ def sentence(results: Results, series: Series) -> str:
     decisive = {check.name for check in results.checks if check.verdict == results.verdict}
     ordered = not decisive or bool(decisive & _ORDERING_CHECKS)
     if results.verdict == "refuted":
-        what = "data was lost, repeated or seen out of order" if ordered else "a property was violated"
+        what = "data was lost, duplicated or seen out of order" if ordered else "a property was violated"
         return f"INVALID: {what} {_times(len(results.violations) or 1)} in {operations}{_fault_clause(results)}."
     if results.verdict == "unknown":
         reason = _notes(results) or "the history could not be checked in time"
         return f"UNKNOWN: {reason}. The checked part of {operations} contains no anomaly{_fault_clause(results)}."
     if not series.outcomes["ok"]:
-        return f"Nothing was acknowledged in {operations}, so there was nothing to lose: this run shows nothing."
+        return f"Nothing was acknowledged in {operations}, so there was nothing to lose: this run proves nothing."
     if ordered:
         return f"No acknowledged write was lost or seen out of order in {operations}{_fault_clause(results)}."
     return f"All checked properties held in {operations}{_fault_clause(results)}."

@@ -227,7 +227,7 @@ def _services(project: str) -> dict[str, str]:
     if project or len(running) != 1:
         which = ", ".join(sorted(running)) or "none"
         raise ConfigError(
-            f"--cluster compose[:PROJECT]: name one of the running projects with services n1, n2, ...: {which}"
+            f"--cluster compose[:PROJECT]: specify one of the running projects with services n1, n2, ...: {which}"
         )
     return next(iter(running.values()))
 

@@ -40,7 +40,7 @@ def detect_all(name: str, runs: Path) -> bool:
     Raise ConfigError for an unknown name.
     """
     if name and name not in INJECTED_BUGS:
-        raise ConfigError(f"there is no bug {name!r}; there are: {', '.join(INJECTED_BUGS)}")
+        raise ConfigError(f"unknown bug {name!r}; valid bugs: {', '.join(INJECTED_BUGS)}")
     names = [name] if name else list(INJECTED_BUGS)
     print(row("bug", "workload", "nemesis", "runs", "anomaly"))
     missed = 0

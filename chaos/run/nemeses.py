@@ -60,7 +60,7 @@ def select_nemeses(names: str) -> list[Nemesis]:
             or (name == "all" and nemesis.needs != "versions")
         }
         if not some:
-            raise ConfigError(f"there is no nemesis {name!r}; there are: {', '.join(NEMESES)}")
+            raise ConfigError(f"unknown nemesis {name!r}; valid nemeses: {', '.join(NEMESES)}")
         found |= some
     return list(found.values())
 
@@ -101,7 +101,7 @@ def _partition_halves(target: Target, rng: Random) -> Iterator[str]:
 @nemesis("partition-bridge", "splits the cluster into two halves that both reach one bridge node", "links")
 def _partition_bridge(target: Target, rng: Random) -> Iterator[str]:
     bridge, *nodes = rng.sample(target.present, len(target.present))
-    yield f"{_partition(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])}, both hear {target.names[bridge]}"
+    yield f"{_partition(target, nodes[: len(nodes) // 2], nodes[len(nodes) // 2 :])}, both reach {target.names[bridge]}"
     target.links.heal()
 
 
@@ -241,7 +241,7 @@ def _disk_failed(target: LocalCluster, _rng: Random) -> Iterator[str]:
     process = target.cluster.processes[leader]
     assert process is not None
     target.disks[leader].inject("EIO-sync")
-    wait_until(lambda: process.poll() is not None, "a node whose disk has failed ends")
+    wait_until(lambda: process.poll() is not None, "the node exits after its disk has failed")
     yield target.names[leader]
     target.disks[leader].heal()
     target.cluster.start(leader)

@@ -103,7 +103,7 @@ class Run:
             try:
                 load.start()
             except CLUSTER_ERRORS as error:
-                self.failures.append(f"the cluster did not take the first writes: {error}")
+                self.failures.append(f"the cluster did not accept the first writes: {error}")
             begun = load.now()
             try:
                 self._await_writes()
@@ -115,7 +115,7 @@ class Run:
             self.progress("healing")
             self._attempt("serve again after the last fault", self.target.heal)
             healed = load.now()
-            self._attempt("come to the same state", self.target.settle)
+            self._attempt("converge to the same state", self.target.settle)
             self._final_reads()
         load.close()
         self.progress("checking the history")
@@ -151,7 +151,7 @@ class Run:
 
     def _await_writes(self) -> None:
         wanted = self.plan.writes_between
-        self._attempt("take writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
+        self._attempt("accept writes", lambda: self.load.wait_acknowledged(wanted, WRITES_WITHIN_S))
 
     def _inject_fault(self, nemesis: Nemesis, until: float, observer: Observer) -> bool:
         """Inject a fault, heal it, and wait until every member has caught up. Return whether the cluster recovered in
@@ -204,12 +204,12 @@ class Run:
         self.progress("final reads on every node")
         eventual = any(workload.eventual for workload in self.plan.workloads)
         if eventual:
-            self._attempt("come to the same in eventual databases", self._await_convergence)
+            self._attempt("converge in the eventual databases", self._await_convergence)
         for node in self.target.present:
             process = self.plan.clients + 1 + node
             for kind in {workload.eventual for workload in self.plan.workloads}:
                 self._attempt(
-                    "answer a last read",
+                    "answer a final read",
                     lambda node=node, process=process, kind=kind: self.load.read_all(  # type: ignore[misc]  # default arguments bind the loop variables
                         self.target.addresses[node], eventual=kind, process=process
                     ),
@@ -237,7 +237,7 @@ class Run:
             )
             return settled and all(other == first for other in others)
 
-        wait_until(same, "all nodes hold the same", self.plan.converged_within_s)
+        wait_until(same, "all nodes hold the same data", self.plan.converged_within_s)
 
     def _results(
         self, check_results: list[CheckResult], started: datetime, load: tuple[float, float], healed: float
@@ -246,9 +246,11 @@ class Run:
         operations = self.load.recorder.operations()
         checks = results.checks_of(check_results)
         checks.append(
-            _check("recovery", "the cluster serves again after each fault, and all nodes hold the same", self.failures)
+            _check(
+                "recovery", "the cluster serves again after each fault, and all nodes hold the same data", self.failures
+            )
         )
-        checks.append(_check("errors", "clients get no error that they cannot place", self.load.unexpected_errors))
+        checks.append(_check("errors", "clients receive no unexpected errors", self.load.unexpected_errors))
         failover_errors: list[str] = []
         if self._checks_failover:
             failover_errors = failover.violations(

@@ -99,7 +99,7 @@ def select_workloads(names: str) -> list[type[Workload]]:
         return [workload for name, workload in WORKLOADS.items() if name != "mixed"]
     unknown = [name for name in names.split(",") if name not in WORKLOADS]
     if unknown:
-        raise ConfigError(f"there is no workload {', '.join(map(repr, unknown))}; there are: {', '.join(WORKLOADS)}")
+        raise ConfigError(f"unknown workload {', '.join(map(repr, unknown))}; valid workloads: {', '.join(WORKLOADS)}")
     return [WORKLOADS[name] for name in names.split(",")]
 
 

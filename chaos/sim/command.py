@@ -31,7 +31,7 @@ def sim(
         typer.Option(
             "--off",
             metavar="GUARD",
-            help="Switch this guard off; may be repeated.",
+            help="Disable this guard; may be repeated.",
         ),
     ] = None,
     clients: Annotated[int | None, typer.Option("--clients", help="Maximum number of clients in a run.")] = None,

@@ -110,14 +110,14 @@ _MEMBERS: Final = {"join": 4, "learner": 2, "remove": 4, "replace": 1, "wipe": 1
 _CRASHES: Final = {"kill": 3, "power": 3, "power_at_operation": 3, "power_all": 1, "kill_leader": 2}
 
 _ALL: Final = (
-    Profile("calm", "no fault at all", storm_s=6.0, think_s=0.01),
+    Profile("calm", "no faults", storm_s=6.0, think_s=0.01),
     Profile(
         "partitions", "symmetric partitions and isolated leaders", {"partition": 3, "isolate_leader": 3, "break": 1}
     ),
     Profile("asymmetric", "one-way cuts, half-open links", {"one_way": 4, "half_open": 3, "isolate_leader": 1}),
     Profile(
         "unruly",
-        "messages lost, repeated, overtaken",
+        "lost, duplicated and reordered messages",
         {"break": 3, "partition": 1},
         1.5,
         loss=0.03,
@@ -134,7 +134,7 @@ _ALL: Final = (
     ),
     Profile(
         "snapshots",
-        "a snapshot every few entries, followers that were away",
+        "a snapshot every few entries, with lagging followers",
         _CRASHES | {"partition": 4},
         1.0,
         snapshot_entries=12,
@@ -143,7 +143,7 @@ _ALL: Final = (
     ),
     Profile(
         "compactions",
-        "frequent COMPACT, with crashes and followers that were away",
+        "frequent COMPACT, with crashes and lagging followers",
         _CRASHES | {"compact": 16, "partition": 4, "isolate_follower": 2, "transfer": 1},
         0.5,
         hold_bytes=1024,
@@ -151,7 +151,7 @@ _ALL: Final = (
     ),
     Profile(
         "stale_snapshots",
-        "snapshots on a network that repeats and delays",
+        "snapshots on a network that duplicates and delays messages",
         {"partition": 6, "kill": 4, "isolate_leader": 1, "break": 1},
         1.1,
         snapshot_entries=10,
@@ -164,13 +164,13 @@ _ALL: Final = (
     ),
     Profile(
         "transfers",
-        "leadership handed over, with other faults",
+        "leadership transfers, with other faults",
         {"transfer": 8, "partition": 1, "kill": 1, "break": 1},
         0.5,
     ),
     Profile(
         "clocks",
-        "clocks too fast, too slow, jumping",
+        "clock drift and clock jumps",
         {"clock_jump": 4, "partition": 2, "isolate_leader": 2},
         clock_rate=0.1,
     ),
@@ -183,7 +183,7 @@ _ALL: Final = (
     ),
     Profile(
         "stalls",
-        "disks that hang for seconds, the leader's above all",
+        "disks that stall for seconds, mostly the leader's",
         {"stalled_disk": 5, "kill": 1, "transfer": 1, "isolate_follower": 1},
         2.0,
         think_s=0.05,
@@ -198,7 +198,7 @@ _ALL: Final = (
     ),
     Profile(
         "slow",
-        "a network whose latency comes near the election timeout",
+        "network latency close to the election timeout",
         {"slow_link": 3, "partition": 1, "break": 1},
         latency_s=0.02,
         jitter_s=0.03,
@@ -280,7 +280,13 @@ _ALL: Final = (
         retain_bytes=0,
         mixed=True,
     ),
-    Profile("rejoin", "one follower cut off for long, and back", {"isolate_follower": 1}, 3.0, steady_leader=True),
+    Profile(
+        "rejoin",
+        "one follower partitioned for a long time, then reconnected",
+        {"isolate_follower": 1},
+        3.0,
+        steady_leader=True,
+    ),
     Profile("deaf", "one follower that can send but not receive", {"deaf_follower": 1}, 3.0, steady_leader=True),
     Profile(
         "bursts",
@@ -295,7 +301,7 @@ _ALL: Final = (
     ),
     Profile(
         "churn",
-        "leaders cut off and back within an election or two",
+        "leaders partitioned and reconnected within an election or two",
         {"isolate_leader": 5, "partition": 3, "transfer": 2, "one_way": 1},
         0.35,
         think_s=0.01,
@@ -303,7 +309,7 @@ _ALL: Final = (
     ),
     Profile(
         "echoes",
-        "leaders come and go while old messages keep arriving",
+        "frequent leader changes while old messages keep arriving",
         {"isolate_leader": 4, "partition": 2, "transfer": 3, "break": 2},
         0.4,
         duplicates=0.15,
@@ -322,7 +328,7 @@ _ALL: Final = (
     ),
     Profile(
         "minority",
-        "leaders cut off with a minority, and soon re-elected",
+        "leaders partitioned with a minority, and soon re-elected",
         {"minority_leader": 4, "transfer": 5, "break": 1},
         0.4,
         duplicates=0.25,
@@ -331,7 +337,7 @@ _ALL: Final = (
     ),
     Profile(
         "crowd",
-        "many readers while leaders are cut off",
+        "many readers while leaders are partitioned",
         {"isolate_leader": 4, "partition": 3},
         0.9,
         clients=24,
@@ -339,7 +345,7 @@ _ALL: Final = (
     ),
     Profile(
         "lease",
-        "leases of leaders that are cut off, on clocks that differ by as much as is allowed",
+        "leases of partitioned leaders, with the maximum allowed clock drift",
         {"deaf_transfer": 3, "slow_leader": 4, "forgetful_voter": 3, "isolate_leader": 1, "pause": 2, "kill": 1},
         1.2,
         think_s=0.03,
@@ -353,7 +359,7 @@ _ALL: Final = (
     ),
     Profile(
         "relaxed",
-        "bounded, local and token reads on nodes that are cut off, stopped or behind",
+        "bounded, local and token reads on nodes that are partitioned, paused or lagging",
         {
             "isolate_follower": 3,
             "isolate_leader": 2,
@@ -381,7 +387,7 @@ _ALL: Final = (
     ),
     Profile(
         "memory",
-        "a cache at maxmemory: evictions, refusals and mass expiry, with crashes and new leaders",
+        "a cache at maxmemory: evictions, rejected writes and mass expiry, with crashes and leader changes",
         {"kill": 3, "kill_leader": 2, "power": 1, "isolate_leader": 2, "isolate_follower": 2, "transfer": 3},
         0.6,
         maxmemory=300_000,
@@ -419,7 +425,7 @@ _ALL: Final = (
     ),
     Profile(
         "forwarding",
-        "plain clients that pipeline through one node each, while leaders die and links break",
+        "plain clients that pipeline through one node each, with leader crashes and broken links",
         {
             "kill_leader": 4,
             "isolate_leader": 2,
@@ -469,7 +475,7 @@ _ALL: Final = (
     ),
     Profile(
         "decay",
-        "damaged and removed logs, while members change and leaders come and go",
+        "damaged and removed logs, with membership and leader changes",
         {
             "rot_log": 4,
             "lose_log": 2,
@@ -491,7 +497,7 @@ _ALL: Final = (
     ),
     Profile(
         "members",
-        "nodes added, promoted, removed, the leader too, with other faults",
+        "nodes added, promoted and removed, including the leader, with other faults",
         _MEMBERS | {"kill": 2, "partition": 2, "isolate_leader": 1, "transfer": 2, "break": 1},
         0.6,
         reserve=3,
@@ -500,7 +506,7 @@ _ALL: Final = (
     ),
     Profile(
         "replacements",
-        "disks lost, nodes replaced, by log and by snapshot",
+        "lost disks and replaced nodes, which catch up from the log or a snapshot",
         {"replace": 4, "wipe": 4, "join": 2, "remove": 1, "move": 2, "power": 2, "kill_leader": 1},
         1.0,
         reserve=3,
@@ -511,7 +517,7 @@ _ALL: Final = (
     ),
     Profile(
         "learners",
-        "learners that come and go while leaders change",
+        "learners added and removed during leader changes",
         {"learner": 4, "join": 2, "remove": 3, "isolate_leader": 2, "kill_leader": 1, "transfer": 2},
         0.5,
         reserve=3,
@@ -530,7 +536,7 @@ _ALL: Final = (
     ),
     Profile(
         "catching_up",
-        "followers that were away, state that takes long to send, links that break",
+        "lagging followers, slow snapshot transfers and broken links",
         {
             "isolate_follower": 4,
             "kill": 4,

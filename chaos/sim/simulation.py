@@ -144,7 +144,7 @@ class Simulation(SimCluster):
         calm = max(healed, *(member.busy_until for member in self.members.values() if member.up))
         while self.history.last_acknowledged_s <= healed:
             in_time = self.scheduler.now < calm + PROGRESS_S
-            self._require(in_time, "no progress", f"no write in {PROGRESS_S} s of calm")
+            self._require(in_time, "no progress", f"no write within {PROGRESS_S} s after the faults ended")
             self.scheduler.run_until(self.scheduler.now + SETTLED_POLL_S)
         self.recovery_s = self.scheduler.now - healed
         self.scheduler.run_until(self.scheduler.now + self.profile.calm_s)

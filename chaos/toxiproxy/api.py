@@ -118,7 +118,7 @@ class Api:
         """Create these proxies, replacing existing proxies of the same name unless their addresses are unchanged."""
         new = [self._build_proxy(body, f" at proxy {number}") for number, body in enumerate(bodies, 1)]
         if twice := {proxy.name for proxy in new if sum(proxy.name == other.name for other in new) > 1}:
-            raise ApiError(HTTPStatus.BAD_REQUEST, f"bad request body: {', '.join(sorted(twice))} is there twice")
+            raise ApiError(HTTPStatus.BAD_REQUEST, f"bad request body: {', '.join(sorted(twice))} is listed twice")
         for body, proxy in zip(bodies, new, strict=True):
             old = self.proxies.get(proxy.name)
             if (

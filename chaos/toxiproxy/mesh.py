@@ -78,7 +78,8 @@ class Mesh:
         mesh._proxies = {name: proxy for name, proxy in shown.items() if _LINK.fullmatch(name)}
         if not mesh._proxies:
             raise ConfigError(
-                f"the toxiproxy at {url} has no proxy with a name such as n1-to-n2: the links do not go through it"
+                f"the toxiproxy at {url} has no proxy with a name such as n1-to-n2: the cluster's links do not go "
+                "through it"
             )
         host = mesh._api[0]
         mesh.clients = {
@@ -93,10 +94,11 @@ class Mesh:
         try:
             return self._server().create(upstream, name, listen)
         except ProxyExists:
-            msg = f"the toxiproxy at {self._url} has a proxy {name} already: delete it, unless another run uses it"
+            msg = f"the toxiproxy at {self._url} already has a proxy {name}: delete it, unless another run uses it"
         except KeyError:  # the client library parses an error response as a proxy
             msg = (
-                f"the toxiproxy at {self._url} cannot listen on {listen}: the port is taken, or the host is not its own"
+                f"the toxiproxy at {self._url} cannot listen on {listen}: the port is in use, or the host is not a "
+                "local address"
             )
         except OSError as error:
             msg = f"no toxiproxy answers at {self._url}: {error}"
@@ -147,7 +149,7 @@ class Mesh:
                 self._proxies[name].enable()
                 closed.append(name)
         if closed and (still := [name for name, shown in self._fetch_proxies().items() if not shown["enabled"]]):
-            msg = f"the toxiproxy at {self._url} cannot listen any more for {', '.join(still)}: their ports were taken"
+            msg = f"the toxiproxy at {self._url} can no longer listen for {', '.join(still)}: their ports are in use"
             raise ConfigError(msg)
 
     def close(self) -> None:
@@ -164,7 +166,7 @@ class Mesh:
         self._server()
         name = f"{source}-to-{target}"
         if name not in self._proxies:
-            msg = f"there is no link {name}; there are {', '.join(self._proxies)}"
+            msg = f"unknown link {name}; the links are {', '.join(self._proxies)}"
             raise ValueError(msg)
         return self._proxies[name]
 

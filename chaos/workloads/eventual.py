@@ -110,7 +110,7 @@ class EventualHash(_Contended):
     """Modifies hashes with contended fields, write-once fields and counters."""
 
     name = model = "eventual-hash"
-    about = "eventual hashes: no acknowledged field or increment is lost, and no replaced value comes back"
+    about = "eventual hashes: no acknowledged field or increment is lost, and no overwritten value reappears"
 
     def work(self, key: str, slot: int) -> None:
         choice, value, field = self.rng.random(), self.unique_value(), f"f{self.rng.randrange(4)}"
@@ -133,7 +133,7 @@ class EventualList(_Contended):
     """Pushes and pops at both ends of lists, and removes elements by value."""
 
     name = model = "eventual-list"
-    about = "eventual lists: no acknowledged element is lost, comes back or changes its order"
+    about = "eventual lists: no acknowledged element is lost, resurrected or reordered"
 
     def work(self, key: str, slot: int) -> None:
         send, choice = self.session.send, self.rng.random()

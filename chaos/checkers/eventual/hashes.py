@@ -40,7 +40,9 @@ def check_hash(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
         elif operation.action == "clear":
             clears.append(operation)
     if writes.keys() & increments.keys():
-        raise UndecidedError("a field is both incremented and written or removed; this model keeps them apart")
+        raise UndecidedError(
+            "a field is both incremented and written or removed; this model needs separate fields for counters"
+        )
     if any(operation.argument[1] <= 0 for some in increments.values() for operation in some):
         raise UndecidedError("an increment is not positive; this model needs positive ones")
     shown = [(operation, item) for operation in history if operation.outcome == "ok" for item in _observed(operation)]
@@ -80,7 +82,7 @@ def _check_field(key: str, field: str, register: Register, read: Operation) -> I
         if lost is not None:
             yield Violation(key, f"field {field!r} was acknowledged and is missing", (lost.operation, read))
     elif value in register.replaced:
-        reason = f"field {field!r} has the value {value!r} again, which was replaced or deleted"
+        reason = f"field {field!r} has the value {value!r} again, although it was overwritten or deleted"
         yield Violation(key, reason, (register.replaced[value], read))
 
 

@@ -31,7 +31,7 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
         if position.setdefault(value, index) != index:
             yield Violation(key, f"{value!r} is in the list twice", (read,))
         elif value in removed:
-            yield Violation(key, f"{value!r} was removed and is back", (removed[value], read))
+            yield Violation(key, f"{value!r} was removed and reappeared", (removed[value], read))
     shown = [(operation, _observed(operation)) for operation in possible if operation.outcome == "ok"]
     yield from unwritten(
         key,
@@ -40,7 +40,7 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     )
     for operation, values in shown:
         if operation.result != read.result and has_duplicates(values):
-            yield Violation(key, "a reply shows an element twice", (operation,))
+            yield Violation(key, "a reply contains a duplicate element", (operation,))
     missing = {
         value: operation for value, operation in pushed.items() if operation.outcome == "ok" and value not in position
     }
@@ -54,7 +54,7 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
                 break
         row = [position[value] for value in _pushed(operation) if value in position]
         if row and max(row) - min(row) >= len(row):
-            yield Violation(key, "the elements of one push have others between them", (operation, read))
+            yield Violation(key, "the elements of one push are interleaved with others", (operation, read))
 
 
 def _check_missing(

@@ -29,7 +29,7 @@ def unwritten(
         since[value] = min(operation.invoked, since.get(value, NEVER))
     for operation, value in shown:
         if since.get(value, NEVER) > operation.completed:
-            yield Violation(key, f"a reply shows {value!r}, which was never written before", (operation,))
+            yield Violation(key, f"a reply contains {value!r}, which no client had written", (operation,))
             return
 
 

@@ -50,7 +50,7 @@ def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
     if pending is not None and short and not acknowledged:
         due = max(operation.completed + operation.argument / 1000 for operation in short)
         if pending.invoked <= due + SKEW_S:
-            raise UndecidedError("the key was read before it had to expire")
+            raise UndecidedError("the key was read before it was due to expire")
         yield Violation(key, "the key has outlived its TTL", (*short, pending))
         return
     yield from divergence(key, reads)
@@ -71,7 +71,9 @@ def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 
 def _check_deadline(key: str, register: Register, read: Operation) -> Iterator[Violation]:
     if read.result in register.replaced:
-        yield Violation(key, f"the replaced deadline {read.result} is back", (register.replaced[read.result], read))
+        yield Violation(
+            key, f"the overwritten deadline {read.result} reappeared", (register.replaced[read.result], read)
+        )
     elif not any(write.value == read.result for write in register.writes):
         yield Violation(key, f"the TTL is wrong: no EXPIRE set the deadline {read.result}", (read,))
     else:

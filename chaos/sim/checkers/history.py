@@ -94,7 +94,9 @@ def check_list(name: bytes, requested: list[Appended], found: object) -> None:
         if position is None and appended.acknowledged:
             raise Violation("lost write", f"{name.decode()} lacks {appended.token.decode()}, which was acknowledged")
         if position is not None and position < last:
-            raise Violation("order", f"{name.decode()}: {appended.token.decode()} is before what was asked for earlier")
+            raise Violation(
+                "order", f"{name.decode()}: {appended.token.decode()} precedes an element that was sent earlier"
+            )
         last = last if position is None else position
     if positions:
-        raise Violation("invented", f"{name.decode()} holds what nobody asked for: {sorted(positions)[:3]}")
+        raise Violation("invented", f"{name.decode()} holds elements that no client sent: {sorted(positions)[:3]}")

@@ -79,7 +79,8 @@ class InvariantChecker:
     def _acknowledge(self, member: Node, term: int, index: int) -> None:
         if member.durable_index() < index:
             raise Violation(
-                "acknowledged too early", f"{member.id} acknowledges {index}, {member.durable_index()} is durable"
+                "acknowledged too early",
+                f"{member.id} acknowledges entry {index}, but is durable only up to {member.durable_index()}",
             )
         before = self._acknowledged.get(member.key, (0, 0))
         self._acknowledged[member.key] = max(before, (term, index))
@@ -136,7 +137,10 @@ class InvariantChecker:
         self._terms[member.key] = term
         promised = self._acknowledged.get(member.key)
         if promised is not None and promised[0] == term and member.log.last_index < promised[1]:
-            text = f"{member.id} holds {member.log.last_index} after it acknowledged {promised[1]} in the same term"
+            text = (
+                f"{member.id}'s log ends at {member.log.last_index} after it acknowledged {promised[1]} in the same "
+                "term"
+            )
             raise Violation("acknowledged entries lost", text)
         committed, applied = core.committed, core.applied
         before = self._progress.get(member.key, (0, 0))
@@ -208,16 +212,20 @@ class InvariantChecker:
             raise Violation("two leaders", f"{other} and {member.id} in term {term}")
         log = member.log
         if not member.replica.core.is_voter:
-            raise Violation("leader without a vote", f"{member.id} leads term {term}")
+            raise Violation("leader without a vote", f"{member.id} is the leader of term {term}")
         # Only entries committed in earlier terms count: a candidate may win late, after later terms began (5.4.3).
         complete = max((index for committed, index in self._committed_in.items() if committed < term), default=0)
         if log.last_index < complete:
-            raise Violation("leader completeness", f"{member.id} leads with {log.last_index} < {complete}")
+            raise Violation(
+                "leader completeness",
+                f"{member.id} is the leader with last index {log.last_index}, below the committed index {complete}",
+            )
         # After a snapshot, the log begins with a placeholder for the entry before the snapshot's last.
         for index in range(max(log.first_index + 1, complete - COMPARED_MAX), complete + 1):
             known = self._committed.get(index)
             if known is not None and log.term_at(index) != known[0]:
                 raise Violation(
                     "leader completeness",
-                    f"{member.id} leads term {term} with entry {index} of term {log.term_at(index)}, not {known[0]}",
+                    f"{member.id} is the leader of term {term} with entry {index} of term {log.term_at(index)}, not "
+                    f"{known[0]}",
                 )

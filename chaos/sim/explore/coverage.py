@@ -24,13 +24,13 @@ _FOLLOWING: Final = (*_COMMON, "electing", "receiving snapshot", "behind")
 PHASES: Final[dict[str, str]] = {
     "idle": "none of the other phases",
     "replicating": "its log holds entries that it does not know to be committed",
-    "electing": "it knows no leader",
+    "electing": "no leader is known to it",
     "transferring": "it is transferring leadership",
     "writing snapshot": "a snapshot of its state is being written",
-    "sending snapshot": "it leads, and a follower is getting a snapshot",
+    "sending snapshot": "it is the leader, and a follower is receiving a snapshot",
     "receiving snapshot": "it has received part of a snapshot",
     "behind": "its log lacks entries that the leader knows to be committed",
-    "recovering": "it was started again and has not yet applied what was applied somewhere before",
+    "recovering": "it was restarted and has not yet applied all entries that were applied before",
 }
 PHASES_OF_ROLE: Final[dict[str, frozenset[str]]] = {
     "leader": frozenset({*_COMMON, "idle", "transferring", "sending snapshot"}),

@@ -97,7 +97,7 @@ class PlanSet:
         _one_of("--engine", self.engine, ENGINES)
         if self.off and self.engine != RAFTKV:
             raise ConfigError(
-                f"--off is {self.off[0]}; --engine {self.engine} has no guards: leave one of the two away"
+                f"--off is {self.off[0]}; --engine {self.engine} has no guards: omit one of the two options"
             )
         check_range("--clients", self.clients, 1, CLIENTS_MAX)
         check_range("--storm", self.storm_s, 0, STORM_MAX_S)
@@ -134,7 +134,7 @@ def parse_faults(text: str, option: str = "--faults") -> frozenset[int]:
     """Parse ``1-3,7`` or ``none``."""
     numbers: set[int] = set()
     if text != NO_FAULTS:
-        with _as_config_error(f"{option} is {text!r}; allowed: numbers from 1 on as 1-3,7, or {NO_FAULTS}"):
+        with _as_config_error(f"{option} is {text!r}; allowed: numbers from 1, such as 1-3,7, or {NO_FAULTS}"):
             for part in text.split(","):
                 first, dash, last = part.partition("-")
                 span = range(int(first), int(last if dash else first) + 1)

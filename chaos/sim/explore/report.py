@@ -113,7 +113,7 @@ def violations(found: Sequence[PlanResult]) -> str:
 
 def format_events(result: Result, lines: int = TAIL_LINES) -> str:
     """Format a run's events: all of them without messages, followed by the last steps with messages."""
-    return "\n".join([*result.notes, "the last of it, with messages:", *result.tail[-lines:]])
+    return "\n".join([*result.notes, "the end of the trace, with messages:", *result.tail[-lines:]])
 
 
 def format_shrunk(was: Size, shrinker: Shrinker) -> str:
@@ -122,7 +122,7 @@ def format_shrunk(was: Size, shrinker: Shrinker) -> str:
     return "\n".join(
         (
             "",
-            f"made smaller in {shrinker.runs} runs: {was}",
+            f"shrunk in {shrinker.runs} runs: {was}",
             f"{'to':>29}: {size(plan, result)}",
             format_events(result),
             f"VIOLATION {result.profile} seed {result.seed}: {result.violation}",

@@ -260,7 +260,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         ((Gates, "_bounded", lambda self, _bound_s, done: self._local(done)),),
     ),
     "read-token": GuardSwitch(
-        "a node that is behind does not wait for what a token covers",
+        "a lagging node does not wait for the entry that a read token covers",
         ((Gates, "_at_least", lambda self, _index, done: done(self._now_ms, None)),),
     ),
     "expiry-log": GuardSwitch(

@@ -114,7 +114,7 @@ class DivergenceSimulation(Simulation):
         for member in self.members.values():
             assert isinstance(member, VerifyingMember)
             if not self._victims and set(member.outcomes) - {"agreed"}:
-                raise Violation("digest", f"{member.id} found a difference, and none was made")
+                raise Violation("digest", f"{member.id} reported a divergence, but none was injected")
         super()._drain()
 
     def _copied(self) -> bool:

@@ -348,7 +348,7 @@ class _Run:
         )  # later than any skewed clock, so no timestamp is refused and all nodes see the same keys as expired
         while not self._has_converged():
             if world.now - healed > DRAIN_S:
-                raise Violation("differ", f"members differ {DRAIN_S:g} s after all links are back")
+                raise Violation("differ", f"members differ {DRAIN_S:g} s after all links were healed")
             world.settle(0.5)
         self.result.recovery_s = world.now - healed
         self._final_check()
@@ -364,7 +364,7 @@ class _Run:
     def _final_check(self) -> None:
         contents = [member.content() for member in self.world.members.values()]
         if any(content != contents[0] for content in contents):
-            raise Violation("shown", "members have the same digests, and show different keys")
+            raise Violation("shown", "members have the same digests, but different keys")
         repaired = sum(member.exchange.counters.repaired for member in self.world.members.values())
         if repaired:
             raise Violation(
@@ -375,7 +375,9 @@ class _Run:
             int(cast("Any", member.run(*args)) or 0) for args in (("GET", "{counted}"), ("SCARD", "{counted}in"))
         )
         if self.complete and not total == added == self.counted:
-            raise Violation("lost", f"{self.counted} were counted: the sum is {total}, the set has {added}")
+            raise Violation(
+                "lost", f"{self.counted} increments were made: the counter is {total}, and the set has {added} elements"
+            )
 
 
 def simulate_eventual(seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None) -> Result:

@@ -270,7 +270,10 @@ class StockChecker(InvariantChecker):
         """Check an entry that is about to be applied."""
         value = (0, zlib.crc32(entry))
         if self._committed.setdefault(index, value) != value:
-            raise Violation("state machine safety", f"{member.id} applies another entry {index} than was applied")
+            raise Violation(
+                "state machine safety",
+                f"{member.id} applies an entry {index} that differs from the one already applied",
+            )
         self.highest = max(self.highest, index)
 
     def after_step(self, member: SimNode) -> None:

@@ -81,15 +81,19 @@ class JobQueueChecker:
         """Check the final state of ``member`` against the pushes and deliveries."""
         found: Any = member.query([b"LRANGE", KEY, b"0", b"-1"], member.machine.stamp_ms)
         if found and len(member.machine.blocked):
-            raise Violation("not given", f"{found[:3]} are there, and {len(member.machine.blocked)} clients wait")
+            raise Violation(
+                "not given", f"the list holds {found[:3]} while {len(member.machine.blocked)} clients are blocked"
+            )
         if self.consumers != len(member.machine.blocked):
             raise Violation(
-                "forgotten", f"{self.consumers} clients wait, the state knows {len(member.machine.blocked)}"
+                "forgotten",
+                f"{self.consumers} clients are blocked, but the state machine has {len(member.machine.blocked)}",
             )
         for element in found:
             if element in self.delivered and not self.delivered[element].may_be_redelivered():
                 raise Violation(
-                    "given twice", f"{element.decode()} was given to {self.delivered[element].consumer}, and is there"
+                    "given twice",
+                    f"{element.decode()} was delivered to {self.delivered[element].consumer}, but is still in the list",
                 )
         excused = {
             word for member in member.others.values() for answer in member.unwitnessed for word in answer.split()
@@ -98,7 +102,7 @@ class JobQueueChecker:
         lost = [item for item, is_sure in self.pushed.items() if is_sure and item not in known]
         if lost:
             raise Violation(
-                "lost element", f"{[item.decode() for item in lost[:5]]} were acknowledged and given to nobody"
+                "lost element", f"{[item.decode() for item in lost[:5]]} were acknowledged but never delivered"
             )
 
 
@@ -189,7 +193,10 @@ class Consumer(SequentialClient):
         elif reply is not None:
             waited_s = world.scheduler.now - self._since
             if not timeout_ms or (waited_s < timeout_ms / 1000 - SLACK_S and world.clock_reset_s < self._since):
-                raise Violation("early timeout", f"{self.name} at {member.id}: {timeout_ms} ms in {waited_s:.3f} s")
+                raise Violation(
+                    "early timeout",
+                    f"{self.name} at {member.id}: a timeout of {timeout_ms} ms fired after {waited_s:.3f} s",
+                )
         self._request, self.busy = None, True
         if self.rng.random() < self._disconnect_rate:
             world.scheduler.after(0.0, self._leave)
@@ -209,7 +216,9 @@ class Consumer(SequentialClient):
         late_s = now - self._since - request.timeout_ms / 1000
         is_calm = self._since > world.healed_s + CALM_S
         if request.timeout_ms and late_s > SLACK_S + (0.0 if is_calm else world.timing.request_s):
-            raise Violation("late timeout", f"{self.name} at {member.id} waits {late_s:.3f} s after its time")
+            raise Violation(
+                "late timeout", f"{self.name} at {member.id} is still blocked {late_s:.3f} s after its timeout"
+            )
         self.busy = bool(request.timeout_ms)
         world.scheduler.after(POLL_S, self._poll, request)
 

@@ -229,7 +229,7 @@ class Client:
             return
         extension_s = member.paused_s - paused_s
         if extension_s <= 0:
-            raise Violation("no answer", f"{self.name}: {operation.argv[:2]} at {member.id} got none in time")
+            raise Violation("no answer", f"{self.name}: {operation.argv[:2]} at {member.id} got no reply in time")
         self.world.scheduler.after(extension_s, self._check_deadline, operation, sent_in, member, member.paused_s)
 
     # -- handling replies
@@ -292,7 +292,7 @@ class Client:
         number = _integer(result)
         if operation.key == COUNTER:
             if number in history.counted:
-                text = f"INCR answered {number} to {history.counted[number]} and to {self.name}"
+                text = f"INCR returned {number} to both {history.counted[number]} and {self.name}"
                 raise Violation("applied twice or lost", text)
             history.counted[number] = self.name
         if not 0 < number <= key.ceiling:
@@ -308,7 +308,7 @@ class Client:
             raise Violation(
                 "stale read",
                 f"{self.name} read {value} of {operation.key.decode()} at {member.id} ({operation.consistency}); "
-                f"{operation.floor} was known before, {key.ceiling} were asked for",
+                f"expected at least {operation.floor} and at most {key.ceiling}",
             )
         key.raise_floor(self.world.scheduler.now, value)
         location = (member.id, member.incarnation, operation.key)

@@ -124,23 +124,30 @@ class ExpiryReader(SequentialClient):
 
     def _check_present(self, key: ExpiringKey, member: SimMember, known: int, generation: int, began: float) -> None:
         if 2 * generation < known:
-            what = "was seen gone" if known == 2 * generation + 1 else f"was followed by {known // 2}"
+            what = (
+                "had already been seen as expired"
+                if known == 2 * generation + 1
+                else f"had been replaced by generation {known // 2}"
+            )
             raise Violation(
-                "came back", f"{self.name} at {member.id}: {key.name.decode()} has life {generation}, which {what}"
+                "came back",
+                f"{self.name} at {member.id}: {key.name.decode()} has generation {generation}, which {what}",
             )
         latest = key.spans.get(generation, (0.0, began))[1]
         if began > latest + LATE_S:
-            raise Violation("late", f"{member.id} shows {key.name.decode()} {began - latest:.3f} s after its time")
+            raise Violation(
+                "late", f"{member.id} returns {key.name.decode()} {began - latest:.3f} s after its deadline"
+            )
         key.learn(2 * generation)
 
     def _check_absent(self, key: ExpiringKey, member: SimMember, known: int, *, kept: bool) -> None:
         now = self.world.scheduler.now
         if kept:
-            raise Violation("early", f"{key.name.decode()} is gone at {member.id}, and was to live for ever")
+            raise Violation("early", f"{key.name.decode()} is missing at {member.id}, but had no TTL")
         if known and known % 2 == 0 and key.requested == known // 2:
             earliest = key.spans[key.requested][0]
             if now < earliest - EARLY_S and self.world.clock_reset_s < earliest - TTL_MAX_S:
-                raise Violation("early", f"{key.name.decode()} is gone at {member.id} {earliest - now:.3f} s too early")
+                raise Violation("early", f"{key.name.decode()} expired at {member.id} {earliest - now:.3f} s too early")
         key.learn(known | 1)
 
 
@@ -201,7 +208,8 @@ class ExpiryWriter(SequentialClient):
             there = reply is not None
             if there and key.known == 2 * generation + 1:
                 raise Violation(
-                    "came back", f"{key.name.decode()} was seen gone in life {generation}, and SET XX found it"
+                    "came back",
+                    f"{key.name.decode()} was seen as expired in generation {generation}, but SET XX found it",
                 )
             self._check_write(generation, known, was_there=there)
             if there:
@@ -217,7 +225,8 @@ class ExpiryWriter(SequentialClient):
         """
         if was_there and known > 2 * generation:
             raise Violation(
-                "came back", f"{self.key.name.decode()} was seen gone in life {generation}, and a write found it"
+                "came back",
+                f"{self.key.name.decode()} was seen as expired in generation {generation}, but a write found it",
             )
         if not was_there:
             self.key.learn(2 * generation + 1)

@@ -104,10 +104,10 @@ class MemoryChecks:
             raise Violation("expiry behind", f"{leader.id} still holds a key that expired at {due_ms}")
         for key in () if self.policy.startswith("allkeys") else self.kept:
             if database.raw(key) is None:
-                raise Violation("wrong victim", f"{key.decode()} has no deadline, and is gone under {self.policy}")
+                raise Violation("wrong victim", f"{key.decode()} has no TTL, but was evicted under {self.policy}")
         for key in self.refused:
             if database.raw(key) is not None:
-                raise Violation("refused write", f"{key.decode()} is there, though its write was answered with OOM")
+                raise Violation("refused write", f"{key.decode()} exists, although its write was rejected with OOM")
 
 
 class CacheClient(SequentialClient):

@@ -110,7 +110,7 @@ class Pipeliner:
         # A write may be held for one timeout, proposed for a second, and forwarded for a third.
         limit_s = 3 * world.timing.request_s + REPLY_SLACK_S
         if self._pending and member.monotonic() - self._pending[0].sent_s > limit_s:
-            raise Violation("no answer", f"{self._pending[0].element.token!r} at {member.id} got none in time")
+            raise Violation("no answer", f"{self._pending[0].element.token!r} at {member.id} got no reply in time")
         if member.up and not world.draining and member.busy_until <= world.scheduler.now:
             for _ in range(min(self._rng.randint(1, 3), WINDOW - len(self._pending))):
                 self._push()

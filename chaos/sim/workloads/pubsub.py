@@ -108,7 +108,9 @@ class PubSubWorkload:
             )
             counts = [self.world.members[item].server.pubsub.count(kind, name) for item in self.world.ids]
             if set(counts) != {listen}:
-                raise Violation("subscribers", f"{listen} listen to {name.decode()}, and the nodes count {counts}")
+                raise Violation(
+                    "subscribers", f"{listen} clients subscribe to {name.decode()}, but the nodes count {counts}"
+                )
 
 
 class Publisher(SequentialClient):

@@ -97,7 +97,7 @@ class MixedMember(SimMember):
         if self.replica.core.is_leader:
             self._proposer.add(PendingGroup(group, commands_in(group), 2, on_reply))
         else:
-            done(None, NoLeaderError("this node does not lead"))
+            done(None, NoLeaderError("this node is not the leader"))
 
 
 class _Node:
@@ -128,7 +128,7 @@ def _ignore(*_args: object, **_fields: object) -> None:
 
 def _not_leading(tickets: list[PendingRequest]) -> None:
     for ticket in tickets:
-        ticket.fail(NoLeaderError("this node does not lead"))
+        ticket.fail(NoLeaderError("this node is not the leader"))
 
 
 class Upgrader(SequentialClient):

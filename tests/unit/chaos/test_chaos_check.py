@@ -46,10 +46,10 @@ JOBS = ("enqueue 1 ok 1", "enqueue 2 ok 2")
 WRITE_READ = as_edn("write 1 ok 1", "read nil ok 1")
 CASES = {
     "unknown cas": (as_edn("write 1 ok 1", "cas [2,3] info nil", "cas [1,3] info nil", "read nil ok 3"), VALID, "OK"),
-    "job missing": (as_edn(*JOBS, "drain nil ok [1]"), INVALID, "1 acknowledged jobs are gone"),
-    "drain reordered": (as_edn(*JOBS, "drain nil ok [2,1]"), INVALID, "which was first"),
+    "job missing": (as_edn(*JOBS, "drain nil ok [1]"), INVALID, "1 acknowledged jobs are missing"),
+    "drain reordered": (as_edn(*JOBS, "drain nil ok [2,1]"), INVALID, "which was pushed first"),
     "drain as a set": (as_edn(*JOBS, "drain nil ok #{2,1}"), VALID, "OK"),
-    "job missing in a set": (as_edn(*JOBS, "drain nil ok #{1}"), INVALID, "are gone"),
+    "job missing in a set": (as_edn(*JOBS, "drain nil ok #{1}"), INVALID, "jobs are missing"),
     "no drain": (as_edn(*JOBS, "dequeue nil ok 1"), UNKNOWN, "no final read or drain"),
     "crashed drain": (as_edn(*JOBS, "drain nil info nil", "drain nil ok []"), UNKNOWN, "drain of unknown outcome"),
     "only failures": (as_edn("write 1 fail 1", "read nil info nil"), UNKNOWN, "nothing to check"),

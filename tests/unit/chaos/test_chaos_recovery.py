@@ -58,7 +58,7 @@ def test_a_run_without_an_acknowledged_write_fails(tmp_path):
     with mock.patch("chaos.run.runner.WRITES_WITHIN_S", 0):
         run = Run(Plan([], [], 0, 0, 1, tmp_path, ""), target, lambda _text: None)
         assert run.execute() == "refuted"
-    assert "did not take writes" in run.failures[0]
+    assert "did not accept writes" in run.failures[0]
 
 
 @pytest.fixture

@@ -149,7 +149,7 @@ ROLES = {"n1": ((0.0, "leader", 1), (3.0, "down", 1)), "n2": ((0.0, "follower", 
             Results("refuted", checks=(Check("linearizable", "ok"), Check("total", "refuted"))),
             "a property was violated once",
         ),
-        (Results("refuted"), "INVALID: data was lost, repeated or seen out of order once in 2 operations."),
+        (Results("refuted"), "INVALID: data was lost, duplicated or seen out of order once in 2 operations."),
         (
             Results("unknown", checks=(Check("linearizable", "unknown", workload="set"),)),
             "UNKNOWN: set could not be checked in time.",
@@ -161,7 +161,7 @@ def test_the_verdict_is_a_sentence(results, text):
 
 
 def test_run_without_acknowledged_operations_is_not_reported_as_a_success():
-    assert "this run shows nothing" in sentence(Results("ok"), summarize([]))
+    assert "this run proves nothing" in sentence(Results("ok"), summarize([]))
 
 
 # --------------------------------------------------------------- figures

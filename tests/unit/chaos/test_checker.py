@@ -137,11 +137,11 @@ def test_list_sequence():
 @pytest.mark.parametrize(
     ("final", "reason"),
     [
-        (["a", "c"], "appended at 2, but its value is read nowhere"),
+        (["a", "c"], "the append returned length 2, but its value is read nowhere"),
         (["a", "b", "c", "b"], "'b' was applied twice"),
-        (["a", "c", "b"], "appended at 2, but its value is read at 3"),
-        (["a", "b", "c", "x"], "'x' was read, but nobody appended it"),
-        (["a", "b", "c", "refused"], "'refused' was refused for certain, but it is there"),
+        (["a", "c", "b"], "the append returned length 2, but its value is read at 3"),
+        (["a", "b", "c", "x"], "'x' was read, but no client appended it"),
+        (["a", "b", "c", "refused"], "'refused' is present, although its write definitely failed"),
         (["a", "b"], "no order of the operations"),  # no position is wrong, but the read is too late to miss "c"
     ],
     ids=["lost", "duplicate", "reordered", "invented", "error but committed", "lost at the end"],
@@ -160,7 +160,7 @@ def test_list_stale_read():
 
 def test_list_reads_that_disagree():
     history = HistoryBuilder("list").ok(0, 9, "append", "a").ok(0, 9, "append", "b").read(1, 2, ["a"])
-    assert "no beginning of another" in history.read(3, 4, ["b", "a"]).reasons
+    assert "not a prefix of another" in history.read(3, 4, ["b", "a"]).reasons
 
 
 def test_list_order_must_respect_real_time():
@@ -430,7 +430,7 @@ def test_operation_completes_only_once():
 
 def test_mismatched_events_are_rejected():
     event = {"time": 0.0, "process": 1, "model": "list", "action": "read", "key": "k", "value": None}
-    with pytest.raises(ValueError, match="before the end of the last"):
+    with pytest.raises(ValueError, match="before the previous one completed"):
         pair([event | {"type": "invoke"}, event | {"type": "invoke"}])
-    with pytest.raises(ValueError, match="had not begun"):
+    with pytest.raises(ValueError, match="had not invoked"):
         pair([event | {"type": "ok"}])

@@ -76,12 +76,12 @@ def test_all_layouts_of_a_history_file_are_read():
         ("[1 2]", "line 1: expected a map"),
         ("{:type :invoke", "ends too early"),
         ("{:type}", "line 1: a map has a key"),
-        ("\n]", "line 2: ']' closes nothing"),
-        ('"abc', "has no end"),
+        ("\n]", "line 2: unmatched ']'"),
+        ('"abc', "unterminated string"),
         (history(("transfer", "1", "ok", "1")), "line 1: field f is :transfer"),
         (history(("add", "1", "ok", "1"), ("read", "nil", "ok", "1")), "counter"),
         (history(("txn", "[[:r 1 nil] [:r 2 nil]]", "ok", "nil")), "Elle"),
-        ("{:type :ok, :f :read, :process 1, :value 1}", "has not begun"),
+        ("{:type :ok, :f :read, :process 1, :value 1}", "has not invoked"),
     ],
 )
 def test_unsupported_history_is_rejected_with_a_reason(text, message):

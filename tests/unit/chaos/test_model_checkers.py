@@ -46,28 +46,32 @@ VALID = {
 }
 ANOMALIES = [
     ("set", [("add", 1), ("read", None, [])], "acknowledged, and is missing"),
-    ("set", [("read", None, [1])], "nobody added it"),
-    ("queue", [("push", "a"), ("pop", None, "a"), ("pop", None, "a")], "given to two clients"),
-    ("queue", [("push", "a"), ("read", None, [])], "1 acknowledged jobs are gone"),
-    ("queue", [("push", "a"), ("pop", None, "a"), ("read", None, ["a"])], "there again"),
+    ("set", [("read", None, [1])], "no client added it"),
+    ("queue", [("push", "a"), ("pop", None, "a"), ("pop", None, "a")], "delivered to two clients"),
+    ("queue", [("push", "a"), ("read", None, [])], "1 acknowledged jobs are missing"),
+    ("queue", [("push", "a"), ("pop", None, "a"), ("read", None, ["a"])], "in the queue again"),
     ("queue", [("push", "a"), ("push", "b"), ("pop", None, "b"), ("pop", None, "a")], "'b' was popped before 'a'"),
-    ("queue", [("pop", None, "a")], "nobody had pushed it"),
+    ("queue", [("pop", None, "a")], "no client had pushed it"),
     ("queue", [("push", "a"), ("pop", None, None), ("read", None, ["a"])], "found empty"),
     ("ids", [("take", None, 4), ("read", None, 3)], "3 was read after 4"),
-    ("ids", [("take", None, 4), ("take", None, 4)], "given out twice"),
-    ("ids", [("take", None, 4), ("take", None, 3)], "3 was given out after 4"),
+    ("ids", [("take", None, 4), ("take", None, 4)], "issued twice"),
+    ("ids", [("take", None, 4), ("take", None, 3)], "3 was issued after 4"),
     ("bank", [("read", None, [FUNDS] * (ACCOUNTS - 1) + [FUNDS + 1])], "hold 801 together"),
-    ("fenced", [("enter", 7, True), ("enter", 3, True), ("read", None, [7, 3])], "holder 3 wrote behind holder 7"),
-    ("fenced", [("enter", 7, True), ("read", None, [])], "what it wrote is missing"),
-    ("block", [("write", "a"), ("read", None, ["a", None])], "seen in part"),
+    (
+        "fenced",
+        [("enter", 7, True), ("enter", 3, True), ("read", None, [7, 3])],
+        "token 3 was accepted after the one with token 7",
+    ),
+    ("fenced", [("enter", 7, True), ("read", None, [])], "was accepted, but is missing"),
+    ("block", [("write", "a"), ("read", None, ["a", None])], "partial transaction"),
     ("block", [("write", "a"), ("write", "b"), ("read", None, "a")], "no order"),
     ("register", [("write", "a"), ("change", ["x", "b"], True)], "no order"),
     ("register", [("write", "a"), ("change", ["a", "b"], True), ("read", None, "a")], "no order"),
-    ("tally", [("add", 2), ("read", None, 1)], "1 is counted; acknowledged is 2"),
+    ("tally", [("add", 2), ("read", None, 1)], "the counter is 1; acknowledged increments sum to 2"),
     ("tally", [("add", 2), ("read", None, 2), ("read", None, 4)], "two nodes have different values"),
     ("cart", [("add", "x"), ("read", None, [])], "never removed, but it is missing"),
-    ("latest", [("write", "x"), ("read", None, "z")], "nobody wrote it"),
-    ("latest", [("write", "x"), ("read", None, None)], "nobody wrote it"),
+    ("latest", [("write", "x"), ("read", None, "z")], "no client wrote it"),
+    ("latest", [("write", "x"), ("read", None, None)], "None, which no client wrote"),
 ]
 
 
@@ -107,7 +111,7 @@ def test_reading_a_failed_add_is_a_violation():
     history = HistoryBuilder()
     history.add("set", "add", "x", "no leader", outcome="fail")
     history.add("set", "read", None, ["x"])
-    assert "refused for certain" in history.check()[0].violations[0].reason
+    assert "its write definitely failed" in history.check()[0].violations[0].reason
 
 
 def test_timeout_makes_the_verdict_unknown():

@@ -380,7 +380,7 @@ def test_mesh_has_a_proxy_for_each_direction(url, mesh, server, behind):
     assert routes == {"n2": proxies["n1-to-n2"].listen, "n3": proxies["n1-to-n3"].listen}
     with pytest.raises(ConfigError, match="has a proxy n1-to-n2 already"):
         Mesh(url, dict.fromkeys(("n1", "n2"), address(behind)), {})
-    with pytest.raises(ValueError, match="there is no link n1-to-n4; there are n1-to-n2"):
+    with pytest.raises(ValueError, match="unknown link n1-to-n4; the links are n1-to-n2"):
         mesh.cut("n1", "n4")
     mesh.close()
     assert server.proxies() == {}
