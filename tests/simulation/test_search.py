@@ -59,7 +59,7 @@ def test_a_violation_exits_with_1_and_its_command_replays_it(sim):
     assert code == 1
     assert smaller in again
     assert " leads: term " in again
-    assert "made smaller" not in again
+    assert "shrunk in" not in again
 
 
 def test_parallel_runs_print_the_same_table(sim):

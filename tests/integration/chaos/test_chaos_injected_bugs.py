@@ -36,7 +36,7 @@ def test_resurrected_set_element_is_a_violation():
             violation.reason for finding in check_history(recorder.operations()) for violation in finding.violations
         ]
 
-    assert reasons(removed=1) == ["'x' was removed, but it is there"]
+    assert reasons(removed=1) == ["'x' was removed, but is still present"]
     assert reasons(removed=0) == []
 
 

@@ -80,7 +80,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     (tmp_path / "lie.jsonl").write_text("\n".join(lines))
     checked = chaos("check", "lie.jsonl", cwd=tmp_path)
     assert checked.returncode == 1
-    assert "the accounts hold 6 together, not 800" in checked.stdout
+    assert "the accounts sum to 6, not 800" in checked.stdout
 
 
 @pytest.mark.soak
@@ -153,8 +153,8 @@ def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_
         assert not (tmp_path / "runs").exists()
         return done.stderr
 
-    assert "no workload 'apend'; there are: register, append" in refused("--workload", "apend")
-    assert "no nemesis 'partitoin'; there are: partition-leader" in refused("--nemesis", "partitoin")
+    assert "unknown workload 'apend'; valid workloads: register, append" in refused("--workload", "apend")
+    assert "unknown nemesis 'partitoin'; valid nemeses: partition-leader" in refused("--nemesis", "partitoin")
     stderr = refused("--cluster", shared_cluster.addresses[0], "--nemesis", "kill")
     assert "use transfer, snapshots" in stderr
     assert "no raftkv node answers" in refused("--cluster", "127.0.0.1:1", "--nemesis", "none")
@@ -165,7 +165,7 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
     assert [nemesis.name for nemesis in select_nemeses("transfer,none")] == ["transfer"]
     assert {nemesis.name for nemesis in select_nemeses("all")} == NEMESES.keys() - {"upgrade"}
     assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
-    with pytest.raises(ConfigError, match="no nemesis 'x'"):
+    with pytest.raises(ConfigError, match="unknown nemesis 'x'"):
         select_nemeses("kill,x")
 
 
