@@ -39,6 +39,9 @@ Checker: TypeAlias = Callable[[str, Sequence[Operation]], Iterable[Violation]]
 A checker raises UndecidedError if it could not check everything. The violations that it yielded before still count.
 """
 Validity: TypeAlias = Literal["ok", "refuted", "unknown"]
+"""A verdict, as ``results.json`` stores it."""
+VERDICT_LABELS: Final[dict[Validity, str]] = {"ok": "VALID", "refuted": "INVALID", "unknown": "UNKNOWN"}
+"""How each verdict is shown to people, in the terminal, the tables and the HTML report."""
 
 WITNESSES_MAX: Final = 4
 _UNDECIDED_SHOWN: Final = 5

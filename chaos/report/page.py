@@ -8,6 +8,7 @@ from typing import Final
 from urllib.parse import quote
 from xml.etree.ElementTree import Element
 
+from chaos.checkers.models import VERDICT_LABELS
 from chaos.report import plots, timeline
 from chaos.report.formatting import format_count, format_duration, format_number, format_setting, truncate
 from chaos.report.markup import Node, element
@@ -30,7 +31,7 @@ VIOLATIONS_MAX: Final = 20
 def page(results: Results, series: Series) -> Element:
     """Build the report's ``html`` element."""
     axis = Axis(series.until, results.faults)
-    title = f"{results.verdict}: chaos run {results.id}".strip()
+    title = f"{VERDICT_LABELS[results.verdict]}: chaos run {results.id}".strip()
     head = element(
         "head",
         element("meta", charset="utf-8"),
@@ -225,7 +226,7 @@ def _evidence(results: Results, series: Series) -> list[Element]:
             [
                 f"{check.name}: {check.about}" if check.about else check.name,
                 check.workload,
-                check.verdict,
+                VERDICT_LABELS[check.verdict],
                 "" if check.judged is None else format_number(check.judged),
                 format_duration(check.seconds) if check.seconds else "",
                 check.note,

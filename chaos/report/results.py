@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
+from chaos.checkers.models import Validity
+
 FORMAT: Final = 1
-Validity: TypeAlias = Literal["ok", "refuted", "unknown"]
 
 
 class OperationRecord(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from chaos.checkers.models import VERDICT_LABELS
 from chaos.report.formatting import format_count, format_number
 from chaos.report.results import Fault, Results
 from chaos.report.series import Series
@@ -25,14 +26,15 @@ _ORDERING_CHECKS: Final = frozenset({"linearizable"})
 def sentence(results: Results, series: Series) -> str:
     """Return the headline of the report."""
     operations = format_count(series.outcomes.total(), "operation")
+    label = VERDICT_LABELS[results.verdict]
     decisive = {check.name for check in results.checks if check.verdict == results.verdict}
     ordered = not decisive or bool(decisive & _ORDERING_CHECKS)
     if results.verdict == "refuted":
         what = "data was lost, duplicated or seen out of order" if ordered else "a property was violated"
-        return f"INVALID: {what} {_times(len(results.violations) or 1)} in {operations}{_fault_clause(results)}."
+        return f"{label}: {what} {_times(len(results.violations) or 1)} in {operations}{_fault_clause(results)}."
     if results.verdict == "unknown":
         reason = _notes(results) or "the history could not be checked in time"
-        return f"UNKNOWN: {reason}. The checked part of {operations} contains no anomaly{_fault_clause(results)}."
+        return f"{label}: {reason}. The checked part of {operations} contains no anomaly{_fault_clause(results)}."
     if not series.outcomes["ok"]:
         return f"Nothing was acknowledged in {operations}, so there was nothing to lose: this run proves nothing."
     if ordered:

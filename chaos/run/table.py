@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from chaos.checkers.models import Validity
+from chaos.checkers.models import VERDICT_LABELS, Validity
 from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.start import RunOptions, start
 
@@ -62,7 +62,7 @@ def rows(results: Sequence[dict[str, Any]]) -> list[str]:
     lines = []
     for name in filter(runs.__contains__, NEMESES):
         counts = [item["counts"] for item in runs[name]]
-        verdicts = sorted({item["verdict"] for item in runs[name]})
+        verdicts = sorted({VERDICT_LABELS[item["verdict"]] for item in runs[name]})
         healed = [item["after_heal_s"] for item in outages[name] if item["after_heal_s"] is not None]
         lines.append(
             f"| {name} | {sum(item['times'] for item in outages[name])} | {len(runs[name])} "

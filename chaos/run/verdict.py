@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos import jepsen
-from chaos.checkers.models import CheckResult, Validity, check_history, overall_validity
+from chaos.checkers.models import VERDICT_LABELS, CheckResult, Validity, check_history, overall_validity
 from chaos.history import parse, read_text
 
 SHOWN_MAX = 5
@@ -30,10 +30,11 @@ def print_verdict(directory: Path) -> None:
     print(f"{sum(counts.values()):,} operations, {counts['fail']:,} failed, {counts['info']:,} indeterminate")
     print(f"{len(found['faults'])} faults; longest time without an acknowledged write {found['longest_gap_s']:.1f} s")
     for item in found["checks"]:
-        print(f"  {item['verdict']:8} {item['name']}: {item['about']}" + (f" ({item['note']})" if item["note"] else ""))
+        label = VERDICT_LABELS[item["verdict"]]
+        print(f"  {label:8} {item['name']}: {item['about']}" + (f" ({item['note']})" if item["note"] else ""))
     for item in found["violations"][:SHOWN_MAX]:
         print(f"  {item['key']}: {item['reason']}")
-    print(f"{found['verdict'].upper()}  {directory / 'report.html'}")
+    print(f"{VERDICT_LABELS[found['verdict']]}  {directory / 'report.html'}")
     if found["verdict"] != "ok":
         print(f"reproduce with: {found['command']}")
 
@@ -51,7 +52,7 @@ def check_file(path: Path, within_s: float) -> Validity:
     validity = overall_validity(check_results)
     outcomes = Counter(operation.outcome for operation in operations)
     print(
-        f"{validity.upper()}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
+        f"{VERDICT_LABELS[validity]}: {len(operations):,} operations ({outcomes['fail']:,} failed, "
         f"{outcomes['info']:,} indeterminate); {_MEANINGS[validity]}"
     )
     return validity
@@ -59,7 +60,7 @@ def check_file(path: Path, within_s: float) -> Validity:
 
 def print_result(one: CheckResult) -> None:
     """Print the result for one model, its first violations, and the keys that could not be checked."""
-    print(f"{one.answer:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
+    print(f"{VERDICT_LABELS[one.answer]:8} {one.model}: {one.promise} ({one.judged:,} operations, {one.seconds:.1f} s)")
     for violation in one.violations[:SHOWN_MAX]:
         print(f"  {_printable(violation.key)}: {_printable(violation.reason)}")
         for witness in violation.operations:

@@ -45,19 +45,23 @@ def run(folder, content, name="history"):
 JOBS = ("enqueue 1 ok 1", "enqueue 2 ok 2")
 WRITE_READ = as_edn("write 1 ok 1", "read nil ok 1")
 CASES = {
-    "unknown cas": (as_edn("write 1 ok 1", "cas [2,3] info nil", "cas [1,3] info nil", "read nil ok 3"), VALID, "OK"),
+    "unknown cas": (
+        as_edn("write 1 ok 1", "cas [2,3] info nil", "cas [1,3] info nil", "read nil ok 3"),
+        VALID,
+        "\nVALID: ",
+    ),
     "job missing": (as_edn(*JOBS, "drain nil ok [1]"), INVALID, "1 acknowledged jobs are missing"),
     "drain reordered": (as_edn(*JOBS, "drain nil ok [2,1]"), INVALID, "which was pushed first"),
-    "drain as a set": (as_edn(*JOBS, "drain nil ok #{2,1}"), VALID, "OK"),
+    "drain as a set": (as_edn(*JOBS, "drain nil ok #{2,1}"), VALID, "\nVALID: "),
     "job missing in a set": (as_edn(*JOBS, "drain nil ok #{1}"), INVALID, "jobs are missing"),
     "no drain": (as_edn(*JOBS, "dequeue nil ok 1"), UNKNOWN, "no final read or drain"),
     "crashed drain": (as_edn(*JOBS, "drain nil info nil", "drain nil ok []"), UNKNOWN, "drain of unknown outcome"),
     "only failures": (as_edn("write 1 fail 1", "read nil info nil"), UNKNOWN, "nothing to check"),
-    "true is not 1": (as_edn("write 1 ok 1", "read nil ok true"), INVALID, "REFUTED"),
-    "keyword is not string": (as_edn("write :a ok :a", 'read nil ok "a"'), INVALID, "REFUTED"),
-    "keys differ in type": (as_edn("write [1,5] ok [1,5]", 'read ["1",nil] ok ["1",nil]'), VALID, "OK"),
-    "maps as values": (as_edn("write {:a,#{1,2}} ok nil", "read nil ok {:a,#{2,1}}"), VALID, "OK"),
-    "discarded": ("#_ {:process 9 :type :ok}\n" + WRITE_READ, VALID, "OK"),
+    "true is not 1": (as_edn("write 1 ok 1", "read nil ok true"), INVALID, "\nINVALID: "),
+    "keyword is not string": (as_edn("write :a ok :a", 'read nil ok "a"'), INVALID, "\nINVALID: "),
+    "keys differ in type": (as_edn("write [1,5] ok [1,5]", 'read ["1",nil] ok ["1",nil]'), VALID, "\nVALID: "),
+    "maps as values": (as_edn("write {:a,#{1,2}} ok nil", "read nil ok {:a,#{2,1}}"), VALID, "\nVALID: "),
+    "discarded": ("#_ {:process 9 :type :ok}\n" + WRITE_READ, VALID, "\nVALID: "),
     "edn type": (WRITE_READ.replace(":ok", ":OK"), UNREADABLE, "line 2: field type"),
     "edn process": (WRITE_READ.replace(":process 1", ':process "1"'), UNREADABLE, "line 3: field process"),
     "edn function": (WRITE_READ.replace(":ok, :f :read", ":ok, :f :write"), UNREADABLE, "line 4: field f"),
@@ -70,7 +74,7 @@ CASES = {
         "line 3: field key",
     ),
     "nil in a drained set": (as_edn("enqueue 1 ok 1", "drain nil ok #{1,nil}"), UNREADABLE, "line 4: field value"),
-    "not a number": (as_json(float("nan")).replace('"value": 1}', '"value": NaN}'), VALID, "OK"),
+    "not a number": (as_json(float("nan")).replace('"value": 1}', '"value": NaN}'), VALID, "\nVALID: "),
     "edn depth": (";\n" + "[" * 10_000, UNREADABLE, "line 2: nested"),
     "empty": ("\n", UNREADABLE, "no events"),
     "json type": (as_json(type="OK"), UNREADABLE, "line 4: field type"),
@@ -82,7 +86,7 @@ CASES = {
     "json depth": ("[" * 100_000, UNREADABLE, "line 1: nested"),
     "cut off": (as_json()[:-9], UNREADABLE, "line 4, column"),
     "latin-1": (as_json().encode("latin-1"), UNREADABLE, "line 1: not UTF-8"),
-    "coarse clock": (as_json(times=(5, 5, 5, 5)), VALID, "OK"),
+    "coarse clock": (as_json(times=(5, 5, 5, 5)), VALID, "\nVALID: "),
     "coarse clock, stale": (as_json(None, times=(5, 5, 5, 5)), UNKNOWN, "equal timestamps"),
 }
 
