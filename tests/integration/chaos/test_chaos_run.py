@@ -60,7 +60,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     assert any(role == "leader" for _, role, _ in found["roles"]["n1"] + found["roles"]["n2"] + found["roles"]["n3"])
     assert "<html" in (directory / "report.html").read_text()
     assert "node started" in (directory / "logs" / "n1.log").read_text()
-    assert f"OK  runs/{directory.name}/report.html" in done.stdout
+    assert f"\nVALID  runs/{directory.name}/report.html" in done.stdout
 
     assert chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
     lines = (directory / "history.jsonl").read_text().splitlines()
