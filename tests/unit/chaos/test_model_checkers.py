@@ -56,7 +56,7 @@ ANOMALIES = [
     ("ids", [("take", None, 4), ("read", None, 3)], "3 was read after 4"),
     ("ids", [("take", None, 4), ("take", None, 4)], "issued twice"),
     ("ids", [("take", None, 4), ("take", None, 3)], "3 was issued after 4"),
-    ("bank", [("read", None, [FUNDS] * (ACCOUNTS - 1) + [FUNDS + 1])], "hold 801 together"),
+    ("bank", [("read", None, [FUNDS] * (ACCOUNTS - 1) + [FUNDS + 1])], "sum to 801, not"),
     (
         "fenced",
         [("enter", 7, True), ("enter", 3, True), ("read", None, [7, 3])],

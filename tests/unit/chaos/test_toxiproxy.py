@@ -378,7 +378,7 @@ def test_mesh_has_a_proxy_for_each_direction(url, mesh, server, behind):
     assert mesh.clients == {"n1": proxies["clients-to-n1"].listen}
     routes = load(None, {}, {"peer_routes": mesh.routes("n1")}).peer_routes
     assert routes == {"n2": proxies["n1-to-n2"].listen, "n3": proxies["n1-to-n3"].listen}
-    with pytest.raises(ConfigError, match="has a proxy n1-to-n2 already"):
+    with pytest.raises(ConfigError, match="already has a proxy n1-to-n2"):
         Mesh(url, dict.fromkeys(("n1", "n2"), address(behind)), {})
     with pytest.raises(ValueError, match="unknown link n1-to-n4; the links are n1-to-n2"):
         mesh.cut("n1", "n4")
