@@ -147,7 +147,7 @@ def test_restart_brings_a_killed_node_back(start: Start, wait_until: Callable[..
     assert call(dev.members[0], "SET", "kept", "1") == "OK"
     before = dev.pids()[2]
     os.kill(before, signal.SIGKILL)
-    dev.wait_printed("n3 started again")
+    dev.wait_printed("n3 restarted")
     assert dev.pids()[2] != before
 
     def serves() -> bool:
