@@ -70,7 +70,7 @@ def _parameters(alias: str, *, retries: bool) -> list[inspect.Parameter]:
             envvar="RAFTKV_PORT",
             parser=_port,
             metavar="PORT",
-            help="Its port.",
+            help="Port of that node.",
         ),
         _parameter("node_user", str, "", "--user", envvar="RAFTKV_USER", help="User, if not the default one."),
         _parameter("node_password", str, "", "--pass", "--password", "-a", envvar=passwords, help="Password."),

@@ -225,4 +225,4 @@ def _transfer(
     """Transfer leadership to NODE or, by default, to the voter with the most up-to-date log."""
     args = ["RAFT.TRANSFER", *([node] if node else [])]
     group = admin.change(args, lambda now: not node or now.fields["leader_id"] == node)
-    link.show(group, f"{group.fields['leader_id'] or 'no node yet'} leads")
+    link.show(group, f"leader: {group.fields['leader_id'] or 'none yet'}")

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 LOCAL_COMMANDS: Final = {
     "HELP": "[command] -- describe a command, or list all",
-    "EXIT": "-- leave",
+    "EXIT": "-- leave the prompt",
     "CLEAR": "-- clear the screen",
 }
 """Commands that the shell handles locally, with their hints."""
