@@ -224,7 +224,7 @@ class SettingsSchema:
         "",
         TriState(),
         "Mutual TLS between members; optional uses it with members that support it, for a rolling switch.",
-        derived="yes with tls_cert_file or tls_peer_cert_file; no for a single node without a CA file",
+        derived="yes with tls_cert_file or tls_peer_cert_file; no for a single node that has no authority's file",
     )
     tls_http: str = _setting("", TriState(), "TLS at http_listen.", derived="yes with tls_cert_file")
     tls_migrate: str = _setting(
