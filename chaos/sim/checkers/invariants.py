@@ -91,12 +91,18 @@ class InvariantChecker:
         if first != candidate:
             raise Violation("vote doubled", f"{member.id} voted in term {term} for {first} and for {candidate}")
         if member.durable_sequence() < member.log.sequence:
-            raise Violation("vote too early", f"{member.id} votes in term {term} for {candidate}, which it may forget")
+            raise Violation(
+                "vote too early", f"{member.id} votes in term {term} for {candidate} before the vote is durable"
+            )
 
     def _match(self, member: Node, index: int, term: int, payload: bytes) -> None:
         checksum = zlib.crc32(payload)
         if self._entries.setdefault((index, term), checksum) != checksum:
-            raise Violation("log matching", f"{member.id} sends another entry {index} of term {term} than was there")
+            raise Violation(
+                "log matching",
+                f"{member.id} sends an entry {index} of term {term} that differs from an earlier one with that index "
+                "and term",
+            )
 
     def on_apply(self, member: Node, index: int, entry: bytes) -> None:
         """Check an entry that is about to be applied."""
@@ -106,7 +112,8 @@ class InvariantChecker:
         if known != value:
             raise Violation(
                 "state machine safety",
-                f"{member.id} applies entry {index} of term {term}, another one of term {known[0]} was applied",
+                f"{member.id} applies entry {index} of term {term}, but an entry of term {known[0]} was already "
+                "applied at that index",
             )
         if index != member.replica.core.applied + 1:
             raise Violation("order", f"{member.id} applies {index} after {member.replica.core.applied}")
@@ -168,7 +175,9 @@ class InvariantChecker:
         term = member.log.term_at(now[0])
         if term is not None and self._commit_terms.setdefault(now[0], term) != term:
             was = self._commit_terms[now[0]]
-            raise Violation("commit", f"{member.id} commits entry {now[0]} of term {term}; it was of term {was}")
+            raise Violation(
+                "commit", f"{member.id} commits entry {now[0]} of term {term}, but it was committed with term {was}"
+            )
         if now[0] > before[0] and member.replica.core.is_leader and term == member.replica.core.term:
             self._committed_in[term] = now[0]
             self._held_by_majority(member, now[0], term)

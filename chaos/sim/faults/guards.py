@@ -198,7 +198,8 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         ((DurabilityGuard, "on_elected", lambda _self: None),),
     ),
     "vote-sync": GuardSwitch(
-        "a vote is forgotten and cast again", ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),)
+        "a node forgets its vote and votes again in the same term",
+        ((JournalAdapter, "setCurrentTerm", _set_term_unsynced),),
     ),
     "acknowledged-term": GuardSwitch(
         "acknowledgements from the leader's earlier term count once its log is durable",
@@ -284,7 +285,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         ((ElectionGuard, "__init__", _forget_the_leader),),
     ),
     "member-own-entry": GuardSwitch(
-        "a new leader changes the voters before it knows which change was the last",
+        "a new leader changes the voters before it knows the latest committed configuration",
         ((Membership, "_has_committed_in_term", True),),
     ),
     "member-rollback": GuardSwitch(
@@ -294,11 +295,11 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         "a second change of the voters begins before the first is committed", ((Membership, "busy", False),)
     ),
     "member-snapshot": GuardSwitch(
-        "a snapshot hands out a configuration that may never be committed",
+        "a snapshot contains a configuration that may never be committed",
         ((Membership, "for_snapshot", Membership.latest),),
     ),
     "member-leader": GuardSwitch(
-        "a leader removes itself, and counts itself all the same",
+        "a leader removes itself, but still counts itself toward the quorum",
         ((Membership, "_check_leader", lambda _self, _removed: None),),
     ),
     "member-disk": GuardSwitch(
@@ -325,7 +326,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         ((DataDirectory, "lost_log", ""),),
     ),
     "repair-strangers": GuardSwitch(
-        "links to a damaged node outlive a configuration by which it would not be admitted",
+        "links to a damaged node stay open under a configuration that would not admit it",
         ((Membership, "_recheck_peers", lambda _self: None),),
     ),
     "repair-own": GuardSwitch(
@@ -344,7 +345,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
         "a node that is running a long command is considered dead",
         ((HeartbeatThread, "beat", lambda _self, _worked_s, _send: None),),
     ),
-    "sessions": GuardSwitch("a write that is repeated is applied again", ((Sessions, "find", _run_again),)),
+    "sessions": GuardSwitch("a retried write is applied twice", ((Sessions, "find", _run_again),)),
 }
 
 
