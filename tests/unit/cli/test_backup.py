@@ -29,7 +29,7 @@ class FakeNode:
         for chunk in machine.dump():
             writer.write(chunk)
         info = writer.commit()
-        self.raw = store.raw(info, 0, info.size_bytes)
+        self.raw = store.read_raw(info, 0, info.size_bytes)
         self.lasts = lasts
         self.connections = 0
         self.ended = []
