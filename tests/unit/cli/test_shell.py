@@ -190,7 +190,7 @@ def test_bench_sends_exactly_the_requested_commands(port: int):
     row = bench.summary("set", result, 1)
     assert row["commands"] == 50
     assert "none" in bench.report([row], "", as_json=False)
-    assert "the Python form" in bench.report([row], "python", as_json=False)
+    assert "the Python implementation" in bench.report([row], "python", as_json=False)
     assert json.loads(bench.report([row], "c", as_json=True))["fast_path"] == "c"
 
 
