@@ -79,7 +79,8 @@ class InvariantChecker:
     def _acknowledge(self, member: Node, term: int, index: int) -> None:
         if member.durable_index() < index:
             raise Violation(
-                "acknowledged too early", f"{member.id} acknowledges {index}, {member.durable_index()} is durable"
+                "acknowledged too early",
+                f"{member.id} acknowledges entry {index}, but is durable only up to {member.durable_index()}",
             )
         before = self._acknowledged.get(member.key, (0, 0))
         self._acknowledged[member.key] = max(before, (term, index))
@@ -90,12 +91,18 @@ class InvariantChecker:
         if first != candidate:
             raise Violation("vote doubled", f"{member.id} voted in term {term} for {first} and for {candidate}")
         if member.durable_sequence() < member.log.sequence:
-            raise Violation("vote too early", f"{member.id} votes in term {term} for {candidate}, which it may forget")
+            raise Violation(
+                "vote too early", f"{member.id} votes in term {term} for {candidate} before the vote is durable"
+            )
 
     def _match(self, member: Node, index: int, term: int, payload: bytes) -> None:
         checksum = zlib.crc32(payload)
         if self._entries.setdefault((index, term), checksum) != checksum:
-            raise Violation("log matching", f"{member.id} sends another entry {index} of term {term} than was there")
+            raise Violation(
+                "log matching",
+                f"{member.id} sends an entry {index} of term {term} that differs from an earlier one with that index "
+                "and term",
+            )
 
     def on_apply(self, member: Node, index: int, entry: bytes) -> None:
         """Check an entry that is about to be applied."""
@@ -105,7 +112,8 @@ class InvariantChecker:
         if known != value:
             raise Violation(
                 "state machine safety",
-                f"{member.id} applies entry {index} of term {term}, another one of term {known[0]} was applied",
+                f"{member.id} applies entry {index} of term {term}, but an entry of term {known[0]} was already "
+                "applied at that index",
             )
         if index != member.replica.core.applied + 1:
             raise Violation("order", f"{member.id} applies {index} after {member.replica.core.applied}")
@@ -136,7 +144,10 @@ class InvariantChecker:
         self._terms[member.key] = term
         promised = self._acknowledged.get(member.key)
         if promised is not None and promised[0] == term and member.log.last_index < promised[1]:
-            text = f"{member.id} holds {member.log.last_index} after it acknowledged {promised[1]} in the same term"
+            text = (
+                f"{member.id}'s log ends at {member.log.last_index} after it acknowledged {promised[1]} in the same "
+                "term"
+            )
             raise Violation("acknowledged entries lost", text)
         committed, applied = core.committed, core.applied
         before = self._progress.get(member.key, (0, 0))
@@ -164,7 +175,9 @@ class InvariantChecker:
         term = member.log.term_at(now[0])
         if term is not None and self._commit_terms.setdefault(now[0], term) != term:
             was = self._commit_terms[now[0]]
-            raise Violation("commit", f"{member.id} commits entry {now[0]} of term {term}; it was of term {was}")
+            raise Violation(
+                "commit", f"{member.id} commits entry {now[0]} of term {term}, but it was committed with term {was}"
+            )
         if now[0] > before[0] and member.replica.core.is_leader and term == member.replica.core.term:
             self._committed_in[term] = now[0]
             self._held_by_majority(member, now[0], term)
@@ -208,16 +221,20 @@ class InvariantChecker:
             raise Violation("two leaders", f"{other} and {member.id} in term {term}")
         log = member.log
         if not member.replica.core.is_voter:
-            raise Violation("leader without a vote", f"{member.id} leads term {term}")
+            raise Violation("leader without a vote", f"{member.id} is the leader of term {term}")
         # Only entries committed in earlier terms count: a candidate may win late, after later terms began (5.4.3).
         complete = max((index for committed, index in self._committed_in.items() if committed < term), default=0)
         if log.last_index < complete:
-            raise Violation("leader completeness", f"{member.id} leads with {log.last_index} < {complete}")
+            raise Violation(
+                "leader completeness",
+                f"{member.id} is the leader with last index {log.last_index}, below the committed index {complete}",
+            )
         # After a snapshot, the log begins with a placeholder for the entry before the snapshot's last.
         for index in range(max(log.first_index + 1, complete - COMPARED_MAX), complete + 1):
             known = self._committed.get(index)
             if known is not None and log.term_at(index) != known[0]:
                 raise Violation(
                     "leader completeness",
-                    f"{member.id} leads term {term} with entry {index} of term {log.term_at(index)}, not {known[0]}",
+                    f"{member.id} is the leader of term {term} with entry {index} of term {log.term_at(index)}, not "
+                    f"{known[0]}",
                 )
