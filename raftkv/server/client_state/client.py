@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
+from raftkv.server.telemetry import contain
+
+Cleanup: TypeAlias = Callable[["Client"], object]
+"""Releases what one feature holds for a client. It must do nothing if the client has already left the feature."""
 
 
 class SubscriptionType(IntEnum):
@@ -153,6 +157,29 @@ class Client:
     """A command was refused while queueing: EXEC answers EXECABORT."""
     watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """(database, key) to the log index at which the watch was registered."""
+    _cleanups: dict[Hashable, tuple[Cleanup, bool]] = field(default_factory=dict, init=False, repr=False)
+    """Each feature's clean-up and whether RESET runs it, in registration order."""
+
+    def on_close(self, feature: Hashable, cleanup: Cleanup, *, on_reset: bool = False) -> None:
+        """Run ``cleanup`` when the connection closes, or at the next RESET if ``on_reset`` is set.
+
+        A feature calls this whenever it attaches state to the client. Only its latest clean-up is kept.
+        """
+        self._cleanups[feature] = cleanup, on_reset
+
+    def run_reset_cleanups(self) -> None:
+        """Run the clean-ups registered with ``on_reset``. One that raises stays registered, and runs again on close."""
+        for feature, (cleanup, on_reset) in list(self._cleanups.items()):
+            if on_reset:
+                cleanup(self)
+                del self._cleanups[feature]
+
+    def run_close_cleanups(self) -> None:
+        """Run all clean-ups in registration order. One that raises does not keep the others from running."""
+        cleanups, self._cleanups = self._cleanups, {}
+        for cleanup, _ in cleanups.values():
+            with contain("connection"):
+                cleanup(self)
 
     def subscribed(self, kind: SubscriptionType) -> dict[bytes, None]:
         """Return the subscribed names of the given type. The caller must not modify the result."""

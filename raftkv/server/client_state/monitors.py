@@ -23,6 +23,7 @@ class Monitors:
     def add(self, client: Client) -> None:
         client.is_monitor = True
         self.clients[client.id] = client
+        client.on_close(self, self.remove, on_reset=True)
 
     def remove(self, client: Client) -> None:
         client.is_monitor = False

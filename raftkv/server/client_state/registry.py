@@ -32,15 +32,16 @@ class ClientRegistry:
         return self._last_id
 
     def add(self, client: Client) -> None:
-        """Register an accepted connection. Raises ValueError when its id is taken."""
+        """Register an accepted connection until it closes. Raises ValueError when its id is taken."""
         if client.id in self._by_id:
             msg = f"client id {client.id} is registered twice"
             raise ValueError(msg)
         self._by_id[client.id] = client
         self._received += 1
+        client.on_close(self, self.remove)
 
     def remove(self, client: Client) -> None:
-        """Remove a closed connection. A connection that was rejected before it was added is ignored."""
+        """Remove a connection, if it is registered."""
         if self._by_id.get(client.id) is client:
             del self._by_id[client.id]
 

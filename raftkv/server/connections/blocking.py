@@ -56,6 +56,7 @@ def run_blocking(
         else:
             client.blocked = True
 
+    client.on_close(node.blocked_clients, lambda closed: node.blocked_clients.release(closed.id))
     node.blocked_clients.block(client.id, BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run))
 
 

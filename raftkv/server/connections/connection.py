@@ -173,26 +173,14 @@ class Connection(ReplySequencer):
 
     @contain("connection")
     def connection_lost(self, _exc: Exception | None) -> None:
-        node, client = self.node, self.client
-        node.batch_reader.remove(client.seat)
+        client = self.client
+        self.node.batch_reader.remove(client.seat)
         client.seat.owner = client.seat.lane = None
         self._closed = client.closing = True
         self._backlog.clear()
         if self._task is not None:
             self._task.cancel()
-        # A step that fails must not keep the others from releasing what the client holds.
-        with contain("connection"):
-            node.blocked_clients.release(client.id)
-        for release in (
-            node.clients.remove,
-            node.pubsub.forget,
-            node.watch_service.forget,
-            node.account.monitors.remove,
-        ):
-            with contain("connection"):
-                release(client)
-        if client.tracking is not None:
-            node.tracking.stop(client)
+        client.run_close_cleanups()
 
     def eof_received(self) -> bool:
         """Handle a half-close: reply to the commands already sent (``printf ... | nc``), then close.
