@@ -58,6 +58,7 @@ class Tracking:
             options.prefixes = [b""]
         client.tracking = options
         self.clients[client.id] = client
+        client.on_close(self, self.stop, on_reset=True)
         if options.broadcast:
             self._broadcast[client.id] = tuple(options.prefixes)
         self._changes.listen(self, wanted=True)

@@ -114,14 +114,7 @@ def select(context: ServerContext, argv: Argv) -> Reply:
 def reset(context: ServerContext, _argv: Argv) -> Reply:
     client = context.client
     leave_transaction(client)
-    if client.subscriptions is not None:
-        context.node.pubsub.forget(client)
-    if client.tracking is not None:
-        context.node.tracking.stop(client)
-    if client.is_watcher:
-        context.node.watch_service.forget(client)
-    if client.is_monitor:
-        context.node.account.monitors.remove(client)
+    client.run_reset_cleanups()
     client.name = ""
     client.proto = 2
     client.db = 0

@@ -81,6 +81,7 @@ class PubSub(Component):
     def _subscribed(self, client: Client, kind: SubscriptionType, names: list[bytes]) -> Reply:
         if client.subscriptions is None:
             client.subscriptions = tuple({} for _ in KINDS)
+            client.on_close(self, self.forget, on_reset=True)
         own = client.subscriptions[kind]
         changed, replies = [], []
         for name in names:

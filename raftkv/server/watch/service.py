@@ -97,6 +97,7 @@ class WatchService(Component):
             await self._replayer.find_base(first)
         watcher = Watcher(client, frozenset(interests), first - 1, is_live=first > self._applied)
         self._watchers[client.id], client.is_watcher = watcher, True
+        client.on_close(self, self.forget, on_reset=True)
         self._interests.add(watcher, watcher.interests)
         self._machine.observe(self._observer, wanted=True)
         if not watcher.is_live and (self._replays is None or self._replays.done()):

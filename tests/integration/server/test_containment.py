@@ -151,7 +151,9 @@ def test_reading_the_sockets_of_a_batch(leader):
 
 
 def test_one_step_of_teardown_does_not_skip_the_others(leader):
-    client = leader.connect(("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SUBSCRIBE", "gone"))
+    client = leader.connect(
+        ("HELLO", 3), ("BLPOP", "none", "0.01"), ("CLIENT", "TRACKING", "ON"), ("SUBSCRIBE", "gone")
+    )
     with leader.bug("connection", "server.blocking.blocked_clients:BlockedClients.release"):
         client.close()
     assert leader.admin.do("PUBLISH", "gone", "m") == ("integer", 0)
