@@ -29,9 +29,9 @@ def blocking_timeout_ms(command: Command, argv: Argv) -> int | None:
 def run_blocking(
     connection: ReplySequencer, command: Command, argv: Argv, timeout_ms: int, run: SessionRequest | None = None
 ) -> None:
-    """Run a blocking command, and pause the connection until the command has been replied to."""
+    """Run a blocking command, and suspend the connection until the command has been replied to."""
     client, node = connection.client, connection.node
-    connection.pause()
+    connection.suspend()
     client.blocked_command = argv
     had_hung_up = _has_hung_up(connection)
     client.seat.last_command = command.full_name

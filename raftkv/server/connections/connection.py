@@ -32,7 +32,13 @@ from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.listener import limits_of
 from raftkv.server.connections.once import ONCE, exec_once
-from raftkv.server.connections.reply_sequencer import PENDING, PendingPipeline, PendingTrackedReads, ReplySequencer
+from raftkv.server.connections.reply_sequencer import (
+    MAX_PENDING,
+    PENDING,
+    PendingPipeline,
+    PendingTrackedReads,
+    ReplySequencer,
+)
 from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.connections.sessions import (
     RUN,
@@ -42,6 +48,7 @@ from raftkv.server.connections.sessions import (
     session_run,
     wraps_blocking_command,
 )
+from raftkv.server.connections.state import CLOSED, FAST, IDLE_STATES, READY, RUNNING, WAITING
 from raftkv.server.connections.transactions import exec_, watch
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import contain
@@ -124,59 +131,56 @@ class Connection(ReplySequencer):
             asyncio.get_running_loop().call_soon(node.batch_reader.add, self)  # once the transport has begun to read
 
     def data_received(self, data: bytes) -> None:
-        node, client = self.node, self.client
-        node.metrics.bytes_in += len(data)
-        client.seat.lane = None
-        if client.seat.in_flight:
-            client.seat.input_pending = self._blocked = True
+        seat = self.client.seat
+        self.node.metrics.bytes_in += len(data)
+        seat.lane = None
+        if seat.in_flight:
+            self._wait_for_batch()
         try:
-            self._receive(data)
+            found = None
+            if self.state is FAST and not self._routing.slow_path_only:
+                found = scan(data, self._parser.limits.bulk, seat.permit)
+            if found is None or not self._start_scanned(data, *found):
+                self._parse(data)
             self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
             self.abandon("connection", error)
 
-    def _receive(self, data: bytes) -> None:
-        node, client, parser = self.node, self.client, self._parser
-        # Fast path: commands that can be started without parsing their arguments.
-        if self.fast_path and not (
-            self._blocked or self._backlog or self._routing.slow_path_only or parser.buffered or client.closing
-        ):
-            found = scan(data, parser.limits.bulk, client.seat.permit)
-            if found is not None and self._start_scanned(data, *found):
-                return
+    def _parse(self, data: bytes) -> None:
+        """Add the commands that ``data`` completes to the backlog, and start them if the connection is idle."""
+        if self.state is CLOSED:
+            return
+        parser = self._parser
         commands = parser.feed(data)
-        raw = data if parser.aligned else None
-        if commands and not client.closing:
-            client.seat.commands += len(commands)
-            client.seat.last_interaction = node.now
-            if self._blocked or self._backlog:
-                self._backlog.append((commands, raw))
-            else:
-                self._run(commands, raw)
-                if self._backlog and not self._blocked:
-                    self._drain_backlog()  # input that was over the limits before AUTH
-            self._limit_reading()
-        if parser.error is not None and not client.closing:
-            if self.reading:
-                self.set_reading(False)
-            self._backlog.append(([], None))  # marks the protocol error, which is sent after all earlier replies
-            self._drain_backlog()
+        if commands:
+            seat = self.client.seat
+            seat.commands += len(commands)
+            seat.last_interaction = self.node.now
+            self._backlog.append((commands, data if parser.aligned else None))
+        if self.state in IDLE_STATES:
+            self._run_backlog()
+        must_stop = parser.error is not None or len(self._requests) + len(self._backlog) >= MAX_PENDING
+        if must_stop and self.reading and not self.client.closing:
+            self.set_reading(False)
 
-    def _enable_batching(self) -> None:
-        client = self.client
-        if self.fast_path and not (
-            self._blocked or self._backlog or self._requests or self._parser.buffered or client.closing
-        ):
-            if self._lane is None:
-                self._lane = self.reader.lane(client.db, client.proto)
-            client.seat.lane = self._lane
+    def _on_backlog_empty(self) -> None:
+        parser = self._parser
+        if parser.error is None and not self._half_closed:
+            self.state = FAST if self.fast_path and not parser.buffered else READY
+        elif self._requests:  # their replies are sent before the connection ends
+            self.state = WAITING
+        else:
+            if parser.error is not None:
+                self.node.metrics.protocol_errors += 1
+                self.write(encode(parser.error, 2))
+            self.close()
 
     @contain("connection")
     def connection_lost(self, _exc: Exception | None) -> None:
         client = self.client
         self.node.batch_reader.remove(client.seat)
         client.seat.owner = client.seat.lane = None
-        self._closed = client.closing = True
+        self._mark_closed()
         self._backlog.clear()
         if self._task is not None:
             self._task.cancel()
@@ -189,11 +193,13 @@ class Connection(ReplySequencer):
         """
         client = self.client
         if client.seat.in_flight:
-            client.seat.input_pending = self._blocked = True
-        if client.blocked or not (self._requests or self._backlog or self._blocked):
+            self._wait_for_batch()
+        if client.blocked or not self.has_pending_replies():
             return False
         self._half_closed = True
         self.context.may_block = False
+        if self.state in IDLE_STATES:
+            self.state = WAITING
         return True
 
     def _buffers(self) -> tuple[int, int]:
@@ -215,12 +221,11 @@ class Connection(ReplySequencer):
             self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
         else:
             self._start(kind, None, count, data, counts, last, mute=False)
-            self._limit_reading()
+            if self.reading and len(self._requests) >= MAX_PENDING:
+                self.set_reading(False)
         return True
 
     def _run(self, commands: list[Argv], raw: bytes | None) -> None:
-        if self.client.closing:  # its user may have been deleted
-            return
         if self.fast_path and not self._routing.slow_path_only:
             last = commands[-1][0]
             if len(commands) == 1:
@@ -231,7 +236,7 @@ class Connection(ReplySequencer):
             rights = self.client.rights
             if kind and (rights is None or all(is_batchable(rights, argv) for argv in commands)):
                 if self._requests and kind != self._kind:
-                    self._block(commands, raw)
+                    self._hold(commands, raw)
                 else:
                     self._start(kind, commands, len(commands), raw, counts, last, mute=False)
                 return
@@ -262,13 +267,6 @@ class Connection(ReplySequencer):
         else:
             self.writer.submit(request)
 
-    def _protocol_error(self) -> None:
-        error = self._parser.error
-        self.node.metrics.protocol_errors += 1
-        if error is not None:
-            self.write(encode(error, 2))
-        self.close()
-
     # ------------------------------------------------------------ slow path
     def _step(self, commands: list[Argv]) -> None:
         """Run commands one at a time. Their replies are buffered, because a system call per reply would dominate."""
@@ -284,8 +282,8 @@ class Connection(ReplySequencer):
 
     def _step_through(self, commands: list[Argv]) -> None:
         at = 0
-        while at < len(commands) and not self.client.closing:
-            if self._blocked:
+        while at < len(commands):
+            if self.state is not RUNNING:
                 self._backlog.appendleft((commands[at:], None))
                 return
             argv = commands[at]
@@ -296,7 +294,7 @@ class Connection(ReplySequencer):
                 self._check(command, argv)
             except RaftKVError as error:
                 if self._requests:
-                    self._block(commands[at:], None)
+                    self._hold(commands[at:], None)
                     return
                 self._reject(argv, error)
                 at += 1
@@ -311,12 +309,12 @@ class Connection(ReplySequencer):
                 command.full_name == RUN and self.client.transaction is None and not wraps_blocking_command(self, argv)
             )
             if (self._requests and not (pipelined and self._kind == WRITE)) or self._routing.defer_if_paused(
-                command, self.resume
+                command, self.retry
             ):
-                self._block(commands[at:], None)
+                self._hold(commands[at:], None)
                 return
             if not self._execute(command, argv):
-                self._block(commands[at:], None)
+                self._hold(commands[at:], None)
                 return
             at += 1
 
@@ -334,14 +332,14 @@ class Connection(ReplySequencer):
             return False
         if self._catch_up_error is not None:
             raise self._catch_up_error.with_traceback(None)
-        self._block(commands[at:], None)
+        self._hold(commands[at:], None)
         if not self._requests:
             self.node.acl_replicator.catch_up(self._caught_up)
         return True
 
     def _caught_up(self, error: RaftKVError | None) -> None:
         self._catch_up_error = error
-        self.resume()
+        self.retry()
         self._catch_up_error = None
 
     def _check_debugging(self, command: Command, argv: Argv) -> None:
@@ -370,17 +368,17 @@ class Connection(ReplySequencer):
         """
         kind = WRITE if command.write else READ
         timeout_ms = None if self.client.eventual else blocking_timeout_ms(command, commands[at])
-        if self._routing.defer_if_paused(command, self.resume) or (
+        if self._routing.defer_if_paused(command, self.retry) or (
             self._requests and (kind != self._kind or timeout_ms is not None)
         ):
-            self._block(commands[at:], None)
+            self._hold(commands[at:], None)
             return 0
         moved = None
         if self.writer is self.node.forwarder:
             moved = self._routing.moved(command, commands[at], self.reader.consistency)
         if moved is not None:
             if self._requests:
-                self._block(commands[at:], None)
+                self._hold(commands[at:], None)
                 return 0
             self.node.metrics.commands_moved += 1
             self.reply(moved)
@@ -427,7 +425,7 @@ class Connection(ReplySequencer):
                 raise
             result = self.command_failed(error)
         if isinstance(result, Awaitable):
-            self._blocked = True
+            self.suspend()
             self._task = asyncio.ensure_future(self._finish_later(command, argv, started, result))
         elif isinstance(result, SessionRequest):
             self._start_session_request(argv, result)
@@ -463,6 +461,8 @@ class Connection(ReplySequencer):
             self._update_limits()
         if self._auth_limits is self.client.authenticated:
             self._switch_auth_limits()
+        if self.state in IDLE_STATES:
+            self._on_backlog_empty()
 
     def _update_limits(self) -> None:
         self._settings = settings = self.node.settings
@@ -480,14 +480,10 @@ class Connection(ReplySequencer):
         if self._auth_limits:
             self._parser.unauthenticated()
             return
+        was_stopped = self._parser.error is not None
         self._parser.authenticated()
-        was_broken = bool(self._backlog) and not self._backlog[-1][0]  # while a slow password was checked
-        if was_broken:
-            self._backlog.pop()
         held_back = self._parser.feed(b"")
         if held_back:
             self._backlog.append((held_back, None))
-        if was_broken and self._parser.error is not None:
-            self._backlog.append(([], None))
-        elif was_broken and not (self.reading or self._closed):
-            self.set_reading(True)
+        if was_stopped and self._parser.error is None and not self.reading and self.state is not CLOSED:
+            self.set_reading(True)  # reading stopped while a slow password was checked

@@ -2,7 +2,8 @@
 
 Commands run in the order in which they were sent, and replies are sent in the same order. Several requests can be in
 flight as long as they are all reads or all writes. Commands that must wait for them go into the backlog. A command that
-replies later (WAIT, EXEC, ...) blocks the connection until it does.
+replies later (WAIT, EXEC, ...) suspends the connection until it does. :mod:`raftkv.server.connections.state` lists the
+states and their transitions.
 
 Replies are delivered by code that serves many connections, often inside the Raft tick. A method called by such code
 therefore never raises: it closes this connection instead (:meth:`ReplyWriter.abandon`).
@@ -26,6 +27,16 @@ from raftkv.protocol.sizes import exceeds, payload_bytes
 from raftkv.server.client_state import LINEARIZABLE, PendingRequest
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
+from raftkv.server.connections.state import (
+    BATCHED,
+    CLOSED,
+    FAST,
+    IDLE_STATES,
+    RUNNING,
+    SUSPENDED,
+    WAITING,
+    ConnectionState,
+)
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import containment
 
@@ -40,8 +51,8 @@ class ReplySequencer(ReplyWriter):
 
     __slots__ = (
         "_backlog",
-        "_blocked",
         "_half_closed",
+        "_in_backlog_loop",
         "_kind",
         "_lane",
         "_requests",
@@ -60,7 +71,8 @@ class ReplySequencer(ReplyWriter):
         self._kind = 0
         """Whether the requests in flight are READ or WRITE."""
         self._backlog: deque[tuple[list[Argv], bytes | None]] = deque()
-        self._blocked = False
+        self._in_backlog_loop = False
+        """Whether :meth:`_run_backlog` is on the call stack."""
         self._half_closed = False
         """Whether the client has half-closed the connection."""
         self.reading = True
@@ -77,13 +89,17 @@ class ReplySequencer(ReplyWriter):
         """Execute ``commands`` (at least one), which are next in order."""
         raise NotImplementedError
 
-    def _enable_batching(self) -> None:
-        """Enable batching of unpipelined commands if nothing is in flight."""
+    def _on_backlog_empty(self) -> None:
+        """Choose the next state, now that every command received so far has started."""
         raise NotImplementedError
 
-    def _protocol_error(self) -> None:
-        """Report a protocol error. Called once all commands before the invalid input have been replied to."""
-        raise NotImplementedError
+    def _enable_batching(self) -> None:
+        """Let the client's next command join an unpipelined batch, if nothing is in flight."""
+        if self.state is FAST and not self._requests:
+            client = self.client
+            if self._lane is None:
+                self._lane = self.reader.lane(client.db, client.proto)
+            client.seat.lane = self._lane
 
     def _select_paths(self) -> None:
         """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
@@ -142,20 +158,15 @@ class ReplySequencer(ReplyWriter):
             reply = requests[0].reply
             if reply is None:
                 return
-            if not requests.popleft().mute and not self._closed:
+            if not requests.popleft().mute and self.state is not CLOSED:
                 self.node.metrics.bytes_out += len(reply)
                 self._send(reply)
-        if self._blocked or self._half_closed:
-            self._blocked = False
-            self._drain_backlog()
-        if not self.reading and not self._closed and len(requests) + len(self._backlog) < MAX_PENDING // 2:
+        if self.state is WAITING:
+            self._run_backlog()
+        if not self.reading and self.state is not CLOSED and len(requests) + len(self._backlog) < MAX_PENDING // 2:
             self.set_reading(True)
         if not requests:
             self._enable_batching()
-
-    def _limit_reading(self) -> None:
-        if self.reading and len(self._requests) + len(self._backlog) >= MAX_PENDING:
-            self.set_reading(False)
 
     def set_reading(self, enabled: bool) -> None:
         """Resume or pause reading from the socket."""
@@ -169,16 +180,17 @@ class ReplySequencer(ReplyWriter):
 
     def finish_reply(self, rest: bytes) -> None:
         """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
-        self.client.seat.input_pending = self._blocked = False
+        self.client.seat.input_pending = False
         try:
-            if rest and not self._closed:
+            if rest and self.state is not CLOSED:
                 self._send(rest)
-            self._drain_backlog()
+            if self.state is BATCHED:
+                self._continue()
             self._enable_batching()
         except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
             self.abandon("reply", error)
 
-    # ------------------------------------------------------------ blocking
+    # ------------------------------------------------------------ states
     @property
     def is_half_closed(self) -> bool:
         """Whether the client has half-closed the connection. Outstanding replies are still sent."""
@@ -186,48 +198,67 @@ class ReplySequencer(ReplyWriter):
 
     def has_pending_replies(self) -> bool:
         """Return whether the client has a command that has not been replied to yet."""
-        return bool(self._blocked or self._requests or self._backlog or self.client.seat.in_flight)
+        return bool(self.state in (WAITING, SUSPENDED) or self._requests or self._backlog or self.client.seat.in_flight)
 
-    def pause(self) -> None:
-        """Stop running commands until :meth:`resume` is called."""
-        self._blocked = True
+    def _enter(self, state: ConnectionState) -> None:
+        """Change the state, unless the connection has closed meanwhile."""
+        if self.state is not CLOSED:
+            self.state = state
 
-    def _block(self, commands: list[Argv], raw: bytes | None) -> None:
-        """Defer ``commands`` until the requests in flight have completed."""
+    def _wait_for_batch(self) -> None:
+        """Hold back input until the client's command in an unpipelined batch has been replied to."""
+        self.client.seat.input_pending = True
+        self._enter(BATCHED)
+
+    def _hold(self, commands: list[Argv], raw: bytes | None) -> None:
+        """Put back ``commands``, which cannot start yet, and wait."""
         self._backlog.appendleft((commands, raw))
-        self._blocked = True
+        self._enter(WAITING)
+
+    def retry(self) -> None:
+        """Try again to start the commands that were held back. Do nothing if they have started since."""
+        self._continue_from(WAITING)
+
+    def suspend(self) -> None:
+        """Start no more commands until the current one has replied and called :meth:`resume`."""
+        self._enter(SUSPENDED)
 
     def resume(self) -> None:
-        """Unblock the connection and process its backlog."""
-        self._blocked = False
-        try:
-            self._drain_backlog()
-            if not (self.reading or self._closed or self._blocked or self._requests):
-                self.set_reading(True)
-        except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
-            self.abandon("connection", error)
+        """Continue after the command that suspended the connection has replied."""
+        self._continue_from(SUSPENDED)
 
-    def _drain_backlog(self) -> None:
+    def _continue_from(self, state: ConnectionState) -> None:
+        if self.state is state:
+            try:
+                self._continue()
+            except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
+                self.abandon("connection", error)
+
+    def _continue(self) -> None:
+        self._run_backlog()
+        if not self.reading and self.state in IDLE_STATES and not self._requests:
+            self.set_reading(True)
+
+    def _run_backlog(self) -> None:
+        """Start the commands in the backlog until it is empty or one of them changes the state."""
+        self.state = RUNNING
+        if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
+            return
+        self._in_backlog_loop = True
         backlog = self._backlog
-        while backlog and not self._blocked:
+        while backlog and self.state is RUNNING:
             commands, raw = backlog.popleft()
-            if commands:
-                self._run(commands, raw)
-            elif self._requests:
-                self._block(commands, raw)
-            else:
-                self._protocol_error()
-        if self._half_closed and not (backlog or self._requests or self._blocked):
-            self.close()
+            self._run(commands, raw)
+        self._in_backlog_loop = False
+        if self.state is RUNNING:
+            self._on_backlog_empty()
 
     def defer_reply(
         self, command: Command, argv: Argv, convert: Callable[[Any], Reply]
     ) -> Callable[[Any, RaftKVError | None], None]:
-        """Block the connection. Return a callback that replies to ``argv`` with the converted result and
-        unblocks it.
-        """
+        """Suspend the connection. Return a callback that replies to ``argv`` with the converted result and resumes it."""
         started = self.node.clock.monotonic()
-        self._blocked = True
+        self.suspend()
 
         def done(result: Any, error: RaftKVError | None) -> None:
             if error is None and isinstance(result, RaftKVError):

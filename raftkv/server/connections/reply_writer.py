@@ -12,6 +12,7 @@ from typing import Any, Final
 from raftkv.machine.results import EncodedReplies
 from raftkv.server.client_state import Client
 from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.state import CLOSED, READY, ConnectionState
 from raftkv.server.telemetry import Where, contain, containment
 
 MAX_COALESCED_BYTES: Final = 1 << 16
@@ -21,14 +22,14 @@ MAX_COALESCED_BYTES: Final = 1 << 16
 class ReplyWriter(asyncio.Protocol):
     """The output half of a connection."""
 
-    __slots__ = ("_closed", "_coalesced", "client", "node", "transport")
+    __slots__ = ("_coalesced", "client", "node", "state", "transport")
 
     transport: asyncio.Transport
     client: Client
 
     def __init__(self, node: ConnectionHost) -> None:
         self.node = node
-        self._closed = False
+        self.state: ConnectionState = READY
         self._coalesced: bytearray | None = None
         """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
         after them.
@@ -98,9 +99,13 @@ class ReplyWriter(asyncio.Protocol):
         self.transport.write(data)
         self.client.seat.drained = not self.transport.get_write_buffer_size()
 
+    def _mark_closed(self) -> None:
+        self.state = CLOSED
+        self.client.closing = True
+
     def close(self) -> None:
         """Flush what is buffered, then close."""
-        self._closed = self.client.closing = True
+        self._mark_closed()
         self._flush()
         self.node.batch_reader.remove(self.client.seat)  # stop reading now, even if flushing takes long
         self.transport.close()
@@ -151,7 +156,7 @@ class ReplyWriter(asyncio.Protocol):
             limit=limit,
             remedy="read replies faster, or request less data at once",
         )
-        self._closed = self.client.closing = True
+        self._mark_closed()
         self.transport.abort()
 
 
