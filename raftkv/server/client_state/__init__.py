@@ -22,6 +22,7 @@ from raftkv.server.client_state.requests import (
     complete_group,
     encode_groups,
 )
+from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
 from raftkv.server.client_state.unpipelined import UnpipelinedBatch, UnpipelinedConnection
 
 __all__ = [
@@ -29,6 +30,8 @@ __all__ = [
     "LINEARIZABLE",
     "LOCAL",
     "PATTERN",
+    "SESSION_RUN",
+    "SESSION_RUN_WORDS",
     "SHARD",
     "Accounting",
     "Client",
@@ -38,6 +41,7 @@ __all__ = [
     "PendingGroup",
     "PendingRequest",
     "ReplicaOptions",
+    "ResolvedCommand",
     "SubscriptionType",
     "TrackingOptions",
     "UnpipelinedBatch",
@@ -49,4 +53,5 @@ __all__ = [
     "describe_client",
     "encode_groups",
     "parse_consistency",
+    "resolve",
 ]

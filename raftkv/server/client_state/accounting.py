@@ -17,6 +17,7 @@ from raftkv.server.analytics import Sampler
 from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.monitors import Monitors
 from raftkv.server.client_state.requests import PendingRequest
+from raftkv.server.client_state.resolved import SESSION_RUN_WORDS, ResolvedCommand
 from raftkv.server.client_state.unpipelined import UnpipelinedBatch
 from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain
 from raftkv.store.keyspace import DATABASES
@@ -51,10 +52,20 @@ class Accounting:
                 command = lookup(argv)
             except CommandError:
                 command = TABLE[name.upper()]
-            found = self._metrics.stat(command)
-            if not command.parent:
-                self._stats[name] = found
+            found = self._cache_stat(name, command)
         return found
+
+    def _cache_stat(self, name: bytes, command: Command) -> CommandStat:
+        found = self._metrics.stat(command)
+        if not command.parent:
+            self._stats[name] = found
+        return found
+
+    def _stat_in(self, name: bytes, request: PendingRequest) -> CommandStat:
+        """Return the statistics of the request's first command with the given name."""
+        if request.first is not None and request.first.argv[0] == name:
+            return self._cache_stat(name, request.first.command)
+        return self._stat(name, next((argv for argv in request.commands if argv[0] == name), [name]))
 
     @contain("listener")
     def record_requests(self, requests: Sequence[PendingRequest], started: float) -> None:
@@ -70,9 +81,7 @@ class Accounting:
         total = 0
         for name, count in counts.items():
             total += count
-            (self._stats.get(name) or self._stat(name, _first_command_named(name, samples[name]))).observe_many(
-                count, seconds
-            )
+            (self._stats.get(name) or self._stat_in(name, samples[name])).observe_many(count, seconds)
         if self.sampler.skip >= total:
             self.sampler.skip -= total
         else:
@@ -148,37 +157,38 @@ class Accounting:
                 self._metrics.error(reply.code)
 
     @contain("listener")
-    def record_command(self, command: Command, argv: Argv, started: float, value: Reply, client: Client) -> None:
+    def record_command(self, resolved: ResolvedCommand, started: float, value: Reply, client: Client) -> None:
         """Record a finished command that was executed individually (on the slow path)."""
         seconds = self.monotonic() - started
-        is_wrapper = (
-            command.name == "RUN" and argv[5].upper() in TABLE
-        )  # a session request counts as the command that it wraps
-        stat = self._stat(argv[5], argv[5:]) if is_wrapper else self._metrics.stat(command)
+        command, argv, wrapped = resolved.command, resolved.argv, resolved.wrapped
+        if wrapped is None:
+            stat = self._metrics.stat(command)
+        elif isinstance(wrapped, ResolvedCommand):  # a session request counts as the command that it wraps
+            stat = self._metrics.stat(wrapped.command)
+        else:
+            stat = self._metrics.stat(TABLE.get(argv[SESSION_RUN_WORDS].upper(), command))
         stat.observe_many(1, seconds)
         if isinstance(value, RaftKVError):
             stat.errors += 1
         elif command.scope == "data":
             self.sampler.offer(client.db, (argv,))
-        elif command.name == "RUN":  # RAFT.SESSION RUN id sequence acknowledged command ...
-            self.sampler.offer(client.db, (argv[5:],))
+        elif wrapped is not None:
+            self.sampler.offer(client.db, (argv[SESSION_RUN_WORDS:],))
         if self.monitors.clients:
             self.monitors.broadcast(client, (argv,))
         micros = int(seconds * 1e6)
         if micros >= self._slowlog.threshold_us >= 0 and "skip_slowlog" not in command.flags:
             self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
 
-    def count_rejected(self, argv: Argv) -> None:
-        """Count a command that was rejected before it ran."""
-        found = TABLE.get(argv[0].upper())
+    def count_rejected(self, argv: Argv, command: Command | None) -> None:
+        """Count a command that was rejected before it ran. ``command`` is None if it could not be resolved.
+
+        A subcommand counts as its container.
+        """
+        found = TABLE.get(argv[0].upper()) if command is None or command.parent else command
         if found is not None:
             self._metrics.stat(found).rejected += 1
 
     @property
     def _wall_s(self) -> int:
         return self._clock.wall_ms() // 1000
-
-
-def _first_command_named(name: bytes, request: PendingRequest) -> Argv:
-    """Return the request's first command with the given name."""
-    return next((argv for argv in request.commands if argv[0] == name), [name])

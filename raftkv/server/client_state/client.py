@@ -13,6 +13,7 @@ from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
+from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import contain
 
 Cleanup: TypeAlias = Callable[["Client"], object]
@@ -151,7 +152,7 @@ class Client:
     """Set after REPLCONF or PSYNC: the client is a Redis replica that treats this node as its master."""
     is_cluster_manager: bool = False
     """Whether the client has sent CLUSTER NODES, as redis-cli's cluster manager does before it requests an RDB."""
-    transaction: list[Argv] | None = None
+    transaction: list[ResolvedCommand] | None = None
     """Queued commands after MULTI; None outside."""
     transaction_failed: bool = False
     """A command was refused while queueing: EXEC answers EXECABORT."""

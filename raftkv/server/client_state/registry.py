@@ -121,7 +121,7 @@ def describe_client(client: Client, now: float) -> str:
     """Format one line of CLIENT LIST, without the line feed. ``now`` is ``Clock.monotonic()``, in seconds."""
     query_bytes, output_bytes = client.buffers()
     queued = -1 if client.transaction is None else len(client.transaction)
-    queued_bytes = sum(len(word) for argv in client.transaction or () for word in argv)
+    queued_bytes = sum(len(word) for item in client.transaction or () for word in item.argv)
     fields: tuple[tuple[str, object], ...] = (
         ("id", client.id),
         ("addr", client.address),

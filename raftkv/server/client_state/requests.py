@@ -16,6 +16,7 @@ from raftkv.machine.results import EncodedReplies, PerRequestResults
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
+from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import containment
 
 
@@ -34,6 +35,8 @@ class PendingRequest:
     """The local client that sent the request, for command statistics."""
     counts: dict[bytes, int] | None = None
     """The number of commands by name, if known."""
+    first: ResolvedCommand | None = None
+    """The first command as the client sent it, if it has been resolved."""
     encoded = False
     """Whether the replies are wanted in RESP (:meth:`complete_encoded`) rather than as values (:meth:`complete`)."""
 

@@ -7,16 +7,15 @@ from typing import Final
 
 from raftkv.access.permissions import Rights
 from raftkv.access.scripts import SCRIPTS
-from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.commands.registry import Argv, Command
 from raftkv.errors import AuthError, CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES
 from raftkv.machine.sessions import SessionError
 from raftkv.server.access import session_signature
-from raftkv.server.client_state import LINEARIZABLE, Client
+from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, ResolvedCommand
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
-from raftkv.server.connections.sessions import RUN
 
 _ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(
     f"{kind}{verb}SUBSCRIBE" for kind in ("", "P", "S") for verb in ("", "UN")
@@ -35,11 +34,13 @@ _CLUSTER_WIDE_COMMANDS: Final = frozenset(
 )
 
 
-def admit(node: ConnectionHost, client: Client, command: Command, argv: Argv) -> None:
+def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> None:
     """Raise a RaftKVError if the client may not run the command now."""
+    command, argv = resolved.command, resolved.argv
     node.access.check(client, command, argv)
-    if client.rights is not None and command.full_name == RUN:
-        node.access.check(client, lookup(argv[5:]), argv[5:])
+    if client.rights is not None and resolved.wrapped is not None:
+        wrapped = resolved.unwrap()
+        node.access.check(client, wrapped.command, wrapped.argv)
         identity, signed = argv[2][: 2 * SESSION_ID_BYTES], argv[2][2 * SESSION_ID_BYTES :]
         if not hmac.compare_digest(signed, session_signature(client, identity)):
             raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
@@ -57,29 +58,34 @@ def admit(node: ConnectionHost, client: Client, command: Command, argv: Argv) ->
         raise refusal
 
 
-def is_batchable(rights: Rights, argv: Argv) -> bool:
+def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
     """Return whether a data command is permitted and can be batched unchanged (a script cannot)."""
     try:
-        return argv[0].upper() not in SCRIPTS and rights.refusal(lookup(argv), argv) is None
+        command.check_arity(argv)
+        return argv[0].upper() not in SCRIPTS and rights.refusal(command, argv) is None
     except CommandError:
         return False
 
 
-def ends_transaction(command: Command, argv: Argv) -> bool:
+def ends_transaction(resolved: ResolvedCommand) -> bool:
     """Return whether the command is EXEC, whether plain, in a session, or as RAFT.ONCE."""
-    return command.name in {"EXEC", ONCE} or (command.full_name == RUN and argv[5].upper() == b"EXEC")
+    if resolved.wrapped is not None:
+        return resolved.argv[SESSION_RUN_WORDS].upper() == b"EXEC"
+    return resolved.command.name in {"EXEC", ONCE}
 
 
-def needs_leader(client: Client, command: Command, argv: Argv) -> bool:
+def needs_leader(client: Client, resolved: ResolvedCommand) -> bool:
     """Return whether the command needs a leader anyway, so that waiting for the latest ACL costs no availability."""
     if not client.authenticated:
         return False
     if client.transaction is None:
+        command = resolved.command
         if command.full_name == "CONFIG SET":
-            return any(is_shared(name.decode(errors="replace")) for name in argv[2::2])
+            return any(is_shared(name.decode(errors="replace")) for name in resolved.argv[2::2])
         return command.full_name in _CLUSTER_WIDE_COMMANDS or _is_ordered(client, command)
-    queued = map(lookup, client.transaction)
-    return ends_transaction(command, argv) and any(_is_ordered(client, command) for command in (command, *queued))
+    return ends_transaction(resolved) and any(
+        _is_ordered(client, item.command) for item in (resolved, *client.transaction)
+    )
 
 
 def _is_ordered(client: Client, command: Command) -> bool:

@@ -4,37 +4,38 @@ from __future__ import annotations
 
 import select
 
-from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, ForwardedError, RaftKVError
 from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
+from raftkv.server.client_state import Client, ResolvedCommand
 from raftkv.server.connections.reply_sequencer import ReplySequencer
 
 
-def blocking_timeout_ms(command: Command, argv: Argv) -> int | None:
+def blocking_timeout_ms(client: Client, resolved: ResolvedCommand) -> int | None:
     """Return the command's timeout, where 0 means forever.
 
-    Return None if the command does not block, or if its arguments are invalid (its handler then reports the error).
+    Return None if the command does not block, if the database is eventual, or if the arguments are invalid (the
+    command's handler then reports the error).
     """
-    if command.blocking is None:
+    blocking = resolved.command.blocking
+    if blocking is None or client.eventual:
         return None
     try:
-        command.check_arity(argv)
-        return command.blocking.timeout_ms(argv)
+        return blocking.timeout_ms(resolved.argv)
     except CommandError:
         return None
 
 
 def run_blocking(
-    connection: ReplySequencer, command: Command, argv: Argv, timeout_ms: int, run: SessionRequest | None = None
+    connection: ReplySequencer, resolved: ResolvedCommand, timeout_ms: int, run: SessionRequest | None = None
 ) -> None:
     """Run a blocking command, and suspend the connection until the command has been replied to."""
-    client, node = connection.client, connection.node
+    client, node, argv = connection.client, connection.node, resolved.argv
     connection.suspend()
     client.blocked_command = argv
     had_hung_up = _has_hung_up(connection)
-    client.seat.last_command = command.full_name
+    client.seat.last_command = resolved.command.full_name
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:
@@ -43,7 +44,7 @@ def run_blocking(
             client.blocked, client.blocked_command = False, None
             value = error if reply is None else _reply(reply[client.proto - 2])
             # Time spent blocked does not count as execution time.
-            connection.finish(command, argv, node.clock.monotonic(), value)
+            connection.finish(resolved, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
             connection.abandon("reply", failure)
             return False

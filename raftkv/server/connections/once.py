@@ -7,18 +7,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import PendingGroup
+from raftkv.server.client_state import PendingGroup, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
 
 ONCE: Final = "RAFT.ONCE"
 
 
-def exec_once(connection: ReplySequencer, argv: Argv) -> Reply:
+def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     """RAFT.ONCE name fingerprint."""
     client, node = connection.client, connection.node
     queue, failed, watches = client.transaction, client.transaction_failed, bool(client.watches)
@@ -31,27 +30,29 @@ def exec_once(connection: ReplySequencer, argv: Argv) -> Reply:
         raise CommandError("an idempotency key needs consensus, and this database is eventual")
     if watches or client.tracking is not None:
         raise CommandError("RAFT.ONCE may return cached replies, so it cannot be used with WATCH or CLIENT TRACKING")
-    if any(command.scope != "data" or command.group == "scripting" for command in map(lookup, queue)):
+    if any(item.command.scope != "data" or item.command.group == "scripting" for item in queue):
         raise CommandError("the transaction of RAFT.ONCE may hold data commands only, and no scripts")
-    for queued in queue:  # rights may have changed since
-        node.access.check(client, lookup(queued), queued)
+    for item in queue:  # the permissions may have changed since the commands were queued
+        node.access.check(client, item.command, item.argv)
+    _, name, fingerprint = resolved.argv
+    commands = [item.argv for item in queue]
 
     def show_to_monitors(result: Reply) -> Reply:
         if node.account.monitors.clients:
-            node.account.monitors.broadcast(client, queue)
+            node.account.monitors.broadcast(client, commands)
         return result
 
     group = idempotent_group(
         client.user.encode(errors="surrogateescape"),
-        argv[1],
-        argv[2],
-        queue,
+        name,
+        fingerprint,
+        commands,
         database=client.db,
         proto=client.proto,
         window_ms=node.settings.idempotency_window_s * 1000,
         capacity=node.settings.idempotency_max_bytes,
     )
     connection.writer.submit(
-        PendingGroup(group, queue, client.proto, connection.defer_reply(lookup(argv), argv, show_to_monitors))
+        PendingGroup(group, commands, client.proto, connection.defer_reply(resolved, show_to_monitors))
     )
     return PENDING

@@ -14,17 +14,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.fast.plain import Lane
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
+from raftkv.fast.plain import READ, Lane
 from raftkv.machine.results import EncodedReplies, encode_replies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import LINEARIZABLE, PendingRequest
+from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
 from raftkv.server.connections.state import (
@@ -44,6 +44,8 @@ MAX_PENDING: Final = 64
 """Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
 PENDING: Final = object()
 """Returned in place of a reply when a callback will reply later."""
+Resolution: TypeAlias = ResolvedCommand | CommandError
+"""The result of looking up a command."""
 
 
 class ReplySequencer(ReplyWriter):
@@ -70,7 +72,8 @@ class ReplySequencer(ReplyWriter):
         self._requests: deque[PendingPipeline] = deque()
         self._kind = 0
         """Whether the requests in flight are READ or WRITE."""
-        self._backlog: deque[tuple[list[Argv], bytes | None]] = deque()
+        self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None]] = deque()
+        """The pipelines that have not started, each as the arguments of :meth:`_run`."""
         self._in_backlog_loop = False
         """Whether :meth:`_run_backlog` is on the call stack."""
         self._half_closed = False
@@ -85,13 +88,27 @@ class ReplySequencer(ReplyWriter):
         self.writer: WritePath = node.forwarder
         """The write path for the selected database."""
 
-    def _run(self, commands: list[Argv], raw: bytes | None) -> None:
-        """Execute ``commands`` (at least one), which are next in order."""
+    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        """Execute ``commands`` (at least one), which are next in order.
+
+        ``raw`` is their encoding, if available. ``first`` is set if the first one was resolved and then had to wait.
+        """
         raise NotImplementedError
 
     def _on_backlog_empty(self) -> None:
         """Choose the next state, now that every command received so far has started."""
         raise NotImplementedError
+
+    def _submit(self, kind: int, request: PendingPipeline) -> None:
+        """Start a request for data commands, of the same ``kind`` as any others in flight."""
+        self._kind = kind
+        self._requests.append(request)
+        if self.node.account.monitors.clients:
+            self.node.account.monitors.submitted(self.client, request.commands)
+        if kind == READ:
+            self.reader.add(request)
+        else:
+            self.writer.submit(request)
 
     def _enable_batching(self) -> None:
         """Let the client's next command join an unpipelined batch, if nothing is in flight."""
@@ -210,9 +227,9 @@ class ReplySequencer(ReplyWriter):
         self.client.seat.input_pending = True
         self._enter(BATCHED)
 
-    def _hold(self, commands: list[Argv], raw: bytes | None) -> None:
+    def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         """Put back ``commands``, which cannot start yet, and wait."""
-        self._backlog.appendleft((commands, raw))
+        self._backlog.appendleft((commands, raw, first))
         self._enter(WAITING)
 
     def retry(self) -> None:
@@ -247,16 +264,16 @@ class ReplySequencer(ReplyWriter):
         self._in_backlog_loop = True
         backlog = self._backlog
         while backlog and self.state is RUNNING:
-            commands, raw = backlog.popleft()
-            self._run(commands, raw)
+            commands, raw, first = backlog.popleft()
+            self._run(commands, raw, first)
         self._in_backlog_loop = False
         if self.state is RUNNING:
             self._on_backlog_empty()
 
     def defer_reply(
-        self, command: Command, argv: Argv, convert: Callable[[Any], Reply]
+        self, resolved: ResolvedCommand, convert: Callable[[Any], Reply]
     ) -> Callable[[Any, RaftKVError | None], None]:
-        """Suspend the connection. Return a callback that replies to ``argv`` with the converted result and resumes it."""
+        """Suspend the connection. Return a callback that replies to the command with the converted result and resumes it."""
         started = self.node.clock.monotonic()
         self.suspend()
 
@@ -265,7 +282,7 @@ class ReplySequencer(ReplyWriter):
                 error = result
             if not self.client.closing or self.node.clients.get(self.client.id) is not None:
                 try:
-                    self.finish(command, argv, started, error if error is not None else convert(result))
+                    self.finish(resolved, started, error if error is not None else convert(result))
                 except Exception as failure:  # noqa: BLE001 -- the caller answers other clients next
                     self.abandon("reply", failure)
                 self.resume()
@@ -273,9 +290,9 @@ class ReplySequencer(ReplyWriter):
         return done
 
     # ------------------------------------------------------------ one command
-    def finish(self, command: Command, argv: Argv, started: float, value: Reply) -> None:
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         """Record a slow-path command and send its reply."""
-        self.node.account.record_command(command, argv, started, value, self.client)
+        self.node.account.record_command(resolved, started, value, self.client)
         self.reply(value)
         self.refresh_dispatch()
         if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
@@ -364,22 +381,46 @@ class PendingPipeline(PendingRequest):
         self.complete([error] * self.count)
 
 
-class PendingTrackedReads(PendingPipeline):
-    """A read request from a client with CLIENT TRACKING on."""
+class PendingResolvedPipeline(PendingPipeline):
+    """A pending request from the slow path, whose first command has been resolved."""
+
+    __slots__ = ("first",)
+
+    first: ResolvedCommand
+
+    def __init__(
+        self,
+        connection: ReplySequencer,
+        first: ResolvedCommand,
+        commands: list[Argv],
+        counts: dict[bytes, int] | None,
+        *,
+        mute: bool,
+    ) -> None:
+        super().__init__(connection, commands, len(commands), None, counts, mute=mute)
+        self.first = first
+
+
+class PendingTrackedRead(PendingResolvedPipeline):
+    """One read from a client with CLIENT TRACKING on. Such a client's reads are never batched."""
 
     __slots__ = ()
 
     def complete_encoded(self, result: EncodedReplies) -> None:
         try:
-            track_reads(self._connection, self.commands)
+            track_reads(self._connection, (self.first,))
         except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
             self._connection.abandon("reply", error)
         super().complete_encoded(result)
 
 
-def track_reads(connection: ReplySequencer, commands: Iterable[Argv], *, local: bool = True) -> None:
+def track_reads(connection: ReplySequencer, commands: Iterable[ResolvedCommand], *, local: bool = True) -> None:
     """Track the keys that ``commands`` have just read. ``local`` says whether they were read from this node's state."""
     client, tracking = connection.client, connection.node.tracking
-    found = ((lookup(argv), argv) for argv in map(unwrap_script, commands))
-    keys = [key for command, argv in found if not command.write for key in command.keys_of(argv)]
+    keys: list[bytes] = []
+    for resolved in commands:
+        argv = unwrap_script(resolved.argv)
+        command = resolved.command if argv is resolved.argv else lookup(argv)  # the client sent RAFT.AS itself
+        if not command.write:
+            keys += command.keys_of(argv)
     (tracking.read if local and not client.eventual else tracking.read_elsewhere)(client, keys)

@@ -52,6 +52,8 @@ class Routing(Component):
             and command.blocking is None
             and name in (command.name.encode(), command.name.lower().encode())
         }
+        self.batchable = plain
+        """The commands that may join a whole-pipeline request, by upper-case and lower-case name."""
         self._data_names = frozenset(plain)
         self._read_names = frozenset(name for name, command in plain.items() if not command.write)
         self.kinds = {name: WRITE if command.write else READ for name, command in plain.items()}

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
 
 from raftkv.commands.args import parse_int
-from raftkv.commands.registry import TABLE, Argv, lookup
+from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group
 from raftkv.machine.batch import SessionRequest as Run
@@ -15,12 +14,10 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
-from raftkv.server.client_state import Client, PendingGroup
+from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.reply_sequencer import PENDING, PendingPipeline, ReplySequencer
 from raftkv.server.connections.transactions import exec_, is_completed_retry, run_reply
-
-RUN: Final = "RAFT.SESSION RUN"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,21 +31,21 @@ class SessionRequest:
 class PendingSessionRequest(PendingPipeline):
     """A pending RAFT.SESSION RUN."""
 
-    __slots__ = ("_argv", "_started", "group")
+    __slots__ = ("_resolved", "_started", "group")
 
-    def __init__(self, connection: ReplySequencer, argv: Argv, request: SessionRequest, *, mute: bool) -> None:
+    def __init__(
+        self, connection: ReplySequencer, resolved: ResolvedCommand, request: SessionRequest, *, mute: bool
+    ) -> None:
         super().__init__(connection, [request.inner], 1, bytes(request.group.data), None, mute=mute)
         self.group = request.group
-        self._argv = argv
+        self._resolved = resolved
         self._started = connection.node.clock.monotonic()
 
     def complete(self, replies: Sequence[Reply]) -> None:
         connection = self._connection
         try:
             value = run_reply(connection, replies[0])
-            connection.node.account.record_command(
-                lookup(self._argv), self._argv, self._started, value, connection.client
-            )
+            connection.node.account.record_command(self._resolved, self._started, value, connection.client)
             if isinstance(value, RaftKVError):
                 connection.node.metrics.error(value.code)
             self.complete_raw(encode(value, connection.client.proto))
@@ -59,11 +56,11 @@ class PendingSessionRequest(PendingPipeline):
         self.complete([error])
 
 
-def session_open(connection: ReplySequencer, argv: Argv) -> Reply:
+def session_open(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     """RAFT.SESSION OPEN: create a session through the log."""
     ttl_ms = connection.node.settings.session_ttl_s * 1000
     group = Group(OPEN, 0, 0, b"", numbers=(ttl_ms,))
-    done = connection.defer_reply(lookup(argv), argv, lambda identity: _signed(connection.client, identity))
+    done = connection.defer_reply(resolved, lambda identity: _signed(connection.client, identity))
     connection.writer.submit(PendingGroup(group, [], connection.client.proto, done))
     return PENDING
 
@@ -73,33 +70,34 @@ def _signed(client: Client, reply: bytes | Raw) -> bytes:
     return identity + session_signature(client, identity)
 
 
-def session_run(connection: ReplySequencer, argv: Argv) -> Reply:
+def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     """RAFT.SESSION RUN id sequence acknowledged command [arg ...]: run at most once; a retry gets the first reply."""
-    client, guard, inner = connection.client, connection.node.access, argv[5:]
-    run = _parse_run(argv)
-    if inner[0].upper() == b"EXEC" and len(inner) == 1:
-        return exec_(connection, inner, run)
+    client, node = connection.client, connection.node
+    run = _parse_run(resolved.argv)
+    if isinstance(resolved.wrapped, ResolvedCommand) and resolved.wrapped.command.full_name == "EXEC":
+        return exec_(connection, resolved.wrapped, run)
     if client.transaction is not None:
         raise CommandError("RAFT.SESSION RUN inside MULTI takes EXEC only")
-    if lookup(inner).scope != "data":
-        raise CommandError(f"'{lookup(inner).full_name.lower()}' is not a data command: a session cannot repeat it")
-    refusal = connection.node.routing.refusal(lookup(inner))
+    inner = resolved.unwrap()
+    if inner.command.scope != "data":
+        raise CommandError(f"'{inner.command.full_name.lower()}' is not a data command: a session cannot repeat it")
+    refusal = node.routing.refusal(inner.command)
     if refusal is not None and not is_completed_retry(connection, run):
         raise refusal
-    if wraps_blocking_command(connection, argv):
-        run_blocking(connection, lookup(inner), inner, blocking_timeout_ms(lookup(inner), inner) or 0, run)
+    timeout_ms = blocking_timeout_ms(client, inner)
+    if timeout_ms is not None:
+        run_blocking(connection, inner, timeout_ms, run)
         return PENDING
-    inner = guard.attach_rights(client, inner)
-    return SessionRequest(inner, Group(PLAIN, client.db, 1, encode_command(inner), run=run))
+    argv = node.access.attach_rights(client, inner.argv)
+    return SessionRequest(argv, Group(PLAIN, client.db, 1, encode_command(argv), run=run))
 
 
-def wraps_blocking_command(connection: ReplySequencer, argv: Argv) -> bool:
-    """Return whether a RAFT.SESSION RUN wraps a blocking command, and so cannot be pipelined."""
-    inner = argv[5:]
-    if connection.client.eventual or not inner:
+def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> bool:
+    """Return whether the command is a RAFT.SESSION RUN that may start while earlier writes are in flight."""
+    wrapped = resolved.wrapped
+    if wrapped is None or client.transaction is not None:
         return False
-    command = TABLE.get(inner[0].upper())
-    return command is not None and blocking_timeout_ms(command, inner) is not None
+    return isinstance(wrapped, CommandError) or blocking_timeout_ms(client, wrapped) is None
 
 
 def _parse_run(argv: Argv) -> Run:

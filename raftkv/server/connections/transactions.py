@@ -6,15 +6,16 @@ Each handler returns either a reply, or :data:`PENDING` if a callback will reply
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from itertools import compress
 from typing import Any, Final
 
-from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
-from raftkv.server.client_state import CHANNEL, SHARD, PendingGroup, PendingRequest
+from raftkv.server.client_state import CHANNEL, SHARD, PendingGroup, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
@@ -25,12 +26,12 @@ from raftkv.versions import V4
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
 
-def watch(connection: ReplySequencer, argv: Argv) -> Reply:
+def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     """Register the keys through the log; they are watched from that entry on."""
     client = connection.client
     if client.transaction is not None:
-        return check_watch(connection.context, argv)
-    keys = argv[1:]
+        return check_watch(connection.context, resolved.argv)
+    keys = resolved.argv[1:]
     database = client.db
 
     def registered(index: int) -> Reply:
@@ -39,7 +40,7 @@ def watch(connection: ReplySequencer, argv: Argv) -> Reply:
         return OK
 
     group = Group(WATCH, database, 1, encode_command(keys))
-    done = connection.defer_reply(lookup(argv), argv, registered)
+    done = connection.defer_reply(resolved, registered)
     connection.writer.submit(PendingGroup(group, [keys], client.proto, done))
     return PENDING
 
@@ -60,11 +61,11 @@ class _ReadOnlyTransaction(PendingRequest):
         self._done(None, error)
 
 
-def exec_(connection: ReplySequencer, argv: Argv, run: SessionRequest | None = None) -> Reply:
+def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
     """Run the queued commands as one log entry, or as one read if none of them writes."""
     client = connection.client
     if client.transaction is None:
-        return check_exec(connection.context, argv)
+        return check_exec(connection.context, resolved.argv)
     queue, failed = client.transaction, client.transaction_failed
     watches = tuple(WatchedKey(database, key, index) for (database, key), index in client.watches.items())
     leave_transaction(client)
@@ -72,15 +73,15 @@ def exec_(connection: ReplySequencer, argv: Argv, run: SessionRequest | None = N
         raise CommandError("Transaction discarded because of previous errors.", code="EXECABORT")
     if not queue and not watches:
         return []
-    commands = [lookup(item) for item in queue]
+    commands = [item.command for item in queue]
     guard = connection.node.access
     if client.rights is not None:  # they may have changed since the commands were queued
-        for command, item in zip(commands, queue, strict=True):
-            guard.check(client, command, item)
+        for item in queue:
+            guard.check(client, item.command, item.argv)
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
-    if _spans_eventual_database(connection, queue, commands):
+    if _spans_eventual_database(connection, queue):
         raise CommandError(
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
@@ -89,7 +90,7 @@ def exec_(connection: ReplySequencer, argv: Argv, run: SessionRequest | None = N
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
         for command in commands
     ]
-    data = [guard.attach_rights(client, item) for item, is_data in zip(queue, replicated, strict=True) if is_data]
+    data = [guard.attach_rights(client, item.argv) for item in compress(queue, replicated)]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
 
@@ -98,18 +99,18 @@ def exec_(connection: ReplySequencer, argv: Argv, run: SessionRequest | None = N
 
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:
-            connection.node.account.monitors.finished(client, queue)
+            connection.node.account.monitors.finished(client, [item.argv for item in queue])
         if result is not NIL_ARRAY:
             connection.node.account.record_transaction(client.db, data)
         if tracked:
-            track_reads(connection, data, local=reads_only)
+            track_reads(connection, compress(queue, replicated), local=reads_only)
         if result is NIL_ARRAY or run is not None:
             return result if run is None else run_reply(connection, result)
-        return _merge(connection, queue, commands, replicated, iter(result))
+        return _merge(connection, queue, replicated, iter(result))
 
     if connection.node.account.monitors.clients:
-        connection.node.account.monitors.submitted(client, queue)
-    done = connection.defer_reply(lookup([b"EXEC"]), argv, merge)
+        connection.node.account.monitors.submitted(client, [item.argv for item in queue])
+    done = connection.defer_reply(resolved, merge)
     reads_only = not (
         watches or run or publishes or any(command.write or command.name == "SELECT" for command in commands)
     )
@@ -135,25 +136,22 @@ def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -
     )
 
 
-def _spans_eventual_database(connection: ReplySequencer, queue: list[Argv], commands: list[Command]) -> bool:
+def _spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCommand]) -> bool:
     """Return whether a transaction spans an eventual database and another database, which cannot be atomic."""
     eventual = connection.node.eventual
-    selected = [argv[1] for argv, command in zip(queue, commands, strict=True) if command.name == "SELECT"]
+    selected = [item.argv[1] for item in queue if item.command.name == "SELECT"]
     if eventual is None or not selected:
         return False
     return connection.client.db in eventual or any(item.isdigit() and int(item) in eventual for item in selected)
 
 
 def _merge(
-    connection: ReplySequencer,
-    queue: list[Argv],
-    commands: list[Command],
-    replicated: list[bool],
-    results: Iterator[Reply],
+    connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], results: Iterator[Reply]
 ) -> Reply:
     """Return the replies in queue order, running the server commands (which are not replicated) now."""
     replies: list[Reply] = []
-    for argv, command, is_data in zip(queue, commands, replicated, strict=True):
+    for item, is_data in zip(queue, replicated, strict=True):
+        command, argv = item.command, item.argv
         if is_data:
             reply = next(results)
             if command.name == "SELECT" and reply in (OK, Raw(b"+OK\r\n")):
@@ -169,9 +167,8 @@ def _merge(
 
 def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Reply:
     try:
-        connection.node.access.check(
-            connection.client, command, argv
-        )  # permissions may have changed during replication
+        # The permissions may have changed during replication.
+        connection.node.access.check(connection.client, command, argv)
         reply = ServerContext(connection.node, connection.client, may_block=False).run(command, argv)
     except RaftKVError as error:
         return error

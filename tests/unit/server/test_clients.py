@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+import raftkv.commands  # noqa: F401 -- fills the command table
 from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
+from raftkv.server.client_state.resolved import resolve
 
 
 def make_client(client_id: int, **fields: object) -> Client:
@@ -107,7 +109,7 @@ def test_describe_shows_the_state() -> None:
         7,
         name="worker",
         db=3,
-        transaction=[[b"GET", b"k"], [b"DEL", b"k"]],
+        transaction=[resolve([b"GET", b"k"]), resolve([b"DEL", b"k"])],
         readonly=True,
         last_interaction=104.5,
         last_command="get",

@@ -195,9 +195,7 @@ def test_input_above_the_limits_before_auth_runs_after_auth(tmp_path, slow):
         assert peer.state is READY
         output = peer.send("AUTH secret", "MGET" + " k" * 20)
         assert peer.transport.reading is not slow
-        async with asyncio.timeout(10):
-            while peer.state is SUSPENDED:
-                await asyncio.sleep(0)
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
         assert output + peer.read() == b"+OK\r\n"
         assert (peer.state, peer.transport.reading, len(node.requests)) == (FAST, True, 1)
 

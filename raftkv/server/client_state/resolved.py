@@ -1,0 +1,44 @@
+"""A parsed command together with its declaration, so that later steps need no registry lookup."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.errors import CommandError
+
+SESSION_RUN: Final = "RAFT.SESSION RUN"
+SESSION_RUN_WORDS: Final = 5
+"""The number of words before the wrapped command: RAFT.SESSION RUN id sequence acknowledged."""
+
+
+@dataclass(slots=True)
+class ResolvedCommand:
+    """A known command with a valid number of arguments."""
+
+    command: Command
+    argv: Argv
+    wrapped: ResolvedCommand | CommandError | None = None
+    """For RAFT.SESSION RUN, the command that it wraps. An error is kept for later, because other errors precede it."""
+
+    def unwrap(self) -> ResolvedCommand:
+        """Return the command that this RAFT.SESSION RUN wraps. Raises CommandError if that could not be resolved."""
+        if isinstance(self.wrapped, CommandError):
+            raise self.wrapped.with_traceback(None)
+        assert self.wrapped is not None, "only RAFT.SESSION RUN wraps a command"
+        return self.wrapped
+
+
+def resolve(argv: Argv, *, nested: bool = False) -> ResolvedCommand | CommandError:
+    """Look up a command. Return the error for an unknown command or a wrong number of arguments.
+
+    A ``nested`` command is not unwrapped in turn, so a client cannot cause unbounded recursion.
+    """
+    try:
+        command = lookup(argv)
+    except CommandError as error:
+        return error.with_traceback(None)
+    if command.parent and not nested and command.full_name == SESSION_RUN:
+        return ResolvedCommand(command, argv, resolve(argv[SESSION_RUN_WORDS:], nested=True))
+    return ResolvedCommand(command, argv)

@@ -1,0 +1,265 @@
+"""The general (slow) path: takes parsed commands one at a time through three steps.
+
+1. **Resolve** looks the command up in the registry. The :class:`ResolvedCommand` is passed to every later step, and is
+   kept while the command waits in the backlog or in a transaction.
+2. **Admit** decides whether this client may run the command now (:mod:`raftkv.server.connections.admission`).
+3. **Route** queues it in the open transaction, starts it on the read or write path, redirects it, or runs it here.
+
+A command that has to wait is admitted again when it is retried, because permissions and alarms may have changed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftkv.commands.registry import Argv
+from raftkv.commands.scripts.evaluation import no_debugger_error
+from raftkv.errors import AuthError, RaftKVError
+from raftkv.fast.plain import READ, WRITE
+from raftkv.protocol.replies import QUEUED, Reply
+from raftkv.server.client_state import SESSION_RUN, ResolvedCommand, resolve
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
+from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
+from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.once import ONCE, exec_once
+from raftkv.server.connections.reply_sequencer import (
+    PENDING,
+    PendingResolvedPipeline,
+    PendingTrackedRead,
+    ReplySequencer,
+    Resolution,
+)
+from raftkv.server.connections.sessions import (
+    PendingSessionRequest,
+    SessionRequest,
+    is_pipelined_session_request,
+    session_open,
+    session_run,
+)
+from raftkv.server.connections.state import RUNNING
+from raftkv.server.connections.transactions import exec_, watch
+
+_IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
+"""Commands that are not queued inside MULTI."""
+_SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] = {
+    "EXEC": exec_,
+    "WATCH": watch,
+    "RAFT.SESSION OPEN": session_open,
+    SESSION_RUN: session_run,
+    ONCE: exec_once,
+}
+"""Commands that the connection runs itself, because they replicate something."""
+
+
+class Dispatcher(ReplySequencer):
+    """Resolves, admits and routes a connection's commands.
+
+    A method that routes or rejects a command returns the number of commands that it consumed, or 0 if the command must wait.
+    """
+
+    __slots__ = ("_catch_up_error", "_routing", "_task")
+
+    def __init__(self, node: ConnectionHost) -> None:
+        super().__init__(node)
+        self._routing = node.routing
+        self._catch_up_error: RaftKVError | None = None
+        """The error for commands that waited for an ACL catch-up that failed."""
+        self._task: asyncio.Task[None] | None = None
+        """The task that awaits the reply to an asynchronous server command."""
+
+    def _dispatch(self, commands: list[Argv], first: Resolution | None) -> None:
+        """Run commands one at a time. Their replies are buffered, because a system call per reply would dominate."""
+        if len(commands) == 1 or self._coalesced is not None:
+            self._dispatch_each(commands, first)
+            return
+        self._coalesced = bytearray()
+        try:
+            self._dispatch_each(commands, first)
+            self._flush()
+        finally:
+            self._coalesced = None
+
+    def _dispatch_each(self, commands: list[Argv], first: Resolution | None) -> None:
+        at = 0
+        while at < len(commands):
+            if self.state is not RUNNING:
+                self._backlog.appendleft((commands[at:], None, None))
+                return
+            resolved = resolve(commands[at]) if at or first is None else first
+            if not isinstance(resolved, ResolvedCommand):
+                consumed = self._reject(commands[at], None, resolved)
+            elif not self.node.access.up_to_date and self._waits_for_acl(resolved):
+                consumed = 0
+            elif (error := self._admit(resolved)) is not None:
+                consumed = self._reject(resolved.argv, resolved, error)
+            elif resolved.command.scope == "data" and self.client.transaction is None:
+                consumed = self._route_data(resolved, commands, at)
+            else:
+                consumed = self._route_local(resolved)
+            if not consumed:
+                self._hold(commands[at:], None, resolved)
+                return
+            at += consumed
+
+    # ------------------------------------------------------------ admit
+    def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
+        """Return the error to reject the command with, or None if it may be routed."""
+        node, client = self.node, self.client
+        if self._catch_up_error is not None and not node.access.up_to_date and needs_leader(client, resolved):
+            return self._catch_up_error
+        try:
+            admit(node, client, resolved)
+            if resolved.command.group == "scripting":
+                self._check_debugging(resolved)
+        except RaftKVError as error:
+            return error.with_traceback(None)
+        return None
+
+    def _waits_for_acl(self, resolved: ResolvedCommand) -> bool:
+        """Return whether the command must wait until this node's ACL is known to be current, and start catching up."""
+        if self._catch_up_error is not None or not needs_leader(self.client, resolved):
+            return False
+        if not self._requests:
+            self.node.acl_replicator.catch_up(self._caught_up)  # calls back in a later loop iteration
+        return True
+
+    def _caught_up(self, error: RaftKVError | None) -> None:
+        self._catch_up_error = error
+        self.retry()
+        self._catch_up_error = None
+
+    def _check_debugging(self, resolved: ResolvedCommand) -> None:
+        """Reject scripts after SCRIPT DEBUG: ``redis-cli --ldb`` ignores the error and sends the script anyway."""
+        if resolved.command.name == "DEBUG":
+            self.client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
+            self._select_paths()
+        elif self.client.script_debug and resolved.command.name.startswith("EVAL"):
+            raise no_debugger_error()
+
+    def _reject(self, argv: Argv, resolved: ResolvedCommand | None, error: RaftKVError) -> int:
+        """Reply with an error once the earlier replies have been sent. Inside MULTI this also fails the transaction."""
+        if self._requests:
+            return 0
+        client = self.client
+        self.node.account.count_rejected(argv, None if resolved is None else resolved.command)
+        self.node.access.record_denial(client, error)
+        if client.transaction is not None:
+            client.transaction_failed = True
+            is_acl_error = error is self._catch_up_error or isinstance(error, AuthError)
+            if is_acl_error and resolved is not None and ends_transaction(resolved):
+                leave_transaction(client)
+                self._select_paths()
+        self.reply(error)
+        return 1
+
+    # ------------------------------------------------------------ route: data commands
+    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int) -> int:
+        """Redirect, block or start the data command at ``at``."""
+        command = resolved.command
+        kind = WRITE if command.write else READ
+        timeout_ms = blocking_timeout_ms(self.client, resolved)
+        if self._routing.defer_if_paused(command, self.retry):
+            return 0
+        moved = None
+        if self.writer is self.node.forwarder:
+            moved = self._routing.moved(command, resolved.argv, self.reader.consistency)
+        if self._requests and (kind != self._kind or timeout_ms is not None or moved is not None):
+            return 0
+        if moved is not None:
+            self.node.metrics.commands_moved += 1
+            self.reply(moved)
+            return 1
+        if timeout_ms is not None:
+            run_blocking(self, resolved, timeout_ms)
+            return 1
+        batch = commands[at : self._end_of_batch(kind, commands, at + 1)]
+        self._start_batch(kind, resolved, batch)
+        return len(batch)
+
+    def _end_of_batch(self, kind: int, commands: list[Argv], end: int) -> int:
+        """Return the index of the first command from ``end`` on that cannot join a request of this kind."""
+        routing, rights = self._routing, self.client.rights
+        if self.fast_path and not routing.slow_path_only:
+            while end < len(commands) and routing.kinds.get(name := commands[end][0]) == kind:
+                if rights is not None and not is_batchable(rights, routing.batchable[name], commands[end]):
+                    break
+                end += 1
+        return end
+
+    def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv]) -> None:
+        client, counts = self.client, None
+        client.seat.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
+        if client.rights is not None:
+            counts = Counter([argv[0] for argv in batch])
+            batch[0] = self.node.access.attach_rights(client, batch[0])
+        is_tracked = client.tracking is not None and client.tracking.should_track_next() and kind == READ
+        request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
+        self._submit(kind, request_type(self, first, batch, counts, mute=self._muted()))
+
+    # ------------------------------------------------------------ route: server commands and transactions
+    def _route_local(self, resolved: ResolvedCommand) -> int:
+        """Queue the command in the open transaction, or run it as a server command."""
+        client, command = self.client, resolved.command
+        if self._requests and not (self._kind == WRITE and is_pipelined_session_request(client, resolved)):
+            return 0
+        if self._routing.defer_if_paused(command, self.retry):
+            return 0
+        client.seat.last_command = name = command.full_name
+        if client.transaction is None or name in _IMMEDIATE:
+            return self._execute(resolved, _SPECIAL.get(name))
+        if command.name == "SELECT":
+            resolved.argv = [resolved.argv[0], self.context.resolve_database(resolved.argv[1])]
+        client.transaction.append(resolved)
+        self.reply(QUEUED)
+        return 1
+
+    def _execute(
+        self, resolved: ResolvedCommand, special: Callable[[ReplySequencer, ResolvedCommand], Reply] | None
+    ) -> int:
+        """Run a server command, with its ``special`` handler if it has one."""
+        node = self.node
+        started = node.clock.monotonic()
+        try:
+            result = self.context.run(resolved.command, resolved.argv) if special is None else special(self, resolved)
+        except RaftKVError as error:
+            if self._requests:  # a rejected session request must not overtake earlier ones
+                return 0
+            node.access.record_denial(self.client, error)
+            result = error
+        except Exception as error:
+            if self._requests:  # its reply would overtake theirs
+                raise
+            result = self.command_failed(error)
+        if isinstance(result, Awaitable):
+            self.suspend()
+            self._task = asyncio.ensure_future(self._finish_later(resolved, started, result))
+        elif isinstance(result, SessionRequest):
+            self._start_session_request(resolved, result)
+        elif result is not PENDING:
+            self.finish(resolved, started, result)
+        return 1
+
+    def _start_session_request(self, resolved: ResolvedCommand, session_request: SessionRequest) -> None:
+        """Start a session request. These can be pipelined: the log orders them, and the request queue their replies."""
+        self._kind = WRITE
+        request = PendingSessionRequest(self, resolved, session_request, mute=self._muted())
+        self._requests.append(request)
+        self.writer.submit(request)
+
+    async def _finish_later(self, resolved: ResolvedCommand, started: float, result: Awaitable[Reply]) -> None:
+        try:
+            value: Reply = await result
+        except RaftKVError as error:
+            value = error
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            value = self.command_failed(error)
+        self._task = None
+        try:
+            self.finish(resolved, started, value)
+        except Exception as error:  # noqa: BLE001 -- likewise
+            self.abandon("reply", error)
+        self.resume()

@@ -1,0 +1,172 @@
+"""The general path looks each command up once, and reports errors in a fixed order of precedence."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from raftkv.commands.registry import TABLE, lookup
+from raftkv.protocol.replies import OK
+from raftkv.server.access import session_signature
+
+SESSION = "ab" * 16
+RESTRICTED = "+@all -del ~k* &*"
+
+
+@contextmanager
+def registry_lookups():
+    """Collect the callers of ``lookup`` and of ``TABLE.get``, under whatever name they imported them."""
+    callers = []
+
+    def observe(frame, event, function):
+        if event == "call" and frame.f_code is lookup.__code__:
+            callers.append(frame.f_back.f_code.co_name)
+        elif event == "c_call" and function.__self__ is TABLE and frame.f_code is not lookup.__code__:
+            callers.append(frame.f_code.co_name)
+
+    previous = sys.getprofile()
+    sys.setprofile(observe)
+    try:
+        yield callers
+    finally:
+        sys.setprofile(previous)
+
+
+def in_session(peer, line):
+    signature = session_signature(peer.client, SESSION.encode()).decode()
+    return f"RAFT.SESSION RUN {SESSION}{signature} 1 0 {line}"
+
+
+@pytest.fixture(params=["unrestricted", "restricted"])
+def any_peer(request, node):
+    if request.param == "restricted":
+        node.restrict(RESTRICTED)
+    return node.connect()
+
+
+def test_the_counter_sees_both_kinds_of_lookup():
+    with registry_lookups() as callers:
+        lookup([b"PiNg"])
+        TABLE.get(b"PING")
+    assert len(callers) == 2
+
+
+@pytest.mark.parametrize(
+    ("lines", "result"),
+    [
+        (["ECHO a"], None),
+        (["CLIENT ID"], None),
+        (["Sort_Ro k"], []),
+        (["OBJECT ENCODING k"], b"int"),
+        (["WATCH k"], 7),
+        (["RAFT.SESSION OPEN"], SESSION.encode()),
+        (["CLIENT TRACKING ON", "GET k"], b"v"),
+        (["MULTI", "SET k v", "ECHO a", "EXEC"], [OK]),
+        (["MULTI", "GET k", "EXEC"], [b"v"]),
+        (["CLIENT TRACKING ON", "MULTI", "GET k", "EXEC"], [b"v"]),
+        (["MULTI", "SET k v", "RAFT.ONCE name fingerprint"], [7, 0, [OK]]),
+    ],
+    ids=repr,
+)
+def test_each_command_is_looked_up_once(node, any_peer, lines, result):
+    with registry_lookups() as callers:
+        output = any_peer.send(*lines)
+        if result is not None:
+            node.complete(result)
+    assert callers == ["resolve"] * len(lines)
+    assert b"-" not in output + any_peer.read()
+    assert not any_peer.connection.has_pending_replies()
+
+
+def test_a_session_request_and_its_command_are_looked_up_once_each(node, any_peer):
+    with registry_lookups() as callers:
+        any_peer.send(in_session(any_peer, "SET k v"))
+        node.complete(OK)
+    assert (callers, any_peer.read()) == (["resolve"] * 2, b"+OK\r\n")
+    assert node.metrics.stat(TABLE[b"SET"]).calls == 1
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_blocking_command_is_looked_up_once(node, any_peer, wrapped):
+    with registry_lookups() as callers:
+        any_peer.send(in_session(any_peer, "BLPOP k 0") if wrapped else "BLPOP k 0")
+        node.unblock(b"*-1\r\n")
+    assert (callers, any_peer.read()) == (["resolve"] * (1 + wrapped), b"*-1\r\n")
+
+
+def test_a_command_that_waits_three_times_is_looked_up_once(node, peer):
+    peer.send("GET k")
+    node.access.set_up_to_date(False)
+    node.routing.pause_clients(node.clock.now + 60, writes_only=True)
+    with registry_lookups() as callers:
+        peer.send("SeT k v")
+        node.requests.pop().complete([b"v"])
+        node.access.set_up_to_date(True)
+        node.acl_replicator.catch_up.call_args.args[0](None)
+        assert not node.requests
+        node.routing.pause_clients(0, writes_only=True)
+        node.complete(OK)
+    assert (callers, peer.read()) == (["resolve"], b"$1\r\nv\r\n+OK\r\n")
+
+
+def test_a_denied_command_is_looked_up_once(node):
+    node.restrict(RESTRICTED)
+    peer = node.connect()
+    with registry_lookups() as callers:
+        assert peer.send("MULTI", "DEL k").startswith(b"+OK\r\n-NOPERM")
+    assert callers == ["resolve"] * 2
+    assert node.metrics.stat(TABLE[b"DEL"]).rejected == 1
+
+
+def test_whole_pipelines_need_no_lookup(node, any_peer):
+    with registry_lookups() as callers:
+        any_peer.send("SET k v", "SORT_RO k", "GET k")
+    assert (callers, len(node.requests)) == ([], 1)
+
+
+def test_a_command_that_waited_is_admitted_again(node, peer):
+    peer.send("GET k")
+    peer.send("DeL k")
+    node.restrict(RESTRICTED)
+    node.complete(None)
+    assert peer.read().startswith(b"$-1\r\n-NOPERM")
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [("NOPE", b"-ERR unknown command"), ("GET", b"-ERR wrong number of arguments"), ("GET k", b"-NOAUTH")],
+)
+def test_resolution_errors_precede_admission_errors(peer, line, error):
+    peer.client.authenticated = False
+    peer.connection.refresh_dispatch()
+    assert peer.send(line).startswith(error)
+
+
+@pytest.mark.parametrize(
+    ("lines", "error"),
+    [
+        (["RAFT.SESSION RUN bad 1 0 NOPE"], b"-ERR session id must be"),
+        (["MULTI", f"RAFT.SESSION RUN {SESSION} 1 0 NOPE"], b"+OK\r\n-ERR RAFT.SESSION RUN inside MULTI"),
+        ([f"RAFT.SESSION RUN {SESSION} 1 0 NOPE"], b"-ERR unknown command 'NOPE'"),
+        ([f"RAFT.SESSION RUN {SESSION} 1 0 EXEC now"], b"-ERR wrong number of arguments for 'exec'"),
+        ([f"RAFT.SESSION RUN {SESSION} 1 0 " * 2000 + "GET k"], b"-ERR 'raft.session run' is not a data command"),
+    ],
+    ids=["session id", "inside MULTI", "unknown", "arity", "nested"],
+)
+def test_the_error_of_a_wrapped_command_comes_last(peer, lines, error):
+    assert peer.send(*lines).startswith(error)
+
+
+def test_a_restricted_user_gets_the_error_of_a_wrapped_command_first(node):
+    node.restrict(RESTRICTED)
+    assert node.connect().send("RAFT.SESSION RUN bad 1 0 NOPE").startswith(b"-ERR unknown command 'NOPE'")
+
+
+def test_session_requests_are_pipelined_but_a_rejected_one_keeps_its_place(node, peer):
+    assert peer.send(*(in_session(peer, line) for line in ("INCR k", "INCR k", "NOPE"))) == b""
+    assert len(node.requests) == 2
+    node.complete(1)
+    node.complete(2)
+    assert peer.read().startswith(b":1\r\n:2\r\n-ERR unknown command")
