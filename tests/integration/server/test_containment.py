@@ -162,7 +162,7 @@ def test_one_step_of_teardown_does_not_skip_the_others(leader):
 
 def test_a_command_behind_a_write_runs_within_the_replicas_tick(node):
     bad, other = node.connect(), node.connect()
-    with node.bug("reply", "server.connections.connection:Connection._execute", "poison"):
+    with node.bug("reply", "server.connections.dispatcher:Dispatcher._execute", "poison"):
         node.together((bad, resp("INCR", "n") + resp("ECHO", "poison")), (other, resp("SET", "k", "v")))
         assert bad.rest() == b":1\r\n"
         assert other.read() == OK
@@ -170,7 +170,7 @@ def test_a_command_behind_a_write_runs_within_the_replicas_tick(node):
 
 def test_resuming_paused_clients(leader):
     bad, other = leader.connect(), leader.connect()
-    with leader.bug("connection", "server.connections.connection:Connection._start", "poison"):
+    with leader.bug("connection", "server.connections.reply_sequencer:PendingPipeline.__init__", "poison"):
         assert leader.admin.do("CLIENT", "PAUSE", 60_000, "WRITE") == OK
         leader.together((bad, resp("SET", "poison", "v")), (other, resp("SET", "k", "v")))
         assert leader.admin.do("CLIENT", "UNPAUSE") == OK
