@@ -129,7 +129,7 @@ class Client:
     """READONLY was sent by a cluster client."""
     asking: bool = False
     redirect: bool = False
-    """A cluster client: answer MOVED to the leader instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
+    """A cluster client: redirect it to the leader with MOVED instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
     reply_on: bool = True
     reply_skip: int = 0
     """CLIENT REPLY SKIP: the number of replies still to suppress, including the current one."""
@@ -155,7 +155,7 @@ class Client:
     transaction: list[ResolvedCommand] | None = None
     """Queued commands after MULTI; None outside."""
     transaction_failed: bool = False
-    """A command was refused while queueing: EXEC answers EXECABORT."""
+    """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
     watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """(database, key) to the log index at which the watch was registered."""
     _cleanups: dict[Hashable, tuple[Cleanup, bool]] = field(default_factory=dict, init=False, repr=False)

@@ -49,12 +49,12 @@ class ClientListener:
         clients: ClientRegistry,
         metrics: Metrics,
         progress: Progress,
-        guard: AccessControl,
+        access: AccessControl,
         tls: TlsPort | None = None,
     ) -> None:
-        """``clients``, ``metrics`` and ``guard`` are shared with the node that is created later."""
+        """``clients``, ``metrics`` and ``access`` are shared with the node that is created later."""
         self.settings = settings
-        self.node = StartingNode(settings, metrics, progress, guard)
+        self.node = StartingNode(settings, metrics, progress, access)
         self._clients = clients
         self._tls = tls
         self.clients_max: Callable[[], int] = lambda: MAX_LOADING_CLIENTS

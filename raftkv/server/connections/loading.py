@@ -49,8 +49,8 @@ class LoadingError(RaftKVError):
 class StartingNode:
     """A stand-in for the node during recovery, with just enough for the handshake commands."""
 
-    def __init__(self, settings: Settings, metrics: Metrics, progress: Progress, guard: AccessControl) -> None:
-        self.access = guard
+    def __init__(self, settings: Settings, metrics: Metrics, progress: Progress, access: AccessControl) -> None:
+        self.access = access
         self.settings = settings
         self.metrics = metrics
         self.progress = progress

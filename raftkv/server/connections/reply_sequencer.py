@@ -204,7 +204,7 @@ class ReplySequencer(ReplyWriter):
             if self.state is BATCHED:
                 self._continue()
             self._enable_batching()
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)
 
     # ------------------------------------------------------------ states
@@ -283,7 +283,7 @@ class ReplySequencer(ReplyWriter):
             if not self.client.closing or self.node.clients.get(self.client.id) is not None:
                 try:
                     self.finish(resolved, started, error if error is not None else convert(result))
-                except Exception as failure:  # noqa: BLE001 -- the caller answers other clients next
+                except Exception as failure:  # noqa: BLE001 -- the caller replies to other clients next
                     self.abandon("reply", failure)
                 self.resume()
 
@@ -367,14 +367,14 @@ class PendingPipeline(PendingRequest):
     def complete(self, replies: Sequence[Reply]) -> None:
         try:
             self.complete_encoded(encode_replies(self.commands, replies, self.proto, self.max_reply_bytes))
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self._connection.abandon("reply", error)
 
     def complete_raw(self, replies: bytes) -> None:
         self.reply = replies
         try:
             self._connection.completed(self)
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self._connection.abandon("reply", error)
 
     def fail(self, error: RaftKVError) -> None:

@@ -133,7 +133,7 @@ class ReplyWriter(asyncio.Protocol):
             if result.size <= self.max_reply_bytes:
                 return result.replies
             self._disconnect_over_limit(result.size)
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)
         return b""
 

@@ -49,7 +49,7 @@ class PendingSessionRequest(PendingPipeline):
             if isinstance(value, RaftKVError):
                 connection.node.metrics.error(value.code)
             self.complete_raw(encode(value, connection.client.proto))
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             connection.abandon("reply", error)
 
     def fail(self, error: RaftKVError) -> None:

@@ -74,10 +74,10 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
     if not queue and not watches:
         return []
     commands = [item.command for item in queue]
-    guard = connection.node.access
+    access = connection.node.access
     if client.rights is not None:  # they may have changed since the commands were queued
         for item in queue:
-            guard.check(client, item.command, item.argv)
+            access.check(client, item.command, item.argv)
     refusal = connection.node.routing.refusal(*commands)
     if refusal is not None and not is_completed_retry(connection, run):
         raise CommandError(f"Transaction discarded because of: {refusal}", code="EXECABORT")
@@ -90,12 +90,11 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
         for command in commands
     ]
-    data = [guard.attach_rights(client, item.argv) for item in compress(queue, replicated)]
+    data = [access.attach_rights(client, item.argv) for item in compress(queue, replicated)]
     if run is not None and len(data) < len(queue):
         raise CommandError("a session's transaction may hold data commands only")
 
-    caching = client.tracking
-    tracked = caching is not None and caching.should_track_next()
+    tracked = client.tracking is not None and client.tracking.should_track_next()
 
     def merge(result: Any) -> Reply:
         if connection.node.account.monitors.clients:

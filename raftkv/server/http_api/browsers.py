@@ -1,6 +1,6 @@
 """Rejects cross-origin browser requests. Any web page can make a browser send requests from inside its network.
 
-- Requests from scripts, and all POST requests, name the page in ``BackupHeader``.
+- Requests from scripts, and all POST requests, name the page in ``Origin``.
 - Images, frames and links send ``Sec-Fetch-Site`` instead. A request with neither header is a GET, which changes
   nothing, and :data:`SECURITY_HEADERS` stops the page from using the response.
 - With DNS rebinding the browser considers the page same-origin, but ``Host`` then carries the page's own host name.

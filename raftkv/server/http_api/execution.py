@@ -103,13 +103,13 @@ async def _write_once(connection: LocalConnection, commands: list[Argv], name: b
         raise _not_eventual("an idempotency key")
     end = [b"RAFT.ONCE", name, sha256(encode_commands(commands)).hexdigest().encode()]
     try:
-        receipt = await _transact(connection, commands, end, writes=True)
+        result = await _transact(connection, commands, end, writes=True)
     except ProblemError as error:
         # A retry of a completed write must not fail for lack of space, so look up the cached result alone.
-        receipt = await _transact(connection, [], end, writes=False) if error.status == 507 else None
-        if receipt is None:
+        result = await _transact(connection, [], end, writes=False) if error.status == 507 else None
+        if result is None:
             raise
-    index, repeated, replies = receipt
+    index, repeated, replies = result
     headers[INDEX] = str(index)
     if repeated:
         headers[REPLAYED] = "true"

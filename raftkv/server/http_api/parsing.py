@@ -45,9 +45,8 @@ def parse_parameters(query: str, shape: type[QueryParams]) -> QueryParams:
         pairs = parse_qsl(_as_sent(query).decode(), keep_blank_values=True, errors="strict")
         if len(dict(pairs)) < len(pairs):
             raise ProblemError("INVALID", "a parameter is given twice")
-        if any(
-            name == "ttl" and value.lower() == "null" for name, value in pairs
-        ):  # msgspec would read null as "no expiry"
+        # msgspec would read null as "no expiry".
+        if any(name == "ttl" and value.lower() == "null" for name, value in pairs):
             raise ProblemError("INVALID", "ttl is a number of seconds; leave it out for none")
         return msgspec.convert(dict(pairs), shape, strict=False)
     except (msgspec.ValidationError, UnicodeError) as error:
@@ -92,10 +91,8 @@ async def read_body(request: web.BaseRequest, shape: type | None, limit: int) ->
     if shape is bytes:
         return data
     if shape is None:
-        if data.strip() not in {
-            b"",
-            b"{}",
-        }:  # a DELETE with its JSON path in the body must not delete the whole document
+        # A DELETE with its JSON path in the body must not delete the whole document.
+        if data.strip() not in {b"", b"{}"}:
             raise ProblemError("INVALID", f"{request.method} takes no body here; parameters belong in the URL")
         return None
     text = _decoded(data, (request.charset or "utf-8").lower())

@@ -74,8 +74,8 @@ def route(method: str, path: str, query: type[QueryParams] = QueryParams) -> Cal
 
     def declare(plan: F) -> F:
         types = get_type_hints(plan)
-        (answer,) = get_args(types.pop("return"))
-        declared = Route(plan, frozenset(types), types.get("query", query), types.get("body"), answer)
+        (response,) = get_args(types.pop("return"))
+        declared = Route(plan, frozenset(types), types.get("query", query), types.get("body"), response)
         assert not (method == "GET" and declared.writes)
         ROUTES.setdefault(path, {})[method] = declared
         return plan
@@ -165,13 +165,13 @@ def delete_document(key: bytes, query: schemas.WritePathParams) -> Plan[Deleted]
 def get_counter(key: bytes) -> Plan[schemas.Number]:
     """Read a counter."""
 
-    def answer(reply: bytes | None) -> schemas.Number:
+    def respond(reply: bytes | None) -> schemas.Number:
         try:
             return schemas.Number(parse_int(_found(reply)))
         except CommandError as error:
             raise ProblemError("CONFLICT", error.message) from None
 
-    return Plan([[b"GET", key]], answer)
+    return Plan([[b"GET", key]], respond)
 
 
 @route("POST", "/counters/{key}")
@@ -245,12 +245,12 @@ def delete_keys(body: schemas.Keys) -> Plan[Deleted]:
 def list_keys(query: schemas.Scan) -> Plan[schemas.Page]:
     """List keys, page by page."""
 
-    def answer(reply: tuple[bytes, list[bytes]]) -> schemas.Page:
+    def respond(reply: tuple[bytes, list[bytes]]) -> schemas.Page:
         cursor, keys = reply
         return schemas.Page([*map(to_text, keys)], None if cursor == b"0" else cursor.decode())
 
     return Plan(
-        [[b"SCAN", query.cursor.encode(), b"MATCH", query.match.encode(), b"COUNT", b"%d" % query.count]], answer
+        [[b"SCAN", query.cursor.encode(), b"MATCH", query.match.encode(), b"COUNT", b"%d" % query.count]], respond
     )
 
 
@@ -274,12 +274,12 @@ def _done(_reply: object) -> Done:
 
 
 def _done_unless(why_nil: str) -> Callable[[object], Done]:
-    def answer(reply: object) -> Done:
+    def respond(reply: object) -> Done:
         if reply is None:
             raise ProblemError("CONFLICT", why_nil)
         return Done()
 
-    return answer
+    return respond
 
 
 def _values(reply: list[bytes | None] | None) -> schemas.Values:

@@ -59,9 +59,8 @@ class Api(web.Server):
             internal_errors.report("http", error, method=request.method)
             response = ProblemError("INTERNAL", "internal error; see the server log", definite=False).response()
         response.headers.update(headers)
-        if (
-            not request.content.is_eof()
-        ):  # if the client awaits 100 Continue, its next request would be read as this body
+        # If the client awaits 100 Continue, its next request would be read as this body.
+        if not request.content.is_eof():
             response.force_close()
         return response
 
@@ -122,9 +121,8 @@ class _Protocol(web.RequestHandler):
         """Respond to a request that aiohttp cannot parse. No other errors arrive here, because the handler catches
         them.
         """
-        cause = (message or type(exc).__name__).partition(":")[
-            0
-        ]  # the rest quotes the line, which may contain a password
+        # The rest of the message quotes the line, which may contain a password.
+        cause = (message or type(exc).__name__).partition(":")[0]
         response = ProblemError(
             "INVALID", f"no HTTP request: {cause}; keys and parameters in a URL are percent-encoded"
         ).response()
@@ -136,8 +134,8 @@ class _Protocol(web.RequestHandler):
         """Ignore malformed bodies of rejected requests, so that unauthenticated clients cannot flood the log."""
 
 
-def _response(answer: object) -> web.Response:
-    if isinstance(answer, bytes):
-        return web.Response(body=answer, content_type=BYTES)
+def _response(body: object) -> web.Response:
+    if isinstance(body, bytes):
+        return web.Response(body=body, content_type=BYTES)
     # Without the charset, Windows PowerShell reads Latin-1.
-    return web.Response(body=msgspec.json.encode(answer) + b"\n", content_type=JSON, charset="utf-8")
+    return web.Response(body=msgspec.json.encode(body) + b"\n", content_type=JSON, charset="utf-8")

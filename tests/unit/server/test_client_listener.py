@@ -14,7 +14,7 @@ from raftkv.access.users import User
 from raftkv.config import Secret, Settings
 from raftkv.server.access import AccessControl
 from raftkv.server.client_state import ClientRegistry
-from raftkv.server.connections import listener as door_module
+from raftkv.server.connections import listener as listener_module
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.telemetry import Metrics, Progress
 from raftkv.util.clock import SystemClock
@@ -57,9 +57,9 @@ def run(scenario, **settings):
 
 def make_listener(settings, progress):
     clients, metrics = ClientRegistry(), Metrics()
-    guard = AccessControl(settings, SystemClock(), clients, metrics)
-    guard.audit_log = mock.Mock()
-    return ClientListener(settings, clients, metrics, progress, guard)
+    access = AccessControl(settings, SystemClock(), clients, metrics)
+    access.audit_log = mock.Mock()
+    return ClientListener(settings, clients, metrics, progress, access)
 
 
 LOADING = b"-LOADING raftkv is loading its data from disk (snapshot: 1.0 of 2.0 MiB (50%)); nothing was done\r\n"
@@ -90,7 +90,7 @@ def test_ipv6_wildcard_listener_also_accepts_ipv4(to):
 
 
 def test_every_command_gets_a_loading_reply_in_order():
-    async def scenario(_door, connect):
+    async def scenario(_listener, connect):
         reader, writer = await connect()
         writer.write(b"PING\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n*1\r\n$4\r\nEX")
         assert await reader.readexactly(2 * len(LOADING)) == 2 * LOADING
@@ -136,12 +136,12 @@ def test_early_client_is_handed_over_without_reconnecting():
 def test_client_accepted_just_as_the_node_starts_serving_is_served(monkeypatch):
     """The event loop calls connection_made one iteration after it creates the protocol."""
 
-    class Overtaken(door_module.LoadingConnection):
+    class Overtaken(listener_module.LoadingConnection):
         def __init__(self, listener, *rest):
             super().__init__(listener, *rest)
             asyncio.get_running_loop().call_soon(listener.open, Serving)
 
-    monkeypatch.setattr(door_module, "LoadingConnection", Overtaken)
+    monkeypatch.setattr(listener_module, "LoadingConnection", Overtaken)
 
     async def scenario(listener, connect):
         reader, writer = await connect()
@@ -211,7 +211,7 @@ def test_invalid_resp_gets_an_error_and_is_closed():
 
 
 def test_unauthenticated_client_may_not_declare_a_large_argument():
-    async def scenario(_door, connect):
+    async def scenario(_listener, connect):
         reader, writer = await connect()
         writer.write(b"*1\r\n$100000000\r\n")
         assert b"unauthenticated" in await reader.read()
@@ -221,7 +221,7 @@ def test_unauthenticated_client_may_not_declare_a_large_argument():
 
 
 def test_loading_connections_are_limited(monkeypatch):
-    monkeypatch.setattr(door_module, "MAX_LOADING_CLIENTS", 2)
+    monkeypatch.setattr(listener_module, "MAX_LOADING_CLIENTS", 2)
 
     async def scenario(listener, connect):
         held = [await connect() for _ in range(2)]
