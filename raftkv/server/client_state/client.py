@@ -96,7 +96,7 @@ class Client:
     """Send a pub/sub message. A client that leaves too many unread is disconnected."""
     has_pending_replies: Callable[[], bool] = lambda: False
     """Return whether the client has a command that has not been replied to yet."""
-    seat: ClientSocket = field(default_factory=ClientSocket)
+    socket_state: ClientSocket = field(default_factory=ClientSocket)
     """The state shared with the fast path: command count, last activity, and what is needed to read the socket."""
     name: str = ""
     refresh_dispatch: Callable[[], None] = lambda: None
@@ -217,6 +217,6 @@ class Client:
         """Copy the handshake state (name, user, protocol, database, library) from ``source``."""
         self.name, self.user, self.authenticated = source.name, source.user, source.authenticated
         self.account, self.rights, self.provisional = source.account, source.rights, source.provisional
-        self.seat.permit = source.seat.permit
+        self.socket_state.permit = source.socket_state.permit
         self.proto, self.db = source.proto, source.db
         self.lib_name, self.lib_ver = source.lib_name, source.lib_ver

@@ -129,7 +129,7 @@ def describe_client(client: Client, now: float) -> str:
         ("fd", -1),  # a file descriptor is meaningless to a remote client
         ("name", client.name),
         ("age", max(0, int(now - client.created))),
-        ("idle", max(0, int(now - max(client.seat.last_interaction, client.created)))),
+        ("idle", max(0, int(now - max(client.socket_state.last_interaction, client.created)))),
         ("flags", client_flags(client)),
         ("db", client.db),
         ("sub", len(client.subscribed(CHANNEL))),
@@ -147,7 +147,7 @@ def describe_client(client: Client, now: float) -> str:
         ("omem", output_bytes),
         ("tot-mem", query_bytes + queued_bytes + output_bytes),
         ("events", "rw" if output_bytes else "r"),
-        ("cmd", _command(client.seat.last_command or "NULL")),
+        ("cmd", _command(client.socket_state.last_command or "NULL")),
         ("user", client.user),
         ("redir", -1 if client.tracking is None else client.tracking.redirect),
         ("resp", client.proto),

@@ -47,7 +47,7 @@ class UnpipelinedBatch:
     """One command from each of several clients that use the same database and protocol version."""
 
     def __init__(self, batch: CommandBatch) -> None:
-        (self.database, self.proto, _), self._seats, self.rows, self.writes, self.counts = batch
+        (self.database, self.proto, _), self._socket_states, self.rows, self.writes, self.counts = batch
         self.reply_bytes = 0
         """The number of reply bytes produced so far."""
 
@@ -56,7 +56,11 @@ class UnpipelinedBatch:
 
     def __iter__(self) -> Iterator[tuple[UnpipelinedConnection, bytes]]:
         """Yield (connection, encoded command) for every connection that is still open."""
-        return ((seat.owner, row) for seat, row in zip(self._seats, self.rows, strict=True) if seat.owner is not None)
+        return (
+            (socket_state.owner, row)
+            for socket_state, row in zip(self._socket_states, self.rows, strict=True)
+            if socket_state.owner is not None
+        )
 
     # ------------------------------------------------------------ run
     def run(self, runner: Runner, context: Context) -> tuple[list[bytes], int]:
@@ -68,7 +72,7 @@ class UnpipelinedBatch:
 
     def run_one(self, runner: Runner, context: Context, index: int) -> EncodedReplies:
         """Execute the command at ``index`` on the general path."""
-        owner: UnpipelinedConnection | None = self._seats[index].owner
+        owner: UnpipelinedConnection | None = self._socket_states[index].owner
         context.db_index = self.database
         limit = 0 if owner is None else owner.max_reply_bytes
         return runner.run_encoded(context, self.rows[index], 1, self.proto, limit, writes=self.writes)
@@ -76,14 +80,14 @@ class UnpipelinedBatch:
     # ------------------------------------------------------------ replies
     def send_replies(self, replies: list[bytes]) -> None:
         """Send the replies to the first ``len(replies)`` commands."""
-        self._write_replies(self._seats, replies)
+        self._write_replies(self._socket_states, replies)
 
     def send_reply(self, index: int, result: EncodedReplies) -> None:
         """Send the reply to the command at ``index``."""
-        seat = self._seats[index]
-        owner: UnpipelinedConnection | None = seat.owner
+        socket_state = self._socket_states[index]
+        owner: UnpipelinedConnection | None = socket_state.owner
         if owner is not None:
-            self._write_replies([seat], [owner.check_replies(result)])
+            self._write_replies([socket_state], [owner.check_replies(result)])
 
     def fail(self, error: RaftKVError) -> None:
         """Reply to every command with the same error."""
@@ -94,18 +98,18 @@ class UnpipelinedBatch:
         """Reply to the command at ``index`` with an error."""
         self.send_reply(index, encode_replies(parse_commands(self.rows[index]), [error], self.proto, MAX_ERROR_BYTES))
 
-    def _write_replies(self, seats: list[ClientSocket], replies: list[bytes]) -> None:
+    def _write_replies(self, socket_states: list[ClientSocket], replies: list[bytes]) -> None:
         self.reply_bytes += sum(map(len, replies))
         try:
-            unfinished = fast.write_replies(seats, replies)
+            unfinished = fast.write_replies(socket_states, replies)
         except Exception as error:  # noqa: BLE001 -- which of the replies were written is unknown
             containment.handle("reply", error)
-            for seat in seats[: len(replies)]:
-                if seat.owner is not None:
-                    seat.owner.client.close()
+            for socket_state in socket_states[: len(replies)]:
+                if socket_state.owner is not None:
+                    socket_state.owner.client.close()
             return
         for index, sent in unfinished:
-            owner: UnpipelinedConnection | None = seats[index].owner
+            owner: UnpipelinedConnection | None = socket_states[index].owner
             if owner is not None:
                 owner.finish_reply(replies[index][sent:])
 
@@ -118,9 +122,9 @@ class UnpipelinedBatch:
             found = fast.scan(row, len(row))
             assert found is not None, "the row was already scanned as a known command"
             counts[found[3]] += 1
-        seats = [self._seats[index] for index in indexes]
+        socket_states = [self._socket_states[index] for index in indexes]
         gone = set(indexes)
-        self._seats = [socket for index, socket in enumerate(self._seats) if index not in gone]
+        self._socket_states = [socket for index, socket in enumerate(self._socket_states) if index not in gone]
         self.rows = [row for index, row in enumerate(self.rows) if index not in gone]
         self.counts = {name: left for name, count in self.counts.items() if (left := count - counts[name])}
-        return UnpipelinedBatch(((self.database, self.proto, self.writes), seats, rows, self.writes, counts))
+        return UnpipelinedBatch(((self.database, self.proto, self.writes), socket_states, rows, self.writes, counts))

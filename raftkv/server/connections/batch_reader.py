@@ -30,7 +30,7 @@ class BatchReader:
     def __init__(self, node: ConnectionHost) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._seats: dict[int, ClientSocket] = {}
+        self._socket_states: dict[int, ClientSocket] = {}
         self._epoll = select.epoll()
         self._loop.add_reader(self._epoll.fileno(), self._read)
 
@@ -41,20 +41,20 @@ class BatchReader:
 
     # ------------------------------------------------------------ registration
     def add(self, connection: ReadableConnection) -> None:
-        transport, seat = connection.transport, connection.client.seat
+        transport, socket_state = connection.transport, connection.client.socket_state
         if transport.is_closing():
             return
         transport.pause_reading()
-        seat.owner = connection
-        seat.tls = transport if isinstance(transport, TlsTransport) else None
-        seat.socket = transport.get_extra_info("socket").fileno()
-        self._seats[seat.socket] = seat
+        socket_state.owner = connection
+        socket_state.tls = transport if isinstance(transport, TlsTransport) else None
+        socket_state.socket = transport.get_extra_info("socket").fileno()
+        self._socket_states[socket_state.socket] = socket_state
         if connection.reading:
-            self.set_reading(seat.socket, True)
+            self.set_reading(socket_state.socket, True)
 
-    def remove(self, seat: ClientSocket) -> None:
-        socket, seat.socket = seat.socket, -1
-        if self._seats.pop(socket, None) is not None:
+    def remove(self, socket_state: ClientSocket) -> None:
+        socket, socket_state.socket = socket_state.socket, -1
+        if self._socket_states.pop(socket, None) is not None:
             with contextlib.suppress(OSError):  # not watched now
                 self._epoll.unregister(socket)
 
@@ -70,32 +70,32 @@ class BatchReader:
         events = self._epoll.poll(0, SOCKETS_MAX)
         try:
             batches, others = read_sockets(
-                events, self._seats, node.settings.proto_max_bulk_len, node.now, not node.routing.slow_path_only
+                events, self._socket_states, node.settings.proto_max_bulk_len, node.now, not node.routing.slow_path_only
             )
         except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
-            _close([self._seats[socket] for socket, _ in events if socket in self._seats], error)
+            _close([self._socket_states[socket] for socket, _ in events if socket in self._socket_states], error)
             return
         for batch in batches:
-            _, seats, rows, *_ = batch
+            _, socket_states, rows, *_ = batch
             node.metrics.bytes_in += sum(map(len, rows))
             try:
-                seats[0].owner.reader.add_unpipelined(UnpipelinedBatch(batch))
+                socket_states[0].owner.reader.add_unpipelined(UnpipelinedBatch(batch))
             except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
-                _close(seats, error)
+                _close(socket_states, error)
         for socket, data in others:
-            seat = self._seats.get(socket)
-            if seat is None:
+            socket_state = self._socket_states.get(socket)
+            if socket_state is None:
                 continue  # closed by another client's command just now
             if data is None:  # EOF or error: let the transport handle it
-                self.remove(seat)
-                seat.owner.transport.resume_reading()
+                self.remove(socket_state)
+                socket_state.owner.transport.resume_reading()
             elif data:
-                seat.owner.data_received(data)
+                socket_state.owner.data_received(data)
 
 
-def _close(seats: list[ClientSocket], error: Exception) -> None:
+def _close(socket_states: list[ClientSocket], error: Exception) -> None:
     """Close the connections of a step that failed for all of them together."""
     containment.handle("connection", error)
-    for seat in seats:
-        if seat.owner is not None:
-            seat.owner.client.close()
+    for socket_state in socket_states:
+        if socket_state.owner is not None:
+            socket_state.owner.client.close()

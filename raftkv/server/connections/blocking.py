@@ -35,7 +35,7 @@ def run_blocking(
     connection.suspend()
     client.blocked_command = argv
     had_hung_up = _has_hung_up(connection)
-    client.seat.last_command = resolved.command.full_name
+    client.socket_state.last_command = resolved.command.full_name
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:

@@ -77,7 +77,7 @@ class Connection(Dispatcher):
             refresh_dispatch=self.refresh_dispatch,
             certificate_user=certified_user(node.settings, transport) or "",
         )
-        self.client.seat.last_interaction = now
+        self.client.socket_state.last_interaction = now
         node.access.init_client(self.client)
         if self._previous is not None:
             self.client.copy_handshake(self._previous)
@@ -96,15 +96,15 @@ class Connection(Dispatcher):
             asyncio.get_running_loop().call_soon(node.batch_reader.add, self)  # once the transport has begun to read
 
     def data_received(self, data: bytes) -> None:
-        seat = self.client.seat
+        socket_state = self.client.socket_state
         self.node.metrics.bytes_in += len(data)
-        seat.lane = None
-        if seat.in_flight:
+        socket_state.lane = None
+        if socket_state.in_flight:
             self._wait_for_batch()
         try:
             found = None
             if self.state is FAST and not self._routing.slow_path_only:
-                found = scan(data, self._parser.limits.bulk, seat.permit)
+                found = scan(data, self._parser.limits.bulk, socket_state.permit)
             if found is None or not self._start_scanned(data, *found):
                 self._parse(data)
             if not self._requests:
@@ -119,9 +119,9 @@ class Connection(Dispatcher):
             return
         commands = parser.feed(data)
         if commands:
-            seat = self.client.seat
-            seat.commands += len(commands)
-            seat.last_interaction = self.node.now
+            socket_state = self.client.socket_state
+            socket_state.commands += len(commands)
+            socket_state.last_interaction = self.node.now
             self._backlog.append((commands, data if parser.aligned else None, None))
         if state in IDLE_STATES:
             self._run_backlog()
@@ -147,8 +147,8 @@ class Connection(Dispatcher):
     @contain("connection")
     def connection_lost(self, _exc: Exception | None) -> None:
         client = self.client
-        self.node.batch_reader.remove(client.seat)
-        client.seat.owner = client.seat.lane = None
+        self.node.batch_reader.remove(client.socket_state)
+        client.socket_state.owner = client.socket_state.lane = None
         self._mark_closed()
         self._backlog.clear()
         if self._task is not None:
@@ -161,7 +161,7 @@ class Connection(Dispatcher):
         The client may be gone, so nothing blocks on its behalf: WAIT and WAITAOF are cancelled or reply immediately.
         """
         client = self.client
-        if client.seat.in_flight:
+        if client.socket_state.in_flight:
             self._wait_for_batch()
         if client.blocked or not self.has_pending_replies():
             return False
@@ -182,9 +182,9 @@ class Connection(Dispatcher):
         if self._requests and kind != self._kind:
             return False
         client = self.client
-        client.seat.commands += count
-        client.seat.last_interaction = self.node.now
-        client.seat.last_command = last
+        client.socket_state.commands += count
+        client.socket_state.last_interaction = self.node.now
+        client.socket_state.last_command = last
         if kind == LOCAL:
             self.write(b"+PONG\r\n" * count)
             self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
@@ -210,7 +210,7 @@ class Connection(Dispatcher):
                 if self._requests and kind != self._kind:
                     self._hold(commands, raw, first)
                 else:
-                    client.seat.last_command = last
+                    client.socket_state.last_command = last
                     self._submit(kind, PendingPipeline(self, commands, len(commands), raw, counts, mute=False))
                 return
         self._dispatch(commands, first)

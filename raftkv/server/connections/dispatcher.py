@@ -192,7 +192,7 @@ class Dispatcher(ReplySequencer):
 
     def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv]) -> None:
         client, counts = self.client, None
-        client.seat.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
+        client.socket_state.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
         if client.rights is not None:
             counts = Counter([argv[0] for argv in batch])
             batch[0] = self.node.access.attach_rights(client, batch[0])
@@ -208,7 +208,7 @@ class Dispatcher(ReplySequencer):
             return 0
         if self._routing.defer_if_paused(command, self.retry):
             return 0
-        client.seat.last_command = name = command.full_name
+        client.socket_state.last_command = name = command.full_name
         if client.transaction is None or name in _IMMEDIATE:
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":

@@ -60,7 +60,7 @@ class SocketReader(Protocol):
         """Take over reading from the connection's transport, which must already have started reading."""
         ...
 
-    def remove(self, seat: ClientSocket) -> None:
+    def remove(self, socket_state: ClientSocket) -> None:
         """Stop reading a socket, because the connection is closing or its transport takes over again."""
         ...
 

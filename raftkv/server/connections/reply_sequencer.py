@@ -116,7 +116,7 @@ class ReplySequencer(ReplyWriter):
             client = self.client
             if self._lane is None:
                 self._lane = self.reader.lane(client.db, client.proto)
-            client.seat.lane = self._lane
+            client.socket_state.lane = self._lane
 
     def _select_paths(self) -> None:
         """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
@@ -137,7 +137,7 @@ class ReplySequencer(ReplyWriter):
             and (client.tracking is None or client.tracking.broadcast)
             and (self.node.access.up_to_date or client.eventual)
         )
-        self._lane = client.seat.lane = None
+        self._lane = client.socket_state.lane = None
 
     def refresh_dispatch(self) -> None:
         """Call :meth:`_select_paths` without raising, for callers that must continue, such as an ACL change
@@ -188,8 +188,8 @@ class ReplySequencer(ReplyWriter):
     def set_reading(self, enabled: bool) -> None:
         """Resume or pause reading from the socket."""
         self.reading = enabled
-        if self.client.seat.socket >= 0:
-            self.node.batch_reader.set_reading(self.client.seat.socket, enabled)
+        if self.client.socket_state.socket >= 0:
+            self.node.batch_reader.set_reading(self.client.socket_state.socket, enabled)
         elif enabled:
             self.transport.resume_reading()
         else:
@@ -197,7 +197,7 @@ class ReplySequencer(ReplyWriter):
 
     def finish_reply(self, rest: bytes) -> None:
         """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
-        self.client.seat.input_pending = False
+        self.client.socket_state.input_pending = False
         try:
             if rest and self.state is not CLOSED:
                 self._send(rest)
@@ -215,7 +215,9 @@ class ReplySequencer(ReplyWriter):
 
     def has_pending_replies(self) -> bool:
         """Return whether the client has a command that has not been replied to yet."""
-        return bool(self.state in (WAITING, SUSPENDED) or self._requests or self._backlog or self.client.seat.in_flight)
+        return bool(
+            self.state in (WAITING, SUSPENDED) or self._requests or self._backlog or self.client.socket_state.in_flight
+        )
 
     def _enter(self, state: ConnectionState) -> None:
         """Change the state, unless the connection has closed meanwhile."""
@@ -224,7 +226,7 @@ class ReplySequencer(ReplyWriter):
 
     def _wait_for_batch(self) -> None:
         """Hold back input until the client's command in an unpipelined batch has been replied to."""
-        self.client.seat.input_pending = True
+        self.client.socket_state.input_pending = True
         self._enter(BATCHED)
 
     def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:

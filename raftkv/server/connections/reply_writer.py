@@ -53,7 +53,7 @@ class ReplyWriter(asyncio.Protocol):
                 buffer = self._coalesced = bytearray()
                 asyncio.get_running_loop().call_soon(self._end_coalescing)
             buffer += data
-            self.client.seat.drained = False
+            self.client.socket_state.drained = False
             self.node.metrics.bytes_out += len(data)
             if len(buffer) > MAX_COALESCED_BYTES:
                 self._flush_messages()
@@ -69,7 +69,7 @@ class ReplyWriter(asyncio.Protocol):
 
     def _flush_messages(self) -> None:
         self._flush()
-        if not self.client.seat.drained and not self.transport.is_closing():
+        if not self.client.socket_state.drained and not self.transport.is_closing():
             size = self.transport.get_write_buffer_size()
             limit = self.node.settings.pubsub_output_buffer_limit
             if size > limit:
@@ -83,7 +83,7 @@ class ReplyWriter(asyncio.Protocol):
             self._write_to_transport(data)
         else:
             buffer += data
-            self.client.seat.drained = False  # no reply may overtake it
+            self.client.socket_state.drained = False  # no reply may overtake it
             if len(buffer) > MAX_COALESCED_BYTES:
                 self._flush()
 
@@ -97,7 +97,7 @@ class ReplyWriter(asyncio.Protocol):
 
     def _write_to_transport(self, data: bytes) -> None:
         self.transport.write(data)
-        self.client.seat.drained = not self.transport.get_write_buffer_size()
+        self.client.socket_state.drained = not self.transport.get_write_buffer_size()
 
     def _mark_closed(self) -> None:
         self.state = CLOSED
@@ -107,7 +107,7 @@ class ReplyWriter(asyncio.Protocol):
         """Flush what is buffered, then close."""
         self._mark_closed()
         self._flush()
-        self.node.batch_reader.remove(self.client.seat)  # stop reading now, even if flushing takes long
+        self.node.batch_reader.remove(self.client.socket_state)  # stop reading now, even if flushing takes long
         self.transport.close()
 
     def abandon(self, where: Where, error: Exception) -> None:

@@ -20,7 +20,7 @@ def make_client(client_id: int, **fields: object) -> Client:
         write=lambda _: None,
     )
     for name, value in fields.items():
-        setattr(client if hasattr(client, name) else client.seat, name, value)
+        setattr(client if hasattr(client, name) else client.socket_state, name, value)
     return client
 
 

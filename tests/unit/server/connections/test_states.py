@@ -35,15 +35,15 @@ def test_a_parsed_pipeline_is_one_request(node, peer):
 
 def test_batching_is_offered_only_while_nothing_is_in_flight(node, peer):
     peer.send("GET k")
-    assert peer.client.seat.lane is None
+    assert peer.client.socket_state.lane is None
     node.complete(b"v")
-    assert peer.client.seat.lane is not None
+    assert peer.client.socket_state.lane is not None
 
 
 def test_a_partial_command_must_be_parsed(node, peer):
     data = resp("GET k")
     peer.connection.data_received(data[:-3])
-    assert (peer.state, peer.client.seat.lane) == (READY, None)
+    assert (peer.state, peer.client.socket_state.lane) == (READY, None)
     peer.connection.data_received(data[-3:])
     assert peer.state is FAST
     assert node.requests[0].commands == [[b"GET", b"k"]]
@@ -52,7 +52,7 @@ def test_a_partial_command_must_be_parsed(node, peer):
 @pytest.mark.parametrize("line", ["MULTI", "CLIENT REPLY OFF", "CLIENT REPLY SKIP", "CLIENT TRACKING ON"])
 def test_a_client_mode_that_needs_checks_leaves_the_fast_path(peer, line):
     peer.send(line)
-    assert (peer.state, peer.client.seat.lane) == (READY, None)
+    assert (peer.state, peer.client.socket_state.lane) == (READY, None)
     peer.send("RESET")
     assert peer.state is FAST
 
@@ -60,7 +60,7 @@ def test_a_client_mode_that_needs_checks_leaves_the_fast_path(peer, line):
 def test_an_idle_connection_follows_the_freshness_of_the_acl(node, peer):
     peer.send("PING")
     node.access.set_up_to_date(False)
-    assert (peer.state, peer.client.seat.lane) == (READY, None)
+    assert (peer.state, peer.client.socket_state.lane) == (READY, None)
     node.access.set_up_to_date(True)
     assert peer.state is FAST
 
@@ -91,10 +91,10 @@ def test_a_command_that_replies_later_suspends_the_connection(node, peer):
 
 
 def test_input_behind_a_batched_command_waits_for_its_reply(peer):
-    peer.client.seat.in_flight = True
+    peer.client.socket_state.in_flight = True
     assert peer.send("PING") == b""
-    assert (peer.state, peer.client.seat.input_pending) == (BATCHED, True)
-    peer.client.seat.in_flight = False
+    assert (peer.state, peer.client.socket_state.input_pending) == (BATCHED, True)
+    peer.client.socket_state.in_flight = False
     peer.connection.finish_reply(b"+OK\r\n")
     assert peer.read() == b"+OK\r\n+PONG\r\n"
     assert peer.state is FAST
