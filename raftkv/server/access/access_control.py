@@ -225,7 +225,7 @@ def _apply_user(client: Client, user: User) -> bool:
     """Give the client the user's permissions. Return False if they forbid an active subscription or command."""
     client.account = user
     client.rights = rights = rights_of(user.selectors)
-    client.seat.permit = None if rights is None else rights.permit
+    client.socket_state.permit = None if rights is None else rights.permit
     if rights is None:
         return True
     return all(rights.refusal(lookup(argv), argv) is None for argv in _ongoing_commands(client)) and all(

@@ -52,8 +52,8 @@ class ClientSupervisor(Component):
         now = self._clock.monotonic()
         for client in self._clients:
             if client.awaits_output:
-                client.seat.last_interaction = now  # idle time starts with the reply
-            elif now - client.seat.last_interaction > limit_s:
+                client.socket_state.last_interaction = now  # idle time starts with the reply
+            elif now - client.socket_state.last_interaction > limit_s:
                 self._metrics.idle_clients_closed += 1
                 client.close()
 

@@ -176,7 +176,7 @@ def supervise(*clients, **settings):
 @pytest.mark.parametrize(("timeout", "closed"), [(0, [False] * 3), (10, [True, False, False])])
 def test_only_idle_clients_that_await_no_reply_time_out(timeout, closed):
     clients = [
-        Mock(seat=Mock(last_interaction=last), awaits_output=waits)
+        Mock(socket_state=Mock(last_interaction=last), awaits_output=waits)
         for last, waits in ((89, False), (91, False), (0, True))
     ]
     supervisor, metrics, _ = supervise(*clients, timeout=timeout)

@@ -43,8 +43,8 @@ class Connection:
     """A connection that reads one command at a time."""
 
     def __init__(self, database=0):
-        self.seat = ClientSocket()
-        self.seat.owner = self
+        self.socket_state = ClientSocket()
+        self.socket_state.owner = self
         self.database = database
         self.max_reply_bytes = 1 << 20
         self.got = []
@@ -124,7 +124,7 @@ class World:
         rows = [encode_commands([argv]) for argv in commands]
         counts = Counter(argv[0] for argv in commands)
         self.reader.add_unpipelined(
-            UnpipelinedBatch((lane, [connection.seat for connection in connections], rows, False, dict(counts)))
+            UnpipelinedBatch((lane, [connection.socket_state for connection in connections], rows, False, dict(counts)))
         )
 
 
