@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import IntEnum
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftkv.access.permissions import Rights
 from raftkv.access.users import DEFAULT, DEFAULT_NAME, User
 from raftkv.commands.registry import Argv
 from raftkv.fast import ClientSocket
 from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
+from raftkv.server.client_state.resolved import ResolvedCommand
+from raftkv.server.telemetry import contain
+
+Cleanup: TypeAlias = Callable[["Client"], object]
+"""Releases what one feature holds for a client. It must do nothing if the client has already left the feature."""
 
 
 class SubscriptionType(IntEnum):
@@ -91,7 +96,7 @@ class Client:
     """Send a pub/sub message. A client that leaves too many unread is disconnected."""
     has_pending_replies: Callable[[], bool] = lambda: False
     """Return whether the client has a command that has not been replied to yet."""
-    seat: ClientSocket = field(default_factory=ClientSocket)
+    socket_state: ClientSocket = field(default_factory=ClientSocket)
     """The state shared with the fast path: command count, last activity, and what is needed to read the socket."""
     name: str = ""
     refresh_dispatch: Callable[[], None] = lambda: None
@@ -124,7 +129,7 @@ class Client:
     """READONLY was sent by a cluster client."""
     asking: bool = False
     redirect: bool = False
-    """A cluster client: answer MOVED to the leader instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
+    """A cluster client: redirect it to the leader with MOVED instead of forwarding (set by CLUSTER SLOTS/SHARDS/NODES)."""
     reply_on: bool = True
     reply_skip: int = 0
     """CLIENT REPLY SKIP: the number of replies still to suppress, including the current one."""
@@ -147,12 +152,35 @@ class Client:
     """Set after REPLCONF or PSYNC: the client is a Redis replica that treats this node as its master."""
     is_cluster_manager: bool = False
     """Whether the client has sent CLUSTER NODES, as redis-cli's cluster manager does before it requests an RDB."""
-    transaction: list[Argv] | None = None
+    transaction: list[ResolvedCommand] | None = None
     """Queued commands after MULTI; None outside."""
     transaction_failed: bool = False
-    """A command was refused while queueing: EXEC answers EXECABORT."""
+    """Whether a command was rejected while queueing, so that EXEC replies EXECABORT."""
     watches: dict[tuple[int, bytes], int] = field(default_factory=dict)
     """(database, key) to the log index at which the watch was registered."""
+    _cleanups: dict[Hashable, tuple[Cleanup, bool]] = field(default_factory=dict, init=False, repr=False)
+    """Each feature's clean-up and whether RESET runs it, in registration order."""
+
+    def on_close(self, feature: Hashable, cleanup: Cleanup, *, on_reset: bool = False) -> None:
+        """Run ``cleanup`` when the connection closes, or at the next RESET if ``on_reset`` is set.
+
+        A feature calls this whenever it attaches state to the client. Only its latest clean-up is kept.
+        """
+        self._cleanups[feature] = cleanup, on_reset
+
+    def run_reset_cleanups(self) -> None:
+        """Run the clean-ups registered with ``on_reset``. One that raises stays registered, and runs again on close."""
+        for feature, (cleanup, on_reset) in list(self._cleanups.items()):
+            if on_reset:
+                cleanup(self)
+                del self._cleanups[feature]
+
+    def run_close_cleanups(self) -> None:
+        """Run all clean-ups in registration order. One that raises does not keep the others from running."""
+        cleanups, self._cleanups = self._cleanups, {}
+        for cleanup, _ in cleanups.values():
+            with contain("connection"):
+                cleanup(self)
 
     def subscribed(self, kind: SubscriptionType) -> dict[bytes, None]:
         """Return the subscribed names of the given type. The caller must not modify the result."""
@@ -189,6 +217,6 @@ class Client:
         """Copy the handshake state (name, user, protocol, database, library) from ``source``."""
         self.name, self.user, self.authenticated = source.name, source.user, source.authenticated
         self.account, self.rights, self.provisional = source.account, source.rights, source.provisional
-        self.seat.permit = source.seat.permit
+        self.socket_state.permit = source.socket_state.permit
         self.proto, self.db = source.proto, source.db
         self.lib_name, self.lib_ver = source.lib_name, source.lib_ver

@@ -32,15 +32,16 @@ class ClientRegistry:
         return self._last_id
 
     def add(self, client: Client) -> None:
-        """Register an accepted connection. Raises ValueError when its id is taken."""
+        """Register an accepted connection until it closes. Raises ValueError when its id is taken."""
         if client.id in self._by_id:
             msg = f"client id {client.id} is registered twice"
             raise ValueError(msg)
         self._by_id[client.id] = client
         self._received += 1
+        client.on_close(self, self.remove)
 
     def remove(self, client: Client) -> None:
-        """Remove a closed connection. A connection that was rejected before it was added is ignored."""
+        """Remove a connection, if it is registered."""
         if self._by_id.get(client.id) is client:
             del self._by_id[client.id]
 
@@ -120,7 +121,7 @@ def describe_client(client: Client, now: float) -> str:
     """Format one line of CLIENT LIST, without the line feed. ``now`` is ``Clock.monotonic()``, in seconds."""
     query_bytes, output_bytes = client.buffers()
     queued = -1 if client.transaction is None else len(client.transaction)
-    queued_bytes = sum(len(word) for argv in client.transaction or () for word in argv)
+    queued_bytes = sum(len(word) for item in client.transaction or () for word in item.argv)
     fields: tuple[tuple[str, object], ...] = (
         ("id", client.id),
         ("addr", client.address),
@@ -128,7 +129,7 @@ def describe_client(client: Client, now: float) -> str:
         ("fd", -1),  # a file descriptor is meaningless to a remote client
         ("name", client.name),
         ("age", max(0, int(now - client.created))),
-        ("idle", max(0, int(now - max(client.seat.last_interaction, client.created)))),
+        ("idle", max(0, int(now - max(client.socket_state.last_interaction, client.created)))),
         ("flags", client_flags(client)),
         ("db", client.db),
         ("sub", len(client.subscribed(CHANNEL))),
@@ -146,7 +147,7 @@ def describe_client(client: Client, now: float) -> str:
         ("omem", output_bytes),
         ("tot-mem", query_bytes + queued_bytes + output_bytes),
         ("events", "rw" if output_bytes else "r"),
-        ("cmd", _command(client.seat.last_command or "NULL")),
+        ("cmd", _command(client.socket_state.last_command or "NULL")),
         ("user", client.user),
         ("redir", -1 if client.tracking is None else client.tracking.redirect),
         ("resp", client.proto),

@@ -2,7 +2,8 @@
 
 Commands run in the order in which they were sent, and replies are sent in the same order. Several requests can be in
 flight as long as they are all reads or all writes. Commands that must wait for them go into the backlog. A command that
-replies later (WAIT, EXEC, ...) blocks the connection until it does.
+replies later (WAIT, EXEC, ...) suspends the connection until it does. :mod:`raftkv.server.connections.state` lists the
+states and their transitions.
 
 Replies are delivered by code that serves many connections, often inside the Raft tick. A method called by such code
 therefore never raises: it closes this connection instead (:meth:`ReplyWriter.abandon`).
@@ -13,19 +14,29 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import dropwhile, islice
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv, Command, lookup
-from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.fast.plain import Lane
+from raftkv.commands.registry import Argv, lookup
+from raftkv.errors import CommandError, RaftKVError, UnknownOutcomeError
+from raftkv.fast.plain import READ, Lane
 from raftkv.machine.results import EncodedReplies, encode_replies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import LINEARIZABLE, PendingRequest
+from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
+from raftkv.server.connections.state import (
+    BATCHED,
+    CLOSED,
+    FAST,
+    IDLE_STATES,
+    RUNNING,
+    SUSPENDED,
+    WAITING,
+    ConnectionState,
+)
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import containment
 
@@ -33,6 +44,8 @@ MAX_PENDING: Final = 64
 """Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
 PENDING: Final = object()
 """Returned in place of a reply when a callback will reply later."""
+Resolution: TypeAlias = ResolvedCommand | CommandError
+"""The result of looking up a command."""
 
 
 class ReplySequencer(ReplyWriter):
@@ -40,8 +53,8 @@ class ReplySequencer(ReplyWriter):
 
     __slots__ = (
         "_backlog",
-        "_blocked",
         "_half_closed",
+        "_in_backlog_loop",
         "_kind",
         "_lane",
         "_requests",
@@ -59,8 +72,10 @@ class ReplySequencer(ReplyWriter):
         self._requests: deque[PendingPipeline] = deque()
         self._kind = 0
         """Whether the requests in flight are READ or WRITE."""
-        self._backlog: deque[tuple[list[Argv], bytes | None]] = deque()
-        self._blocked = False
+        self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None]] = deque()
+        """The pipelines that have not started, each as the arguments of :meth:`_run`."""
+        self._in_backlog_loop = False
+        """Whether :meth:`_run_backlog` is on the call stack."""
         self._half_closed = False
         """Whether the client has half-closed the connection."""
         self.reading = True
@@ -73,17 +88,35 @@ class ReplySequencer(ReplyWriter):
         self.writer: WritePath = node.forwarder
         """The write path for the selected database."""
 
-    def _run(self, commands: list[Argv], raw: bytes | None) -> None:
-        """Execute ``commands`` (at least one), which are next in order."""
+    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        """Execute ``commands`` (at least one), which are next in order.
+
+        ``raw`` is their encoding, if available. ``first`` is set if the first one was resolved and then had to wait.
+        """
         raise NotImplementedError
+
+    def _on_backlog_empty(self) -> None:
+        """Choose the next state, now that every command received so far has started."""
+        raise NotImplementedError
+
+    def _submit(self, kind: int, request: PendingPipeline) -> None:
+        """Start a request for data commands, of the same ``kind`` as any others in flight."""
+        self._kind = kind
+        self._requests.append(request)
+        if self.node.account.monitors.clients:
+            self.node.account.monitors.submitted(self.client, request.commands)
+        if kind == READ:
+            self.reader.add(request)
+        else:
+            self.writer.submit(request)
 
     def _enable_batching(self) -> None:
-        """Enable batching of unpipelined commands if nothing is in flight."""
-        raise NotImplementedError
-
-    def _protocol_error(self) -> None:
-        """Report a protocol error. Called once all commands before the invalid input have been replied to."""
-        raise NotImplementedError
+        """Let the client's next command join an unpipelined batch, if nothing is in flight."""
+        if self.state is FAST and not self._requests:
+            client = self.client
+            if self._lane is None:
+                self._lane = self.reader.lane(client.db, client.proto)
+            client.socket_state.lane = self._lane
 
     def _select_paths(self) -> None:
         """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
@@ -104,7 +137,7 @@ class ReplySequencer(ReplyWriter):
             and (client.tracking is None or client.tracking.broadcast)
             and (self.node.access.up_to_date or client.eventual)
         )
-        self._lane = client.seat.lane = None
+        self._lane = client.socket_state.lane = None
 
     def refresh_dispatch(self) -> None:
         """Call :meth:`_select_paths` without raising, for callers that must continue, such as an ACL change
@@ -142,26 +175,21 @@ class ReplySequencer(ReplyWriter):
             reply = requests[0].reply
             if reply is None:
                 return
-            if not requests.popleft().mute and not self._closed:
+            if not requests.popleft().mute and self.state is not CLOSED:
                 self.node.metrics.bytes_out += len(reply)
                 self._send(reply)
-        if self._blocked or self._half_closed:
-            self._blocked = False
-            self._drain_backlog()
-        if not self.reading and not self._closed and len(requests) + len(self._backlog) < MAX_PENDING // 2:
+        if self.state is WAITING:
+            self._run_backlog()
+        if not self.reading and self.state is not CLOSED and len(requests) + len(self._backlog) < MAX_PENDING // 2:
             self.set_reading(True)
         if not requests:
             self._enable_batching()
 
-    def _limit_reading(self) -> None:
-        if self.reading and len(self._requests) + len(self._backlog) >= MAX_PENDING:
-            self.set_reading(False)
-
     def set_reading(self, enabled: bool) -> None:
         """Resume or pause reading from the socket."""
         self.reading = enabled
-        if self.client.seat.socket >= 0:
-            self.node.batch_reader.set_reading(self.client.seat.socket, enabled)
+        if self.client.socket_state.socket >= 0:
+            self.node.batch_reader.set_reading(self.client.socket_state.socket, enabled)
         elif enabled:
             self.transport.resume_reading()
         else:
@@ -169,16 +197,17 @@ class ReplySequencer(ReplyWriter):
 
     def finish_reply(self, rest: bytes) -> None:
         """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
-        self.client.seat.input_pending = self._blocked = False
+        self.client.socket_state.input_pending = False
         try:
-            if rest and not self._closed:
+            if rest and self.state is not CLOSED:
                 self._send(rest)
-            self._drain_backlog()
+            if self.state is BATCHED:
+                self._continue()
             self._enable_batching()
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)
 
-    # ------------------------------------------------------------ blocking
+    # ------------------------------------------------------------ states
     @property
     def is_half_closed(self) -> bool:
         """Whether the client has half-closed the connection. Outstanding replies are still sent."""
@@ -186,65 +215,86 @@ class ReplySequencer(ReplyWriter):
 
     def has_pending_replies(self) -> bool:
         """Return whether the client has a command that has not been replied to yet."""
-        return bool(self._blocked or self._requests or self._backlog or self.client.seat.in_flight)
+        return bool(
+            self.state in (WAITING, SUSPENDED) or self._requests or self._backlog or self.client.socket_state.in_flight
+        )
 
-    def pause(self) -> None:
-        """Stop running commands until :meth:`resume` is called."""
-        self._blocked = True
+    def _enter(self, state: ConnectionState) -> None:
+        """Change the state, unless the connection has closed meanwhile."""
+        if self.state is not CLOSED:
+            self.state = state
 
-    def _block(self, commands: list[Argv], raw: bytes | None) -> None:
-        """Defer ``commands`` until the requests in flight have completed."""
-        self._backlog.appendleft((commands, raw))
-        self._blocked = True
+    def _wait_for_batch(self) -> None:
+        """Hold back input until the client's command in an unpipelined batch has been replied to."""
+        self.client.socket_state.input_pending = True
+        self._enter(BATCHED)
+
+    def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
+        """Put back ``commands``, which cannot start yet, and wait."""
+        self._backlog.appendleft((commands, raw, first))
+        self._enter(WAITING)
+
+    def retry(self) -> None:
+        """Try again to start the commands that were held back. Do nothing if they have started since."""
+        self._continue_from(WAITING)
+
+    def suspend(self) -> None:
+        """Start no more commands until the current one has replied and called :meth:`resume`."""
+        self._enter(SUSPENDED)
 
     def resume(self) -> None:
-        """Unblock the connection and process its backlog."""
-        self._blocked = False
-        try:
-            self._drain_backlog()
-            if not (self.reading or self._closed or self._blocked or self._requests):
-                self.set_reading(True)
-        except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
-            self.abandon("connection", error)
+        """Continue after the command that suspended the connection has replied."""
+        self._continue_from(SUSPENDED)
 
-    def _drain_backlog(self) -> None:
+    def _continue_from(self, state: ConnectionState) -> None:
+        if self.state is state:
+            try:
+                self._continue()
+            except Exception as error:  # noqa: BLE001 -- the caller resumes other clients next
+                self.abandon("connection", error)
+
+    def _continue(self) -> None:
+        self._run_backlog()
+        if not self.reading and self.state in IDLE_STATES and not self._requests:
+            self.set_reading(True)
+
+    def _run_backlog(self) -> None:
+        """Start the commands in the backlog until it is empty or one of them changes the state."""
+        self.state = RUNNING
+        if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
+            return
+        self._in_backlog_loop = True
         backlog = self._backlog
-        while backlog and not self._blocked:
-            commands, raw = backlog.popleft()
-            if commands:
-                self._run(commands, raw)
-            elif self._requests:
-                self._block(commands, raw)
-            else:
-                self._protocol_error()
-        if self._half_closed and not (backlog or self._requests or self._blocked):
-            self.close()
+        while backlog and self.state is RUNNING:
+            commands, raw, first = backlog.popleft()
+            self._run(commands, raw, first)
+        self._in_backlog_loop = False
+        if self.state is RUNNING:
+            self._on_backlog_empty()
 
     def defer_reply(
-        self, command: Command, argv: Argv, convert: Callable[[Any], Reply]
+        self, resolved: ResolvedCommand, convert: Callable[[Any], Reply]
     ) -> Callable[[Any, RaftKVError | None], None]:
-        """Block the connection. Return a callback that replies to ``argv`` with the converted result and
-        unblocks it.
-        """
+        """Suspend the connection. Return a callback that replies to the command with the converted result and resumes it."""
         started = self.node.clock.monotonic()
-        self._blocked = True
+        self.suspend()
 
         def done(result: Any, error: RaftKVError | None) -> None:
             if error is None and isinstance(result, RaftKVError):
                 error = result
             if not self.client.closing or self.node.clients.get(self.client.id) is not None:
                 try:
-                    self.finish(command, argv, started, error if error is not None else convert(result))
-                except Exception as failure:  # noqa: BLE001 -- the caller answers other clients next
+                    self.finish(resolved, started, error if error is not None else convert(result))
+                except Exception as failure:  # noqa: BLE001 -- the caller replies to other clients next
                     self.abandon("reply", failure)
                 self.resume()
 
         return done
 
     # ------------------------------------------------------------ one command
-    def finish(self, command: Command, argv: Argv, started: float, value: Reply) -> None:
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
         """Record a slow-path command and send its reply."""
-        self.node.account.record_command(command, argv, started, value, self.client)
+        self.node.account.record_command(resolved, started, value, self.client)
         self.reply(value)
         self.refresh_dispatch()
         if self.client.closing:  # QUIT, CLIENT KILL of itself, or an internal error
@@ -319,36 +369,60 @@ class PendingPipeline(PendingRequest):
     def complete(self, replies: Sequence[Reply]) -> None:
         try:
             self.complete_encoded(encode_replies(self.commands, replies, self.proto, self.max_reply_bytes))
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self._connection.abandon("reply", error)
 
     def complete_raw(self, replies: bytes) -> None:
         self.reply = replies
         try:
             self._connection.completed(self)
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self._connection.abandon("reply", error)
 
     def fail(self, error: RaftKVError) -> None:
         self.complete([error] * self.count)
 
 
-class PendingTrackedReads(PendingPipeline):
-    """A read request from a client with CLIENT TRACKING on."""
+class PendingResolvedPipeline(PendingPipeline):
+    """A pending request from the slow path, whose first command has been resolved."""
+
+    __slots__ = ("first",)
+
+    first: ResolvedCommand
+
+    def __init__(
+        self,
+        connection: ReplySequencer,
+        first: ResolvedCommand,
+        commands: list[Argv],
+        counts: dict[bytes, int] | None,
+        *,
+        mute: bool,
+    ) -> None:
+        super().__init__(connection, commands, len(commands), None, counts, mute=mute)
+        self.first = first
+
+
+class PendingTrackedRead(PendingResolvedPipeline):
+    """One read from a client with CLIENT TRACKING on. Such a client's reads are never batched."""
 
     __slots__ = ()
 
     def complete_encoded(self, result: EncodedReplies) -> None:
         try:
-            track_reads(self._connection, self.commands)
+            track_reads(self._connection, (self.first,))
         except Exception as error:  # noqa: BLE001 -- the client must not cache a key that is not tracked
             self._connection.abandon("reply", error)
         super().complete_encoded(result)
 
 
-def track_reads(connection: ReplySequencer, commands: Iterable[Argv], *, local: bool = True) -> None:
+def track_reads(connection: ReplySequencer, commands: Iterable[ResolvedCommand], *, local: bool = True) -> None:
     """Track the keys that ``commands`` have just read. ``local`` says whether they were read from this node's state."""
     client, tracking = connection.client, connection.node.tracking
-    found = ((lookup(argv), argv) for argv in map(unwrap_script, commands))
-    keys = [key for command, argv in found if not command.write for key in command.keys_of(argv)]
+    keys: list[bytes] = []
+    for resolved in commands:
+        argv = unwrap_script(resolved.argv)
+        command = resolved.command if argv is resolved.argv else lookup(argv)  # the client sent RAFT.AS itself
+        if not command.write:
+            keys += command.keys_of(argv)
     (tracking.read if local and not client.eventual else tracking.read_elsewhere)(client, keys)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from raftkv.machine.results import EncodedReplies
 from raftkv.server.client_state import Client
 from raftkv.server.connections.host import ConnectionHost
+from raftkv.server.connections.state import CLOSED, READY, ConnectionState
 from raftkv.server.telemetry import Where, contain, containment
 
 MAX_COALESCED_BYTES: Final = 1 << 16
@@ -21,14 +22,14 @@ MAX_COALESCED_BYTES: Final = 1 << 16
 class ReplyWriter(asyncio.Protocol):
     """The output half of a connection."""
 
-    __slots__ = ("_closed", "_coalesced", "client", "node", "transport")
+    __slots__ = ("_coalesced", "client", "node", "state", "transport")
 
     transport: asyncio.Transport
     client: Client
 
     def __init__(self, node: ConnectionHost) -> None:
         self.node = node
-        self._closed = False
+        self.state: ConnectionState = READY
         self._coalesced: bytearray | None = None
         """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
         after them.
@@ -52,7 +53,7 @@ class ReplyWriter(asyncio.Protocol):
                 buffer = self._coalesced = bytearray()
                 asyncio.get_running_loop().call_soon(self._end_coalescing)
             buffer += data
-            self.client.seat.drained = False
+            self.client.socket_state.drained = False
             self.node.metrics.bytes_out += len(data)
             if len(buffer) > MAX_COALESCED_BYTES:
                 self._flush_messages()
@@ -68,7 +69,7 @@ class ReplyWriter(asyncio.Protocol):
 
     def _flush_messages(self) -> None:
         self._flush()
-        if not self.client.seat.drained and not self.transport.is_closing():
+        if not self.client.socket_state.drained and not self.transport.is_closing():
             size = self.transport.get_write_buffer_size()
             limit = self.node.settings.pubsub_output_buffer_limit
             if size > limit:
@@ -82,7 +83,7 @@ class ReplyWriter(asyncio.Protocol):
             self._write_to_transport(data)
         else:
             buffer += data
-            self.client.seat.drained = False  # no reply may overtake it
+            self.client.socket_state.drained = False  # no reply may overtake it
             if len(buffer) > MAX_COALESCED_BYTES:
                 self._flush()
 
@@ -96,13 +97,17 @@ class ReplyWriter(asyncio.Protocol):
 
     def _write_to_transport(self, data: bytes) -> None:
         self.transport.write(data)
-        self.client.seat.drained = not self.transport.get_write_buffer_size()
+        self.client.socket_state.drained = not self.transport.get_write_buffer_size()
+
+    def _mark_closed(self) -> None:
+        self.state = CLOSED
+        self.client.closing = True
 
     def close(self) -> None:
         """Flush what is buffered, then close."""
-        self._closed = self.client.closing = True
+        self._mark_closed()
         self._flush()
-        self.node.batch_reader.remove(self.client.seat)  # stop reading now, even if flushing takes long
+        self.node.batch_reader.remove(self.client.socket_state)  # stop reading now, even if flushing takes long
         self.transport.close()
 
     def abandon(self, where: Where, error: Exception) -> None:
@@ -128,7 +133,7 @@ class ReplyWriter(asyncio.Protocol):
             if result.size <= self.max_reply_bytes:
                 return result.replies
             self._disconnect_over_limit(result.size)
-        except Exception as error:  # noqa: BLE001 -- the caller answers other clients next
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             self.abandon("reply", error)
         return b""
 
@@ -151,7 +156,7 @@ class ReplyWriter(asyncio.Protocol):
             limit=limit,
             remedy="read replies faster, or request less data at once",
         )
-        self._closed = self.client.closing = True
+        self._mark_closed()
         self.transport.abort()
 
 
