@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply. Integration tests check each method's declared type.
 """Set commands."""
 
 from __future__ import annotations

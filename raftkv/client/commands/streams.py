@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/cli/test_client_streams.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply. Integration tests check each method's declared type.
 # ruff: noqa: A002 -- redis-py's names for arguments
 """Stream and consumer group commands, with redis-py's argument names and order."""
 

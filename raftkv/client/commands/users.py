@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-any-return"
-# Reason: the protocol decides the type of a reply; tests/integration/server/test_users.py pins each method to what it declares.
+# Reason: the protocol decides the type of a reply. Integration tests check each method's declared type.
 """ACL user commands. A change raises PartialError if it took effect but some member has not confirmed it."""
 
 from __future__ import annotations
