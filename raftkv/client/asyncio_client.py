@@ -11,11 +11,15 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import AsyncChanges, AsyncMessages
 from raftkv.client.commands import T
-from raftkv.client.conversion import Shape, Word, to_bytes
+from raftkv.client.conversion import Shape, Word, split_name, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
+from raftkv.client.lock import AsyncLock
 from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
+from raftkv.client.pubsub import AsyncPubSub
+from raftkv.client.scripts import AsyncScript
 from raftkv.client.streams import Connection, Pool
 from raftkv.client.twins import AsyncCommands, PipelineCommands
+from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
@@ -56,9 +60,17 @@ class AsyncRaftKV(AsyncCommands[T]):
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
-        """Create a client. This is an alias of the constructor, since every client discovers the cluster from
-        any node.
+        """Create a client, like the constructor. Every client discovers the cluster from any node."""
+        return cls(nodes, **options)
+
+    @classmethod
+    def from_url(cls, url: str, **kwargs: Any) -> Self:
+        """Create a client from ``raftkv://user:password@host:port,host:port/db?option=value``.
+
+        ``raftkvs://`` uses TLS. ``redis://`` and ``rediss://`` also work, with 6379 as the default port. As in redis-py,
+        the URL overrides the keyword arguments.
         """
+        nodes, options = parse_url(url, kwargs)
         return cls(nodes, **options)
 
     async def connect(self) -> Self:
@@ -70,10 +82,35 @@ class AsyncRaftKV(AsyncCommands[T]):
         """Send any command, given as its name and arguments, and return the unconverted reply."""
         return await self._call(*words)
 
+    async def execute_command(self, *args: Word) -> Any:
+        """Like :meth:`execute`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return await self._call(*split_name(args))
+
+    def register_script(self, script: Word) -> AsyncScript:
+        """Return a callable that runs a Lua script by its digest, and sends the source only when needed."""
+        return AsyncScript(self, script)
+
+    def lock(
+        self,
+        name: Word,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        lock_class: type[AsyncLock] | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+    ) -> AsyncLock:
+        """Return a lock with a fencing token. It expires ``timeout`` seconds after it is acquired, or never."""
+        options = (timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error)
+        return (lock_class or AsyncLock)(self, name, *options)
+
+    def pubsub(self, *, ignore_subscribe_messages: bool = False) -> AsyncPubSub:
+        """Return an object that subscribes to channels and patterns on its own connection, like redis-py's."""
+        return AsyncPubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
+
     def pipeline(self, *, transaction: bool = False) -> AsyncPipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together; atomically with
-        ``transaction``.
-        """
+        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
         return AsyncPipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> AsyncTransaction[T]:
@@ -112,6 +149,40 @@ class AsyncRaftKV(AsyncCommands[T]):
             if cursor == 0:
                 return
 
+    async def sscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> AsyncIterator[T]:
+        """Iterate over the members of a set with SSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = await self.sscan(name, cursor, match=match, count=count)
+            for item in found:
+                yield item
+            if cursor == 0:
+                return
+
+    async def hscan_iter(
+        self, name: Word, match: Word | None = None, count: int | None = None
+    ) -> AsyncIterator[tuple[T, T]]:
+        """Iterate over the fields and values of a hash with HSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = await self.hscan(name, cursor, match=match, count=count)
+            for item in found.items():
+                yield item
+            if cursor == 0:
+                return
+
+    async def zscan_iter(
+        self, name: Word, match: Word | None = None, count: int | None = None
+    ) -> AsyncIterator[tuple[T, float]]:
+        """Iterate over the members and scores of a sorted set with ZSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = await self.zscan(name, cursor, match=match, count=count)
+            for item in found:
+                yield item
+            if cursor == 0:
+                return
+
     def changes(
         self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None
     ) -> AsyncChanges[T]:
@@ -141,6 +212,8 @@ class AsyncRaftKV(AsyncCommands[T]):
     async def close(self) -> None:
         """Close all connections. Operations in progress in other tasks fail with ClosedError."""
         self._pool.close()
+
+    aclose = close
 
     async def __aenter__(self) -> Self:
         return self

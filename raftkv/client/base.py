@@ -8,19 +8,17 @@ from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
 
+from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
-from raftkv.client.kinds import blocking_timeout_s, kind_of
+from raftkv.client.kinds import kind_of
 from raftkv.client.policy import Options, Policy, Request, RequestKind
 from raftkv.client.tls import TlsArguments
 from raftkv.errors import RaftKVError
 
 
-class ClientOptions(TlsArguments, total=False):
+class ConnectionOptions(TlsArguments, total=False):
     """The keyword arguments of a client, documented in :class:`raftkv.client.policy.Options`."""
 
-    host: str
-    port: int
-    """With ``host``, the address of a single node in place of a list. The defaults are 127.0.0.1 and 7379."""
     deadline_s: float
     attempt_timeout_s: float
     username: str | None
@@ -28,7 +26,16 @@ class ClientOptions(TlsArguments, total=False):
     db: int | str
     client_name: str
     max_connections: int
+    max_blocking_connections: int
     reads: str
+
+
+class ClientOptions(ConnectionOptions, total=False):
+    """:class:`ConnectionOptions`, plus the address of a single node."""
+
+    host: str
+    port: int
+    """With ``host``, the address of a single node in place of a list. The defaults are 127.0.0.1 and 7379."""
 
 
 def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:

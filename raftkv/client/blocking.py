@@ -10,11 +10,15 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import Changes, Messages
 from raftkv.client.commands import Commands, T
-from raftkv.client.conversion import Shape, Word, to_bytes
+from raftkv.client.conversion import Shape, Word, split_name, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
+from raftkv.client.lock import Lock
 from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
+from raftkv.client.pubsub import PubSub
+from raftkv.client.scripts import Script
 from raftkv.client.sockets import Connection, Pool
 from raftkv.client.twins import PipelineCommands
+from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
@@ -55,9 +59,17 @@ class RaftKV(Commands[T]):
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:
-        """Create a client. This is an alias of the constructor, since every client discovers the cluster from
-        any node.
+        """Create a client, like the constructor. Every client discovers the cluster from any node."""
+        return cls(nodes, **options)
+
+    @classmethod
+    def from_url(cls, url: str, **kwargs: Any) -> Self:
+        """Create a client from ``raftkv://user:password@host:port,host:port/db?option=value``.
+
+        ``raftkvs://`` uses TLS. ``redis://`` and ``rediss://`` also work, with 6379 as the default port. As in redis-py,
+        the URL overrides the keyword arguments.
         """
+        nodes, options = parse_url(url, kwargs)
         return cls(nodes, **options)
 
     def connect(self) -> Self:
@@ -69,10 +81,35 @@ class RaftKV(Commands[T]):
         """Send any command, given as its name and arguments, and return the unconverted reply."""
         return self._call(*words)
 
+    def execute_command(self, *args: Word) -> Any:
+        """Like :meth:`execute`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return self._call(*split_name(args))
+
+    def register_script(self, script: Word) -> Script:
+        """Return a callable that runs a Lua script by its digest, and sends the source only when needed."""
+        return Script(self, script)
+
+    def lock(
+        self,
+        name: Word,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        lock_class: type[Lock] | None = None,
+        thread_local: bool = True,
+        raise_on_release_error: bool = True,
+    ) -> Lock:
+        """Return a lock with a fencing token. It expires ``timeout`` seconds after it is acquired, or never."""
+        options = (timeout, sleep, blocking, blocking_timeout, thread_local, raise_on_release_error)
+        return (lock_class or Lock)(self, name, *options)
+
+    def pubsub(self, *, ignore_subscribe_messages: bool = False) -> PubSub:
+        """Return an object that subscribes to channels and patterns on its own connection, like redis-py's."""
+        return PubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
+
     def pipeline(self, *, transaction: bool = False) -> Pipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together; atomically with
-        ``transaction``.
-        """
+        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
         return Pipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> Transaction[T]:
@@ -107,6 +144,33 @@ class RaftKV(Commands[T]):
         while True:
             cursor, keys = self.scan(cursor, match=match, count=count, type_=type_ or _type)
             yield from keys
+            if cursor == 0:
+                return
+
+    def sscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[T]:
+        """Iterate over the members of a set with SSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = self.sscan(name, cursor, match=match, count=count)
+            yield from found
+            if cursor == 0:
+                return
+
+    def hscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[tuple[T, T]]:
+        """Iterate over the fields and values of a hash with HSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = self.hscan(name, cursor, match=match, count=count)
+            yield from found.items()
+            if cursor == 0:
+                return
+
+    def zscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[tuple[T, float]]:
+        """Iterate over the members and scores of a sorted set with ZSCAN."""
+        cursor = 0
+        while True:
+            cursor, found = self.zscan(name, cursor, match=match, count=count)
+            yield from found
             if cursor == 0:
                 return
 

@@ -63,9 +63,9 @@ class ChangeSubscription(Subscription[Change[T]]):
         key, value = convert_reply([key, value], None, decode=self._decode)
         return Change(index, key, cause.decode(), kind.decode(), value, expires_ms)
 
-    def _request(self) -> list[bytes]:
+    def _requests(self) -> list[list[bytes]]:
         start: list[bytes] = [] if self._received_index is None else [b"FROM", b"%d" % (self._received_index + 1)]
-        return [b"RAFT.WATCH", *self._watch_args, *start]
+        return [[b"RAFT.WATCH", *self._watch_args, *start]]
 
     def _on_replies(self, replies: Iterable[Any]) -> None:
         for reply in replies:

@@ -5,21 +5,23 @@ Each iterator has its own connection and must be used by one thread or task.
 
 from __future__ import annotations
 
-import asyncio
-import time
 from typing import Self
 
-from raftkv.client import sockets, streams
 from raftkv.client.change_subscription import Change, ChangeSubscription
 from raftkv.client.channel_subscription import ChannelSubscription, Message
 from raftkv.client.commands import T
+from raftkv.client.errors import ClosedError
+from raftkv.client.receivers import AsyncReceiver, BlockingReceiver
 from raftkv.client.subscription import Event, Subscription
-from raftkv.errors import RaftKVError
 
 
-class _BlockingIterator(Subscription[Event]):
-    _connection: sockets.Connection | None
+class _Closable(Subscription[Event]):
+    def close(self) -> None:
+        """Stop listening, as leaving the ``with`` block does."""
+        self._on_error(ClosedError("the subscription was closed"))
 
+
+class _BlockingIterator(BlockingReceiver[Event], _Closable[Event]):
     def __enter__(self) -> Self:
         while not self._subscribed and not self._arrived:
             self._step()
@@ -36,24 +38,8 @@ class _BlockingIterator(Subscription[Event]):
             self._step()
         return self._take()
 
-    def _step(self) -> None:
-        if self._failure is not None:
-            raise self._failure
-        until, payload = time.monotonic() + self._read_timeout_s, self._keepalive()
-        try:
-            if self._connection is None:
-                payload = self._connect_payload()
-                self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
-            self._on_replies(self._connection.listen(payload, until))
-        except RaftKVError as error:
-            time.sleep(self._on_error(error))
 
-
-class _AsyncIterator(Subscription[Event]):
-    """The asyncio iterator. Cancelling a wait loses no events."""
-
-    _connection: streams.Connection | None
-
+class _AsyncIterator(AsyncReceiver[Event], _Closable[Event]):
     async def __aenter__(self) -> Self:
         while not self._subscribed and not self._arrived:
             await self._step()
@@ -69,18 +55,6 @@ class _AsyncIterator(Subscription[Event]):
         while not self._arrived:
             await self._step()
         return self._take()
-
-    async def _step(self) -> None:
-        if self._failure is not None:
-            raise self._failure
-        until, payload = asyncio.get_running_loop().time() + self._read_timeout_s, self._keepalive()
-        try:
-            if self._connection is None:
-                payload = self._connect_payload()
-                self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
-            self._on_replies(await self._connection.listen(payload, until))
-        except RaftKVError as error:
-            await asyncio.sleep(self._on_error(error))
 
 
 class Changes(_BlockingIterator[Change[T]], ChangeSubscription[T]):

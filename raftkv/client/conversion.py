@@ -44,6 +44,11 @@ def flatten(words: Iterable[Words]) -> list[Word]:
     return found
 
 
+def split_name(words: Sequence[Word]) -> list[Word]:
+    """Split a command's first word at spaces, because redis-py joins a command and its subcommand."""
+    return [*to_bytes(words[0]).split(), *words[1:]] if words else []
+
+
 def with_count(keys: Sequence[Words]) -> list[Word]:
     """Return the keys prefixed by their count. Also accepts redis-py's form, which has the count: ``2, ["a", "b"]``."""
     if len(keys) == 2 and isinstance(keys[0], int) and isinstance(keys[1], list | tuple) and len(keys[1]) == keys[0]:
@@ -100,12 +105,17 @@ def convert_reply(reply: Any, shape: Shape | None, *, decode: bool) -> Any:
     """Optionally decode ``reply``, then convert it with ``shape``. Errors are returned unchanged."""
     if isinstance(reply, RaftKVError):
         return reply
-    if decode:
+    if decode and shape is not undecoded:
         reply = decoded(reply)
     return shape(reply) if shape is not None else reply
 
 
 # -------------------------------------------------------------------- reply converters
+def undecoded(reply: Any) -> Any:
+    """Return a binary reply unchanged. :func:`convert_reply` does not decode it, even with ``decode_responses``."""
+    return reply
+
+
 def is_ok(reply: Any) -> bool:
     """Return whether a command succeeded. SET with NX or XX replies null when it did nothing."""
     return reply is not None
@@ -168,19 +178,25 @@ def cursor_of_scores(reply: list[Any]) -> tuple[int, list[tuple[Any, float]]]:
     return int(reply[0]), [(member, float(score)) for member, score in zip(flat[::2], flat[1::2], strict=True)]
 
 
-def _readable(value: Any) -> Any:
+def readable(value: Any) -> Any:
+    """Convert all bytes in a reply to ``str``, replacing invalid UTF-8."""
     if isinstance(value, bytes):
         return text(value)
     if isinstance(value, dict):
-        return {text(key): _readable(item) for key, item in value.items()}
-    return [_readable(item) for item in value] if isinstance(value, list) else value
+        return {text(key): readable(item) for key, item in value.items()}
+    return [readable(item) for item in value] if isinstance(value, list) else value
 
 
 def report(reply: Any) -> dict[str, Any]:
     """Convert a map or a flat field/value list to a dict, with all bytes decoded."""
     if isinstance(reply, list):
         reply = dict(zip(reply[::2], reply[1::2], strict=True))
-    return {text(key): _readable(value) for key, value in reply.items()}
+    return {text(key): readable(value) for key, value in reply.items()}
+
+
+def reports(reply: list[Any]) -> list[dict[str, Any]]:
+    """Convert each item of a list with :func:`report`."""
+    return [report(item) for item in reply]
 
 
 def info(reply: Any) -> dict[str, str]:

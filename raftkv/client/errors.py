@@ -46,9 +46,21 @@ class ClosedError(RaftKVError):
     code = "CLOSED"
 
 
+class LockError(RaftKVError, ValueError):
+    """A lock could not be acquired in time, or was used without having been acquired."""
+
+    code = "LOCK"
+
+
+class LockNotOwnedError(LockError):
+    """A lock has expired or passed to another owner since it was acquired."""
+
+
 __all__ = [
     "ClosedError",
     "ConnectionLostError",
+    "LockError",
+    "LockNotOwnedError",
     "NoAnswerError",
     "ResponseError",
     "SessionExpiredError",

@@ -19,10 +19,11 @@ TARGET: Final = Path(__file__).with_name("twins.pyi")
 _HEAD: Final = """\
 # Derived from raftkv/client/commands by raftkv/client/make_twins.py; a test compares.
 # One line a method; they are read in commands/.
-# ruff: noqa: A002 -- redis-py's names for arguments
+# ruff: noqa: A002, ASYNC109 -- redis-py's names for arguments
 # fmt: off
 import builtins
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, Generic, Literal, Self, overload
 
 from raftkv.client.commands.caller import T

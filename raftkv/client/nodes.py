@@ -19,6 +19,13 @@ STATUS: Final = [b"RAFT.STATUS", b"role", b"leader", b"halted", b"client_address
 """The command whose reply :meth:`Nodes.learn` parses."""
 
 
+def can_serve(status: Any) -> bool:
+    """Return False if a node's RAFT.STATUS says that it has halted or knows no leader."""
+    if not isinstance(status, dict):
+        return True  # the user may lack the permission, but the node has replied
+    return not status.get(b"halted") and bool(status.get(b"role") == b"leader" or status.get(b"leader"))
+
+
 class Nodes:
     """The known nodes, as host:port addresses. Shared by all operations of a client, and thread-safe."""
 

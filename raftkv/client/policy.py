@@ -12,6 +12,9 @@ When a request is retried
     anything else   only if it definitely did not happen; a lost reply is UnknownOutcomeError
     ==============  =========================================================================================
 
+A blocking command is retried like any other, with the remainder of its timeout. The time for which it is blocked on a
+working node does not count against the deadline (:mod:`raftkv.client.liveness`).
+
 Caveats: a pipeline keeps its order on one connection, but a command rejected during a leader change is retried after
 later commands that succeeded. Use a transaction for commands that must stay together. If the session has expired on the
 server, the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
@@ -19,6 +22,7 @@ server, the outcome of an in-doubt write cannot be recovered (SessionExpiredErro
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 from collections.abc import Callable, Generator, Iterable, Sequence
@@ -27,10 +31,20 @@ from enum import Enum
 from random import Random
 from typing import Any, Final, TypeAlias
 
+from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end, with_timeout
 from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, TlsError, WatchError
-from raftkv.client.nodes import STATUS, Nodes
+from raftkv.client.liveness import Liveness
+from raftkv.client.nodes import STATUS, Nodes, can_serve
 from raftkv.client.tls import Contexts, TlsOptions
-from raftkv.errors import AuthError, NodeStoppedError, NoLeaderError, PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.errors import (
+    AuthError,
+    BusyError,
+    NodeStoppedError,
+    NoLeaderError,
+    PartialError,
+    RaftKVError,
+    UnknownOutcomeError,
+)
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
 
@@ -44,8 +58,6 @@ BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 OPENING_POLL_S: Final = 0.005
 """Polling interval for operations that wait while another operation opens the session."""
-BLOCK_S_MAX: Final = 86_400.0
-"""Maximum blocking time of one attempt. A command with a longer timeout is then sent again."""
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
 """Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
@@ -161,6 +173,8 @@ class Request:
     sequence: int = 0
     block_s: float = 0.0
     """How long the command may block on the server. That time does not count against any deadline."""
+    block_until: float = math.inf
+    """When the command's timeout ends, once it has been sent."""
 
     @property
     def replies(self) -> int:
@@ -171,6 +185,14 @@ class Request:
         """Complete the request with ``reply``."""
         self.reply = reply
         self.done = True
+
+    def update_timeout(self, now: float) -> None:
+        """Start a blocking command's timeout at its first attempt, and shorten it to what is left at later ones."""
+        if self.block_until == math.inf:
+            self.block_until = now + self.block_s
+        else:
+            self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
+            self.commands = [with_timeout(self.commands[0], self.block_s)]
 
     def argvs(self) -> Iterable[Sequence[bytes]]:
         """Return the commands to send for one attempt."""
@@ -197,16 +219,21 @@ class Options(TlsOptions):
     attempt_timeout_s: float = 3.0
     """Timeout for one exchange with one node, including connecting."""
     username: str | None = None
+    """The ACL user. Without one, the password is that of the default user."""
     password: str | None = field(default=None, repr=False)
+    """The user's password."""
     db: int | str = 0
     """The database's number, or a name from the servers' ``databases`` setting."""
     client_name: str = ""
+    """The name under which CLIENT LIST shows the connections."""
     max_connections: int = 8
     """Maximum number of open connections to all nodes together. Further callers wait."""
+    max_blocking_connections: int = 512
+    """The same limit for blocking commands, which have their own pool so that they cannot starve other commands."""
     reads: str = "linearizable"
     """The read consistency: ``linearizable``, ``bounded <milliseconds>``, ``token`` or ``local``.
 
-    With ``token``, reads are at least as fresh as the token given to :meth:`Policy.read_after`. In every mode except
+    With ``token``, reads are at least as fresh as the token given to ``read_after``. In every mode except
     ``linearizable``, reads are spread over the nodes round-robin. Writes always go to the leader.
     """
 
@@ -217,7 +244,7 @@ class Options(TlsOptions):
             host, _, port = node.rpartition(":")
             if not host or not port.isdigit():
                 raise ValueError(f"nodes: {node!r} is not host:port")
-        for name in ("deadline_s", "attempt_timeout_s", "max_connections"):
+        for name in ("deadline_s", "attempt_timeout_s", "max_connections", "max_blocking_connections"):
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name}: must be more than 0")
         if not _READS.fullmatch(self.reads):
@@ -274,6 +301,7 @@ class Policy:
         self.monotonic = monotonic
         self.rng = rng
         self.nodes = Nodes(options.nodes, monotonic)
+        self.liveness = Liveness(options.attempt_timeout_s, monotonic)
         self._session: Session | None = None
         self._opening = False
         self._token = 0
@@ -332,6 +360,8 @@ class Policy:
         budget = RetryBudget(self)
         waiting = list(requests)
         try:
+            if len(waiting) == 1 and waiting[0].block_s:
+                yield from self._pin_stream_ids(waiting[0], budget)
             while waiting:
                 chunk = self._chunk(waiting)
                 if any(request.kind is RequestKind.WRITE and request.session is None for request in chunk):
@@ -368,15 +398,18 @@ class Policy:
         spread = self.options.reads != "linearizable" and all(request.kind is RequestKind.READ for request in chunk)
         address = self.nodes.pick(spread=spread)
         check = self.nodes.check_is_due
+        blocking, began = [request for request in chunk if request.block_s], self.monotonic()
+        if blocking:  # the timeouts of the others start only when this one has its reply
+            blocking[0].update_timeout(began)
         argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
-        block_s, began = min(BLOCK_S_MAX, sum(request.block_s for request in chunk)), self.monotonic()
+        block_s = sum(request.block_s for request in blocking) if blocking else 0.0
         outcome = yield Exchange(
             address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s, block_s=block_s
         )
-        if block_s and outcome.sent and not any(isinstance(reply, ResponseError) for reply in outcome.replies):
-            budget.until += min(block_s, self.monotonic() - began)
+        if blocking and outcome.sent and began < blocking[0].block_until:
+            self._credit_blocked_time(budget, outcome, address, began, block_s)
         outcome = replace(outcome, replies=outcome.replies[len(first) :])
         self._handle_outcome(chunk, outcome, address, budget)
         if check and len(first) + len(outcome.replies) == len(argvs):
@@ -455,6 +488,45 @@ class Policy:
                 )
             else:
                 request.finish(NoLeaderError(f"not done within {deadline_s:g} s: {last}"))
+
+    # ---------------------------------------------------------------- blocking commands
+    def _pin_stream_ids(self, request: Request, budget: RetryBudget) -> Flow:
+        """Replace each ``$`` of a blocking XREAD with the stream's last id, so that a retry skips no entries."""
+        argv = list(request.commands[0])
+        keys = streams_read_from_end(argv) if self.options.reads == "linearizable" else {}
+        lookups = [
+            Request([[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]], RequestKind.READ) for key in keys.values()
+        ]
+        while pending := [lookup for lookup in lookups if not lookup.done]:
+            yield from self._attempt(self._chunk(pending), budget)
+        for at, lookup in zip(keys, lookups, strict=True):
+            if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
+                argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
+        request.commands = [argv]
+
+    def _credit_blocked_time(
+        self, budget: RetryBudget, outcome: Outcome, address: str, began: float, block_s: float
+    ) -> None:
+        """Move the deadline past the time for which an attempt was blocked on a working node."""
+        if self.liveness.passed_since(address, began):
+            budget.until = self.monotonic() + self.options.deadline_s
+            budget.renew()
+        elif not isinstance(outcome.error, NoAnswerError) and not any(
+            isinstance(reply, ResponseError) for reply in outcome.replies
+        ):
+            budget.until += min(block_s, self.monotonic() - began)
+
+    def liveness_probe(self, address: str) -> Exchange | None:
+        """Return the exchange that checks a node on which a command is blocked, or None if no probe is due."""
+        if not self.liveness.start_probe(address):
+            return None
+        timeout_s = self.options.attempt_timeout_s
+        return Exchange(address, encode_commands([STATUS]), 1, timeout_s, timeout_s)
+
+    def record_probe(self, address: str, outcome: Outcome) -> None:
+        """Record the outcome of :meth:`liveness_probe`. A node passes if it replies and knows a leader."""
+        if not isinstance(outcome.error, BusyError | AuthError | ResponseError):  # these say nothing about the node
+            self.liveness.record(address, passed=outcome.error is None and can_serve(outcome.replies[0]))
 
     # ---------------------------------------------------------------- the session
     def _assign_sequences(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
@@ -545,7 +617,16 @@ class Policy:
         """
         argvs = list(request.argvs())
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
-        outcome = yield Exchange(address, encode_commands(argvs), len(argvs), timeout_s, wait_s, connection, hold=True)
+        outcome = yield Exchange(
+            address,
+            encode_commands(argvs),
+            len(argvs),
+            timeout_s,
+            wait_s,
+            connection,
+            hold=True,
+            block_s=request.block_s,
+        )
         if outcome.error is None:
             reply = _decisive(outcome.replies)
             if request.atomic and reply is None:

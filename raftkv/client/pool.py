@@ -38,7 +38,7 @@ class Slots(Generic[C]):
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self.limit = limit
         self._idle: defaultdict[str, list[C]] = defaultdict(list)
         self._queue: deque[Waiter[C]] = deque()
         self.open = 0
@@ -100,7 +100,7 @@ class Slots(Generic[C]):
         """Grant the most recently used idle connection, a free slot, or the slot of another node's idle connection."""
         if self._idle[address]:
             return Grant(idle=self._idle[address].pop())
-        if self.open < self._limit:
+        if self.open < self.limit:
             self.open += 1
             return Grant()
         for others in self._idle.values():

@@ -80,12 +80,20 @@ class Connection:
             return Outcome(replies, error)
         return completed_outcome(replies, count, self._address)
 
+    def send(self, payload: bytes, until: float) -> None:
+        """Send all of ``payload``. Raises ConnectionLostError."""
+        try:
+            self._socket.settimeout(max(0.001, until - time.monotonic()))
+            self._socket.sendall(payload)
+        except OSError as error:
+            self.close()  # after a partial send, no later read may wait for the reply
+            raise connection_error(self._address, error) from error
+
     def listen(self, payload: bytes, until: float) -> list[Any]:
         """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
+        if payload:
+            self.send(payload, until)
         try:
-            if payload:
-                self._socket.settimeout(max(0.001, until - time.monotonic()))
-                self._socket.sendall(payload)
             self._socket.settimeout(max(0.001, until - time.monotonic()))
             data = self._socket.recv(READ_BYTES)
             if not data:
@@ -111,6 +119,7 @@ class Pool:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
+        self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
         self._lock = threading.Lock()
         self._closed = False
 
@@ -118,52 +127,77 @@ class Pool:
         """Perform one exchange. Network errors are returned in the outcome. Raises ClosedError."""
         deadline = time.monotonic() + effect.wait_s
         if effect.connection is not None:
-            held: Connection = effect.connection
-            return held.exchange(effect.payload, effect.replies, min(deadline, time.monotonic() + effect.timeout_s))
+            return self._exchange(effect.connection, effect, min(deadline, time.monotonic() + effect.timeout_s))
+        slots = self._blocking_slots if effect.block_s else self._slots
         try:
-            idle = self._grant(effect.address, deadline)
+            idle = self._grant(slots, effect.address, deadline)
             begun = time.monotonic()
             until = min(deadline, begun + effect.timeout_s)
-            connection = idle or self._open(effect.address, until)
+            connection = idle or self._open(slots, effect.address, until)
         except ClosedError:
             raise
         except RaftKVError as error:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = connection.exchange(effect.payload, effect.replies, until + effect.block_s)
+            outcome = self._exchange(connection, effect, until)
             outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
         finally:
             if not hold:
-                self.release(effect.address, connection, reusable=reusable)
+                self._release(slots, effect.address, connection, reusable=reusable)
         return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
-        """Return a connection to the pool, or close it if it is not reusable."""
+        """Return a held connection to the pool, or close it if it is not reusable."""
+        self._release(self._slots, address, connection, reusable=reusable)
+
+    def _release(self, slots: Slots[Connection], address: str, connection: Connection, *, reusable: bool) -> None:
         with self._lock:
             if reusable and not self._closed:
-                self._slots.release(address, connection)
+                slots.release(address, connection)
             else:
                 connection.close()
-                self._slots.drop()
+                slots.drop()
 
     def close(self) -> None:
-        """Close the idle connections. Busy connections are closed when their exchanges end."""
+        """Close the idle connections. Busy connections are closed when their exchanges end or next time out."""
         with self._lock:
             self._closed = True
-            for connection in self._slots.drain():
+            for connection in [*self._slots.drain(), *self._blocking_slots.drain()]:
                 connection.close()
 
-    def _grant(self, address: str, deadline: float) -> Connection | None:
+    def _exchange(self, connection: Connection, effect: Exchange, until: float) -> Outcome:
+        """Send and read. While a command is blocked, check at intervals that its node still works."""
+        if not effect.block_s:
+            return connection.exchange(effect.payload, effect.replies, until)
+        policy, address, until = self._policy, effect.address, until + effect.block_s
+        began, payload = policy.monotonic(), effect.payload
+        replies: list[Any] = []
+        while True:
+            check_at = min(until, time.monotonic() + effect.timeout_s)
+            outcome = connection.exchange(payload, effect.replies - len(replies), check_at)
+            replies += outcome.replies
+            if not isinstance(outcome.error, NoAnswerError) or check_at == until:
+                break
+            if self._closed:
+                raise ClosedError("the client was closed")
+            if (probe := policy.liveness_probe(address)) is not None:
+                policy.record_probe(address, self.perform(probe))
+            if policy.liveness.failed_since(address, began):
+                break
+            payload = b""
+        return replace(outcome, replies=replies)
+
+    def _grant(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
         """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
             woken = threading.Event()
             with self._lock:
-                waiter = None if self._closed else self._slots.enter(address, woken.set)
+                waiter = None if self._closed else slots.enter(address, woken.set)
             if waiter is not None and waiter.grant is None:
-                self._wait(waiter, woken, deadline)
+                self._wait(slots, waiter, woken, deadline)
             if waiter is None or waiter.grant is None:
                 raise ClosedError("the client was closed")
             grant = waiter.grant
@@ -171,22 +205,24 @@ class Pool:
                 grant.evict.close()
             if grant.idle is None or not grant.idle.stale():
                 return grant.idle
-            self.release(address, grant.idle, reusable=False)
+            self._release(slots, address, grant.idle, reusable=False)
 
-    def _wait(self, waiter: Waiter[Connection], woken: threading.Event, deadline: float) -> None:
+    def _wait(
+        self, slots: Slots[Connection], waiter: Waiter[Connection], woken: threading.Event, deadline: float
+    ) -> None:
         try:
             if woken.wait(max(0.0, deadline - time.monotonic())):
                 return
-            error: BaseException = BusyError(f"all {self._policy.options.max_connections} connections are in use")
+            error: BaseException = BusyError(f"all {slots.limit} connections are in use")
         except BaseException as interrupt:  # noqa: BLE001 -- re-raised below, after leaving the queue
             error = interrupt
         with self._lock:
-            evicted = self._slots.leave(waiter)
+            evicted = slots.leave(waiter)
         if evicted is not None:
             evicted.close()
         raise error
 
-    def _open(self, address: str, until: float) -> Connection:
+    def _open(self, slots: Slots[Connection], address: str, until: float) -> Connection:
         connection: Connection | None = None
         try:
             connection = Connection(address, until, self._policy.tls.current())
@@ -200,6 +236,6 @@ class Pool:
             if connection is not None:
                 connection.close()
             with self._lock:
-                self._slots.drop()
+                slots.drop()
             raise
         return connection

@@ -8,7 +8,7 @@ from dataclasses import replace
 from ssl import SSLContext
 from typing import Any
 
-from raftkv.client.errors import ClosedError, ConnectionLostError
+from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Exchange, Outcome, Policy
 from raftkv.client.pool import Slots, Waiter
 from raftkv.client.sockets import READ_BYTES, completed_outcome, connection_error, excuse_short_timeout, split_address
@@ -84,6 +84,7 @@ class Pool:
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self._slots: Slots[Connection] = Slots(policy.options.max_connections)
+        self._blocking_slots: Slots[Connection] = Slots(policy.options.max_blocking_connections)
         self._closed = False
 
     async def perform(self, effect: Exchange) -> Outcome:
@@ -91,46 +92,72 @@ class Pool:
         now = asyncio.get_running_loop().time
         deadline = now() + effect.wait_s
         if effect.connection is not None:
-            held: Connection = effect.connection
-            return await held.exchange(effect.payload, effect.replies, min(deadline, now() + effect.timeout_s))
+            return await self._exchange(effect.connection, effect, min(deadline, now() + effect.timeout_s))
+        slots = self._blocking_slots if effect.block_s else self._slots
         try:
-            idle = await self._grant(effect.address, deadline)
+            idle = await self._grant(slots, effect.address, deadline)
             begun = now()
             until = min(deadline, begun + effect.timeout_s)
-            connection = idle or await self._open(effect.address, until)
+            connection = idle or await self._open(slots, effect.address, until)
         except ClosedError:
             raise
         except RaftKVError as error:
             return Outcome((), error, sent=False)
         reusable = hold = False
         try:
-            outcome = await connection.exchange(effect.payload, effect.replies, until + effect.block_s)
+            outcome = await self._exchange(connection, effect, until)
             outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
             reusable = outcome.error is None
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
         finally:
             if not hold:
-                self.release(effect.address, connection, reusable=reusable)
+                self._release(slots, effect.address, connection, reusable=reusable)
         return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
-        """Return a connection to the pool, or close it if it is not reusable."""
+        """Return a held connection to the pool, or close it if it is not reusable."""
+        self._release(self._slots, address, connection, reusable=reusable)
+
+    def _release(self, slots: Slots[Connection], address: str, connection: Connection, *, reusable: bool) -> None:
         if reusable and not self._closed:
-            self._slots.release(address, connection)
+            slots.release(address, connection)
         else:
             connection.close()
-            self._slots.drop()
+            slots.drop()
 
     def close(self) -> None:
-        """Close the idle connections. Busy connections are closed when their exchanges end."""
+        """Close the idle connections. Busy connections are closed when their exchanges end or next time out."""
         self._closed = True
-        for connection in self._slots.drain():
+        for connection in [*self._slots.drain(), *self._blocking_slots.drain()]:
             connection.close()
 
-    async def _grant(self, address: str, deadline: float) -> Connection | None:
+    async def _exchange(self, connection: Connection, effect: Exchange, until: float) -> Outcome:
+        """Send and read. While a command is blocked, check at intervals that its node still works."""
+        if not effect.block_s:
+            return await connection.exchange(effect.payload, effect.replies, until)
+        now = asyncio.get_running_loop().time
+        policy, address, until = self._policy, effect.address, until + effect.block_s
+        began, payload = policy.monotonic(), effect.payload
+        replies: list[Any] = []
+        while True:
+            check_at = min(until, now() + effect.timeout_s)
+            outcome = await connection.exchange(payload, effect.replies - len(replies), check_at)
+            replies += outcome.replies
+            if not isinstance(outcome.error, NoAnswerError) or check_at == until:
+                break
+            if self._closed:
+                raise ClosedError("the client was closed")
+            if (probe := policy.liveness_probe(address)) is not None:
+                policy.record_probe(address, await self.perform(probe))
+            if policy.liveness.failed_since(address, began):
+                break
+            payload = b""
+        return replace(outcome, replies=replies)
+
+    async def _grant(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
         """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
-            waiter = None if self._closed else await self._wait_for_slot(address, deadline)
+            waiter = None if self._closed else await self._wait_for_slot(slots, address, deadline)
             if waiter is None or waiter.grant is None:
                 raise ClosedError("the client was closed")
             grant = waiter.grant
@@ -138,26 +165,26 @@ class Pool:
                 grant.evict.close()
             if grant.idle is None or not grant.idle.stale():
                 return grant.idle
-            self.release(address, grant.idle, reusable=False)
+            self._release(slots, address, grant.idle, reusable=False)
 
-    async def _wait_for_slot(self, address: str, deadline: float) -> Waiter[Connection]:
+    async def _wait_for_slot(self, slots: Slots[Connection], address: str, deadline: float) -> Waiter[Connection]:
         woken = asyncio.Event()
-        waiter = self._slots.enter(address, woken.set)
+        waiter = slots.enter(address, woken.set)
         if waiter.grant is not None:
             return waiter
         try:
             async with asyncio.timeout_at(deadline):
                 await woken.wait()
         except (TimeoutError, asyncio.CancelledError) as error:
-            evicted = self._slots.leave(waiter)
+            evicted = slots.leave(waiter)
             if evicted is not None:
                 evicted.close()
             if isinstance(error, TimeoutError):
-                raise BusyError(f"all {self._policy.options.max_connections} connections are in use") from None
+                raise BusyError(f"all {slots.limit} connections are in use") from None
             raise
         return waiter
 
-    async def _open(self, address: str, until: float) -> Connection:
+    async def _open(self, slots: Slots[Connection], address: str, until: float) -> Connection:
         connection: Connection | None = None
         try:
             connection = await Connection.open(address, until, self._policy.tls.current())
@@ -170,6 +197,6 @@ class Pool:
         except BaseException:
             if connection is not None:
                 connection.close()
-            self._slots.drop()
+            slots.drop()
             raise
         return connection

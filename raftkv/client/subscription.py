@@ -7,21 +7,22 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any, Final, Generic, TypeVar
 
-from raftkv.client.errors import ClosedError, ConnectionLostError, TlsError
+from raftkv.client.errors import ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Policy, RetryBudget
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
-from raftkv.protocol.encoder import encode_command
+from raftkv.protocol.encoder import encode_commands
 
 Event = TypeVar("Event")
 
 SILENCE_S_MIN: Final = 2.0
 """Minimum read timeout. A node that streams changes sends a message twice a second."""
+READ_S_MIN: Final = 0.001
 _RETRYABLE: Final = frozenset({"CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "UNKNOWN", "TOOOLD"})
 """Error codes after which another node, or a later attempt, may succeed."""
 
 
 class Subscription(ABC, Generic[Event]):
-    """The state shared by all iterators in :mod:`raftkv.client.changes`."""
+    """The state shared by change streams and pub/sub. :mod:`raftkv.client.receivers` performs its I/O."""
 
     _subject: str
     """What the subscription delivers, for error messages."""
@@ -40,14 +41,15 @@ class Subscription(ABC, Generic[Event]):
         self._failure: RaftKVError | None = None
         """The fatal error, raised once all earlier events have been delivered."""
         self._read_timeout_s = max(SILENCE_S_MIN, policy.options.attempt_timeout_s)
-
-    def close(self) -> None:
-        """Stop listening, as leaving the ``with`` block does."""
-        self._on_error(ClosedError("the watch has ended"))
+        self._silent_at = 0.0
+        """When the read timeout ends, counted from the last request or reply."""
+        self._is_polling = False
+        """Whether the current read ends before ``_silent_at``, so that its timeout is not a failure."""
+        self._retry_at = 0.0
 
     @abstractmethod
-    def _request(self) -> list[bytes]:
-        """Return the command that starts the subscription."""
+    def _requests(self) -> list[list[bytes]]:
+        """Return the commands that start the subscription on a new connection."""
 
     @abstractmethod
     def _on_replies(self, replies: Iterable[Any]) -> None:
@@ -57,28 +59,55 @@ class Subscription(ABC, Generic[Event]):
     def _take(self) -> Event:
         """Remove and return the oldest buffered event."""
 
-    def _connect_payload(self) -> bytes:
-        """Choose a node, and return the handshake and subscription request to send to it."""
-        self._address, self._handshake_replies = self._policy.nodes.pick(spread=True), []
-        return self._policy.hello()[0] + encode_command(self._request())
+    def _follow_up_requests(self) -> list[list[bytes]]:
+        """Return the commands to send on an established connection before the next read."""
+        return []
 
-    def _keepalive(self) -> bytes:
-        """Return the bytes to send on an established connection before the next read."""
-        return b""
+    def _backoff_left_s(self) -> float:
+        return self._retry_at - self._policy.monotonic()
 
-    def _on_error(self, error: RaftKVError) -> float:
-        """Close the connection after ``error``. Return the delay before the next attempt, or record a fatal error."""
+    def _begin_step(self, limit_s: float) -> tuple[bytes, float]:
+        """Return the bytes to send and the time to wait for a reply. Without a connection, also choose a node."""
+        if self._failure is not None:
+            raise self._failure
+        if self._connection is None:
+            self._address, self._handshake_replies = self._policy.nodes.pick(spread=True), []
+            payload = self._policy.hello()[0] + encode_commands(self._requests())
+        else:
+            payload = encode_commands(self._follow_up_requests())
+        now = self._policy.monotonic()
+        if payload:
+            self._silent_at = now + self._read_timeout_s
+        self._is_polling = now + limit_s < self._silent_at
+        return payload, max(READ_S_MIN, min(limit_s, self._silent_at - now))
+
+    def _end_step(self, replies: Iterable[Any]) -> None:
+        self._silent_at = self._policy.monotonic() + self._read_timeout_s
+        self._on_replies(replies)
+
+    def _fail_step(self, error: RaftKVError) -> None:
+        if not (self._is_polling and isinstance(error, NoAnswerError) and self._connection is not None):
+            self._retry_at = self._policy.monotonic() + self._on_error(error)
+
+    def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
+        self._subscribed = False
+
+    @staticmethod
+    def _is_retryable(error: RaftKVError) -> bool:
+        return isinstance(error, ConnectionLostError | NodeStoppedError) or error.code in _RETRYABLE
+
+    def _on_error(self, error: RaftKVError) -> float:
+        """Close the connection after ``error``. Return the delay before the next attempt, or record a fatal error."""
         if self._subscribed and isinstance(error, ConnectionLostError):
             self._budget = None  # the last attempt had succeeded, so start a new budget
-        self._subscribed = False
+        self._disconnect()
         budget = self._budget = self._budget or RetryBudget(self._policy)
         if isinstance(error, TlsError):
             self._policy.nodes.failed(self._address)
-        retryable = isinstance(error, ConnectionLostError | NodeStoppedError) or error.code in _RETRYABLE
-        if not retryable or budget.is_hopeless(self._address, error):
+        if not self._is_retryable(error) or budget.is_hopeless(self._address, error):
             self._failure = error
         elif budget.left_s() <= 0:
             deadline_s = self._policy.options.deadline_s

@@ -41,9 +41,11 @@ class TlsOptions:
     ssl: bool | SSLContext = False
     """True enables TLS with the other options. An SSLContext is used unchanged."""
     ssl_ca_certs: File = None
+    """The file of CA certificates to trust. Without it or ``ssl_ca_data``, the system's are used."""
     ssl_ca_data: str | None = None
-    """The CA certificates to trust, as a file or as PEM text. Without either, the system's are used."""
+    """The CA certificates to trust, as PEM text."""
     ssl_certfile: File = None
+    """The client certificate file, for mutual TLS."""
     ssl_keyfile: File = None
     """The private key file. Not needed if the key is in ``ssl_certfile``."""
     ssl_password: str | None = field(default=None, repr=False)
@@ -51,6 +53,7 @@ class TlsOptions:
     ssl_cert_reqs: str | int | None = "required"
     """``none`` disables verification of the server's certificate."""
     ssl_check_hostname: bool = True
+    """Whether the server's certificate must name the host that the client connects to."""
 
 
 def check_tls_required(address: str, greeting: Sequence[object]) -> None:

@@ -1,14 +1,20 @@
 """The command methods shared by all clients and pipelines. Each builds a command's arguments and converts its reply."""
 
+from raftkv.client.commands.analytics import AnalyticsCommands
 from raftkv.client.commands.bitmaps import BitmapCommands
+from raftkv.client.commands.blocking import BlockingCommands
 from raftkv.client.commands.caller import Caller, T
 from raftkv.client.commands.documents import DocumentCommands
+from raftkv.client.commands.eventual import EventualCommands
 from raftkv.client.commands.geo import GeoCommands
 from raftkv.client.commands.hashes import HashCommands
 from raftkv.client.commands.hyperloglogs import HyperLogLogCommands
 from raftkv.client.commands.keys import KeyCommands
 from raftkv.client.commands.lists import ListCommands
+from raftkv.client.commands.node import NodeCommands
+from raftkv.client.commands.pubsub import PubSubCommands
 from raftkv.client.commands.redis_py import accept_redis_py_calls
+from raftkv.client.commands.scripts import ScriptCommands
 from raftkv.client.commands.server import ServerCommands
 from raftkv.client.commands.sets import SetCommands
 from raftkv.client.commands.streams import StreamCommands
@@ -31,7 +37,13 @@ class Commands(
     StreamCommands[T],
     SortedSetCommands[T],
     SortedSetRangeCommands[T],
+    BlockingCommands[T],
+    ScriptCommands[T],
+    PubSubCommands[T],
+    EventualCommands[T],
+    AnalyticsCommands[T],
     ServerCommands[T],
+    NodeCommands[T],
     UserCommands[T],
 ):
     """All command methods combined."""

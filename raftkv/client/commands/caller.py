@@ -26,3 +26,8 @@ def option(name: str, *values: Word | None) -> list[Word]:
 def flags(**given: bool) -> list[Word]:
     """Return the upper-cased names of the arguments that are true."""
     return [name.upper() for name, on in given.items() if on]
+
+
+def optional(value: Word | None) -> list[Word]:
+    """Return a list that holds ``value``, or an empty list if it is None."""
+    return [] if value is None else [value]

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.client.commands.caller import Caller, T, flags, option
+from raftkv.client.commands.caller import Caller, T, flags, option, optional
 from raftkv.client.conversion import Word, coordinates, number
 
 
@@ -24,7 +24,7 @@ class GeoCommands(Caller[T]):
 
     def geodist(self, key: Word, one: Word, other: Word, unit: str | None = None) -> float | None:
         """Return the distance between two members, in metres or in ``unit``."""
-        return self._call("GEODIST", key, one, other, *([] if unit is None else [unit]), shape=number)
+        return self._call("GEODIST", key, one, other, *optional(unit), shape=number)
 
     def geohash(self, key: Word, *members: Word) -> list[T | None]:
         """Return the standard geohash string of each member."""
@@ -70,6 +70,58 @@ class GeoCommands(Caller[T]):
         """Store the result of :meth:`geosearch`, scored by distance with ``storedist``, and return its size."""
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCHSTORE", destination, key, *area, *flags(storedist=storedist))
+
+    def georadius(
+        self,
+        name: Word,
+        longitude: float,
+        latitude: float,
+        radius: float,
+        unit: str | None = None,
+        withdist: bool = False,
+        withcoord: bool = False,
+        withhash: bool = False,
+        count: int | None = None,
+        sort: str | None = None,
+        store: Word | None = None,
+        store_dist: Word | None = None,
+        any: bool = False,  # noqa: A002 -- redis-py's name
+    ) -> Any:
+        """Return the members within ``radius`` of a location, or store them and return their number."""
+        words = [
+            name,
+            longitude,
+            latitude,
+            radius,
+            unit or "m",
+            *flags(withdist=withdist, withcoord=withcoord, withhash=withhash),
+        ]
+        words += [*option("COUNT", count), *flags(any=any), *optional(sort)]
+        if store is None and store_dist is None:
+            return self._call("GEORADIUS_RO", *words)
+        return self._call("GEORADIUS", *words, *option("STORE", store), *option("STOREDIST", store_dist))
+
+    def georadiusbymember(
+        self,
+        name: Word,
+        member: Word,
+        radius: float,
+        unit: str | None = None,
+        withdist: bool = False,
+        withcoord: bool = False,
+        withhash: bool = False,
+        count: int | None = None,
+        sort: str | None = None,
+        store: Word | None = None,
+        store_dist: Word | None = None,
+        any: bool = False,  # noqa: A002 -- redis-py's name
+    ) -> Any:
+        """Like :meth:`georadius`, around a member."""
+        words = [name, member, radius, unit or "m", *flags(withdist=withdist, withcoord=withcoord, withhash=withhash)]
+        words += [*option("COUNT", count), *flags(any=any), *optional(sort)]
+        if store is None and store_dist is None:
+            return self._call("GEORADIUSBYMEMBER_RO", *words)
+        return self._call("GEORADIUSBYMEMBER", *words, *option("STORE", store), *option("STOREDIST", store_dist))
 
 
 def _area(

@@ -20,6 +20,7 @@ from raftkv.client.conversion import (
     in_seconds,
     is_ok,
     text,
+    undecoded,
 )
 
 
@@ -145,6 +146,60 @@ class KeyCommands(Caller[T]):
         if store is None:
             return self._call("SORT_RO", key, *words)
         return self._call("SORT", key, *words, "STORE", store)
+
+    def sort_ro(
+        self,
+        key: Word,
+        start: int | None = None,
+        num: int | None = None,
+        by: Word | None = None,
+        get: Words | None = None,
+        desc: bool = False,
+        alpha: bool = False,
+    ) -> list[T | None]:
+        """Like :meth:`sort`, without ``store``."""
+        return self.sort(key, start, num, by, get, desc, alpha)
+
+    def dump(self, name: Word) -> bytes | None:
+        """Serialize a value in Redis's format, for :meth:`restore`."""
+        return self._call("DUMP", name, shape=undecoded)
+
+    def restore(
+        self,
+        name: Word,
+        ttl: int,
+        value: bytes,
+        replace: bool = False,
+        absttl: bool = False,
+        idletime: int | None = None,
+        frequency: int | None = None,
+    ) -> bool:
+        """Create a key from the output of :meth:`dump`. ``ttl`` is in milliseconds, and 0 means no expiry."""
+        words = [*flags(replace=replace, absttl=absttl), *option("IDLETIME", idletime), *option("FREQ", frequency)]
+        return self._call("RESTORE", name, ttl, value, *words, shape=is_ok)
+
+    def migrate(
+        self,
+        host: str,
+        port: int,
+        keys: Words,
+        destination_db: int,
+        timeout: int,
+        copy: bool = False,
+        replace: bool = False,
+        auth: Word | None = None,
+    ) -> T:
+        """Move keys to another server, and return ``OK`` or ``NOKEY``. The client's own timeouts still apply."""
+        words = [*flags(copy=copy, replace=replace), *option("AUTH", auth), "KEYS", *flatten([keys])]
+        return self._call("MIGRATE", host, port, "", destination_db, timeout, *words)
+
+    def memory_usage(self, key: Word, samples: int | None = None) -> int | None:
+        """Estimate the number of bytes that a key and its value take."""
+        return self._call("MEMORY", "USAGE", key, *option("SAMPLES", samples))
+
+    def object(self, infotype: str, key: Word) -> Any:
+        """Return a key's ``encoding``, ``idletime``, ``freq`` or ``refcount``."""
+        return self._call("OBJECT", infotype, key)
 
     def object_encoding(self, key: Word) -> T | None:
         """Return the name of the encoding that Redis would use for the value (OBJECT ENCODING)."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.client.commands.caller import Caller, T, option
-from raftkv.client.conversion import Word, info, is_ok, report
+from raftkv.client.conversion import Word, info, is_ok, report, reports
 
 
 class ServerCommands(Caller[T]):
@@ -21,9 +21,13 @@ class ServerCommands(Caller[T]):
         """Return ``message``, echoed by the server."""
         return self._call("ECHO", message)
 
-    def publish(self, channel: Word, message: Word) -> int:
-        """Publish a message, at most once, and return the number of subscribers that received it."""
-        return self._call("PUBLISH", channel, message)
+    def wait(self, num_replicas: int, timeout: int) -> int:
+        """Wait up to ``timeout`` milliseconds until enough followers have all acknowledged writes. Return how many do."""
+        return self._call("WAIT", num_replicas, timeout)
+
+    def waitaof(self, num_local: int, num_replicas: int, timeout: int) -> list[int]:
+        """Like :meth:`wait`, but wait for fsync. Return the number of local and of follower copies on disk."""
+        return self._call("WAITAOF", num_local, num_replicas, timeout)
 
     def time(self) -> tuple[int, int]:
         """Return the server's time as seconds since the epoch and microseconds."""
@@ -59,7 +63,7 @@ class ServerCommands(Caller[T]):
 
     def cluster_nodes(self) -> list[dict[str, Any]]:
         """Return every member as the serving node sees it (RAFT.NODES)."""
-        return self._call("RAFT.NODES", shape=_reports)
+        return self._call("RAFT.NODES", shape=reports)
 
     def cluster_members(self) -> dict[str, Any]:
         """Return the members, their replication progress and any pending membership change (RAFT.MEMBERS)."""
@@ -94,7 +98,7 @@ class ServerCommands(Caller[T]):
         return self._call("CONFIG", "GET", *patterns, shape=report)
 
     def config_set(self, name: str, value: Word) -> bool:
-        """Change a setting of the node."""
+        """Change a setting of the serving node. Memory settings are replicated to all nodes."""
         return self._call("CONFIG", "SET", name, value, shape=is_ok)
 
     def slowlog_get(self, count: int | None = None) -> list[Any]:
@@ -106,13 +110,9 @@ class ServerCommands(Caller[T]):
         return self._call("CLUSTER", "KEYSLOT", key)
 
 
-def _reports(reply: list[Any]) -> list[dict[str, Any]]:
-    return [report(item) for item in reply]
-
-
 def _membership(reply: Any) -> dict[str, Any]:
     found = report(reply)
-    found["members"] = _reports(found["members"])
+    found["members"] = reports(found["members"])
     return found
 
 

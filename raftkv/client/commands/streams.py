@@ -5,11 +5,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from operator import itemgetter
 from typing import Any
 
-from raftkv.client.commands.caller import Caller, T, flags, option
-from raftkv.client.conversion import Word, flatten_items, is_ok
+from raftkv.client.commands.caller import Caller, T, flags, option, optional
+from raftkv.client.conversion import Word, flatten, flatten_items, is_ok, text
 
 
 class StreamCommands(Caller[T]):
@@ -98,6 +99,90 @@ class StreamCommands(Caller[T]):
         """Acknowledge entries, and return how many were pending."""
         return self._call("XACK", name, groupname, *ids)
 
+    def xgroup_setid(self, name: Word, groupname: Word, id: Word, entries_read: int | None = None) -> bool:
+        """Make a consumer group continue after ``id``."""
+        return self._call("XGROUP", "SETID", name, groupname, id, *option("ENTRIESREAD", entries_read), shape=is_ok)
+
+    def xgroup_createconsumer(self, name: Word, groupname: Word, consumername: Word) -> int:
+        """Create a consumer. Return 1 if it is new, otherwise 0."""
+        return self._call("XGROUP", "CREATECONSUMER", name, groupname, consumername)
+
+    def xgroup_delconsumer(self, name: Word, groupname: Word, consumername: Word) -> int:
+        """Delete a consumer, and return how many entries were pending for it."""
+        return self._call("XGROUP", "DELCONSUMER", name, groupname, consumername)
+
+    def xpending(self, name: Word, groupname: Word) -> dict[str, Any]:
+        """Summarize a group's pending entries as ``pending``, ``min``, ``max`` and ``consumers``."""
+        return self._call("XPENDING", name, groupname, shape=_pending_summary)
+
+    def xpending_range(
+        self,
+        name: Word,
+        groupname: Word,
+        min: Word,
+        max: Word,
+        count: int,
+        consumername: Word | None = None,
+        idle: int | None = None,
+    ) -> list[dict[str, Any]]:
+        """List pending entries with ``message_id``, ``consumer``, ``time_since_delivered`` and ``times_delivered``."""
+        words = [*option("IDLE", idle), min, max, count, *optional(consumername)]
+        return self._call("XPENDING", name, groupname, *words, shape=_pending_entries)
+
+    def xclaim(
+        self,
+        name: Word,
+        groupname: Word,
+        consumername: Word,
+        min_idle_time: int,
+        message_ids: Sequence[Word],
+        idle: int | None = None,
+        time: int | None = None,
+        retrycount: int | None = None,
+        force: bool = False,
+        justid: bool = False,
+    ) -> list[Any]:
+        """Take over pending entries that have been idle for ``min_idle_time`` milliseconds. Return them or their ids."""
+        words = [name, groupname, consumername, min_idle_time, *flatten([message_ids])]
+        words += [*option("IDLE", idle), *option("TIME", time), *option("RETRYCOUNT", retrycount)]
+        return self._call("XCLAIM", *words, *flags(force=force, justid=justid), shape=None if justid else _entries)
+
+    def xautoclaim(
+        self,
+        name: Word,
+        groupname: Word,
+        consumername: Word,
+        min_idle_time: int,
+        start_id: Word = "0-0",
+        count: int | None = None,
+        justid: bool = False,
+    ) -> list[Any]:
+        """Like :meth:`xclaim`, scanning from ``start_id``. Return the next start, the entries and the deleted ids.
+
+        With ``justid``, return only the ids of the claimed entries.
+        """
+        words = [name, groupname, consumername, min_idle_time, start_id, *option("COUNT", count)]
+        return self._call("XAUTOCLAIM", *words, *flags(justid=justid), shape=itemgetter(1) if justid else _claimed)
+
+    def xinfo_stream(self, name: Word, full: bool = False) -> dict[str, Any]:
+        """Describe a stream. With ``full``, include its first entries and its groups."""
+        return self._call("XINFO", "STREAM", name, *flags(full=full), shape=_description)
+
+    def xinfo_groups(self, name: Word) -> list[dict[str, Any]]:
+        """Describe the consumer groups of a stream."""
+        return self._call("XINFO", "GROUPS", name, shape=_descriptions)
+
+    def xinfo_consumers(self, name: Word, groupname: Word) -> list[dict[str, Any]]:
+        """Describe the consumers of a group."""
+        return self._call("XINFO", "CONSUMERS", name, groupname, shape=_descriptions)
+
+    def xsetid(
+        self, name: Word, id: Word, entries_added: int | None = None, max_deleted_id: Word | None = None
+    ) -> bool:
+        """Set the last id of a stream, above which new ids are generated."""
+        words = [*option("ENTRIESADDED", entries_added), *option("MAXDELETEDID", max_deleted_id)]
+        return self._call("XSETID", name, id, *words, shape=is_ok)
+
 
 def _trimming(maxlen: int | None, minid: Word | None, limit: int | None, *, approximate: bool) -> list[Word]:
     about = ["~"] if approximate else []
@@ -114,3 +199,34 @@ def _entries(reply: list[Any] | None) -> list[tuple[Any, dict[Any, Any]]]:
 
 def _by_stream(reply: dict[Any, Any] | None) -> list[tuple[Any, Any]]:
     return [(name, _entries(entries)) for name, entries in (reply or {}).items()]
+
+
+def _claimed(reply: list[Any]) -> list[Any]:
+    return [reply[0], _entries(reply[1]), *reply[2:]]
+
+
+def _pending_summary(reply: list[Any]) -> dict[str, Any]:
+    consumers = [{"name": name, "pending": int(count)} for name, count in reply[3] or ()]
+    return {"pending": reply[0], "min": reply[1], "max": reply[2], "consumers": consumers}
+
+
+def _pending_entries(reply: list[Any]) -> list[dict[str, Any]]:
+    names = ("message_id", "consumer", "time_since_delivered", "times_delivered")
+    return [dict(zip(names, row, strict=True)) for row in reply]
+
+
+def _description(reply: dict[Any, Any]) -> dict[str, Any]:
+    """Convert an XINFO map. Only its field names become ``str``, because the values hold user data."""
+    found = {text(name): value for name, value in reply.items()}
+    for name, value in found.items():
+        if name in {"first-entry", "last-entry"} and value is not None:
+            found[name] = _entries([value])[0]
+        elif name == "entries":
+            found[name] = dict(_entries(value))
+        elif name in {"groups", "consumers"} and isinstance(value, list):
+            found[name] = _descriptions(value)
+    return found
+
+
+def _descriptions(reply: list[Any]) -> list[dict[str, Any]]:
+    return [_description(item) for item in reply]

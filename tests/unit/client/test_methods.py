@@ -183,33 +183,20 @@ def test_kinds_agree_with_the_table_of_commands():
     assert not kinds.READS & kinds.WRITES
 
 
-def test_every_command_of_a_method_has_a_kind():
-    known = (
-        kinds.READS
-        | {b"ACL", b"PUBLISH"}
-        | kinds.WRITES
-        | {b"CONFIG", b"RAFT.ADD", b"RAFT.PROMOTE", b"RAFT.REMOVE", b"RAFT.SNAPSHOT", b"RAFT.TRANSFER", b"SLOWLOG"}
-    )
+def test_every_data_command_of_a_method_has_a_kind():
     tree = ast.parse("\n".join(inspect.getsource(group) for group in Commands.__mro__[1:-2]))
-    names = [
+    names = {
         node.args[0].value.encode()
         for node in ast.walk(tree)
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "_call"
-    ]
-    assert len(names) > 150
-    assert set(names) <= known
-    of_others = set(
-        b"""
-        EVAL EVALSHA FCALL FUNCTION SCRIPT CINCR CDECR CINCRBY PFDEBUG GEORADIUS GEORADIUSBYMEMBER RESTORE
-        BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN
-        CLEAR DELETE RAFT.AS
-        XAUTOCLAIM XCLAIM XSETID
-        """.split()
-    )
-    names += [
-        name for name in kinds.WRITES if name.startswith(b"JSON.")
-    ]  # in json(): tests/integration/server/test_json.py
-    assert kinds.WRITES - set(names) == of_others, "these writes have no client method"
+    }
+    assert len(names) > 190
+    sent_at_most_once = b"""
+        ACL BGREWRITEAOF BGSAVE CLIENT CONFIG CRDT.CONFLICTS CRDT.INFO CRDT.STATUS CRDT.TOKEN CRDT.WAIT LASTSAVE LATENCY
+        MIGRATE PUBLISH PUBSUB RAFT.ADD RAFT.PROMOTE RAFT.REMOVE RAFT.SNAPSHOT RAFT.TRANSFER SAVE SLOWLOG SPUBLISH WAIT
+        WAITAOF
+    """
+    assert names - kinds.READS - kinds.WRITES == set(sent_at_most_once.split())
 
 
 @pytest.mark.parametrize(

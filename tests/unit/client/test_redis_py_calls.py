@@ -31,6 +31,12 @@ VALUES = {
     "unit": "km", "sort": "ASC",
     "id": "1-1", "ids": "1-1", "minid": "1-1", "groupname": "g", "consumername": "c", "streams": {"a": 0, "b": 1}, "block": 5,
     "username": "u", "bits": 8, "entries_read": 2, "channel": "c", "message": "m",
+    "timeout": 5, "script": "s", "sha": "s", "function": "f", "keys_and_args": "a", "library": "l", "code": "c", "payload": b"p",
+    "policy": "FLUSH", "sync_type": "SYNC", "member": "m", "store_dist": "d", "host": "h", "port": 1, "auth": "p", "infotype": "freq",
+    "ttl": 5, "idletime": 5, "frequency": 5, "samples": 5, "shard_channel": "c", "num_replicas": 1, "num_local": 1, "address": "h:1",
+    "min_idle_time": 5, "message_ids": ["1-1", "1-2"], "start_id": "1-1", "idle": 5, "retrycount": 2, "client_id": 7, "_id": 7,
+    "addr": "h:1", "laddr": "h:1", "user": "u", "module": "m", "category": "c", "passwords": ["+a", "-b"], "hashed_passwords": "+ab",
+    "categories": ["+read", "-@write"], "commands": ["+get"], "channels": ["c*"], "selectors": [("+set", "k*")],
 }  # fmt: skip
 OVERRIDES = {
     ("xadd", "fields"): {"f": 1},
@@ -42,6 +48,11 @@ OVERRIDES = {
     ("getrange", "key"): "k",
     ("zmscore", "key"): "k",
     ("config_set", "name"): "maxclients",
+    ("bzmpop", "min"): True,
+    ("bzmpop", "max"): True,
+    ("client_list", "_type"): "normal",
+    ("client_list", "client_id"): ["7", "8"],
+    ("client_kill_filter", "_type"): "normal",
 }
 """Per-method overrides of the argument values, where an argument name has a different meaning."""
 SKIPPED_METHODS = {
@@ -60,8 +71,9 @@ SKIPPED_METHODS = {
     "json",
     "geosearch",
     "geosearchstore",
+    "latency_histogram",
 }
-"""Methods that are not compared: they send several commands, or have options that are only valid together."""
+"""Methods that are not compared: they send several commands, need options together, or are stubs in redis-py."""
 SKIPPED_ARGUMENTS = {
     "groups",
     "score_cast_func",
@@ -81,11 +93,12 @@ SKIPPED_ARGUMENTS = {
     "idmp",
     "max_count",
     "max_size",
+    "maxage",
     "claim_min_idle_time",
 }
 """Arguments that are not compared: they need a later Redis version, or only affect the reply."""
 EQUIVALENTS = (
-    (rb"^SORT_RO", b"SORT"),
+    (rb"^(SORT|GEORADIUS\w*)_RO", rb"\1"),
     (rb"^SUBSTR", b"GETRANGE"),
     (rb"^(INCR|DECR) k$", rb"\1BY k 1"),
     (rb" COUNT 1$", b""),
@@ -102,7 +115,7 @@ class Ours(Commands[bytes]):
     sent = None
 
     def _call(self, *words, shape=None):
-        self.sent = to_argv(words)
+        self.sent = b" ".join(to_argv(words)).split(b" ")
 
 
 class Theirs(redis.Redis):

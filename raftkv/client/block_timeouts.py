@@ -1,0 +1,64 @@
+"""Reads and rewrites the arguments that say how long a blocking command waits, and for what."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+TIMEOUT_S_MIN: Final = 0.001
+"""The shortest timeout that is sent, because 0 would block indefinitely."""
+
+_SECONDS_AT: Final = {
+    **dict.fromkeys((b"BLMOVE", b"BLPOP", b"BRPOP", b"BRPOPLPUSH", b"BZPOPMAX", b"BZPOPMIN"), -1),
+    **dict.fromkeys((b"BLMPOP", b"BZMPOP"), 1),
+}
+_MILLISECONDS_AT: Final = dict.fromkeys((b"WAIT", b"WAITAOF", b"CRDT.WAIT"), -1)
+_STREAM_READS: Final = frozenset({b"XREAD", b"XREADGROUP"})
+_STREAM_OPTION_WORDS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
+_BLOCKING: Final = frozenset({*_SECONDS_AT, *_MILLISECONDS_AT, *_STREAM_READS})
+
+
+def blocking_timeout_s(argv: Sequence[bytes]) -> float:
+    """Return how many seconds ``argv`` asks the server to block: 0 if it does not block, infinity for no timeout."""
+    if argv[0].upper() not in _BLOCKING:
+        return 0.0
+    seconds = -1.0
+    with suppress(IndexError, ValueError):  # the server reports the syntax error
+        seconds = float(argv[_timeout_index(argv)]) / (1 if argv[0].upper() in _SECONDS_AT else 1000)
+    return (seconds or math.inf) if seconds >= 0 else 0.0
+
+
+def with_timeout(argv: Sequence[bytes], seconds: float) -> list[bytes]:
+    """Return a copy of a blocking command with a different, finite timeout."""
+    changed, milliseconds = list(argv), math.ceil(seconds * 1000)
+    in_seconds = argv[0].upper() in _SECONDS_AT
+    changed[_timeout_index(argv)] = b"%.3f" % (milliseconds / 1000) if in_seconds else b"%d" % milliseconds
+    return changed
+
+
+def streams_read_from_end(argv: Sequence[bytes]) -> dict[int, bytes]:
+    """Return the index of each ``$`` id in an XREAD, with the key that it belongs to."""
+    if argv[0].upper() != b"XREAD":
+        return {}
+    with suppress(IndexError, ValueError):
+        first = _stream_option_index(argv, b"STREAMS") + 1
+        count = (len(argv) - first) // 2
+        return {at: argv[at - count] for at in range(first + count, first + 2 * count) if argv[at] == b"$"}
+    return {}
+
+
+def _timeout_index(argv: Sequence[bytes]) -> int:
+    name = argv[0].upper()
+    return _SECONDS_AT.get(name) or _MILLISECONDS_AT.get(name) or _stream_option_index(argv, b"BLOCK") + 1
+
+
+def _stream_option_index(argv: Sequence[bytes], wanted: bytes) -> int:
+    """Return the index of an option of XREAD or XREADGROUP. Raises IndexError or ValueError if it is absent."""
+    at = 1
+    while (word := argv[at].upper()) != wanted:
+        if word not in _STREAM_OPTION_WORDS:
+            raise ValueError(word)
+        at += _STREAM_OPTION_WORDS[word]
+    return at
