@@ -6,12 +6,10 @@ command that is neither a known read nor a known write, such as one added by a l
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
-from raftkv.client.command_table import DATA_READS, DATA_WRITES, TIMEOUT_AT
+from raftkv.client.command_table import DATA_READS, DATA_WRITES
 from raftkv.client.policy import RequestKind
 from raftkv.errors import CommandError
 
@@ -32,7 +30,6 @@ BOUND_TO_CONNECTION: Final = _names("""
     RAFT.ONCE RAFT.UNWATCH RAFT.WATCH SSUBSCRIBE UNSUBSCRIBE UNWATCH WATCH
 """)
 """Commands that change the connection's state, which would leak to the next user of a pooled connection."""
-_STREAM_OPTIONS: Final = {b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
 
 
 def kind_of(argv: Sequence[bytes]) -> RequestKind:
@@ -49,23 +46,6 @@ def kind_of(argv: Sequence[bytes]) -> RequestKind:
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "
             "client's arguments (username, password, db, client_name), pipeline(transaction=True), transaction(), "
-            "changes() or subscribe()"
+            "changes() or pubsub()"
         )
     return RequestKind.OTHER
-
-
-def blocking_timeout_s(argv: Sequence[bytes]) -> float:
-    """Return how many seconds ``argv`` asks the server to block: 0 if it does not block, infinity for no timeout."""
-    name, seconds = argv[0].upper(), -1.0
-    if name not in TIMEOUT_AT and not name.startswith(b"XREAD"):
-        return 0.0
-    with suppress(IndexError, ValueError):  # the server reports the syntax error
-        if name in TIMEOUT_AT:
-            seconds = float(argv[TIMEOUT_AT[name]])
-        else:
-            at = 1
-            while argv[at].upper() in _STREAM_OPTIONS:
-                at += _STREAM_OPTIONS[argv[at].upper()]
-            if argv[at].upper() == b"BLOCK":
-                seconds = int(argv[at + 1]) / 1000
-    return (seconds or math.inf) if seconds >= 0 else 0.0
