@@ -6,8 +6,8 @@ client has it. No timeout or lock service can prevent this: a pause can always f
 its write.
 
 The protected resource therefore has to help. Every grant comes with an increasing number, the fencing token. The holder
-sends the token with each write, and the resource rejects a token lower than the highest it has seen. Here the token is
-an INCR in the same transaction as the grant, so grants and tokens are both ordered by the replicated log.
+sends the token with each write, and the resource rejects a token lower than the highest it has seen. ``client.lock()``
+issues the token in the same atomic step as the grant, so both are ordered by the replicated log.
 
     python examples/distributed_lock.py [--nodes host:port,host:port,...]
 """
@@ -16,45 +16,10 @@ from __future__ import annotations
 
 import argparse
 import secrets
-import time
 
-from raftkv.client import RaftKV, Transaction
+from raftkv.client import Lock, LockNotOwnedError, RaftKV
 
 DEFAULT_NODES = "127.0.0.1:7379,127.0.0.1:7380,127.0.0.1:7381"
-
-
-class Lock:
-    """One holder's view of a lock that expires after ``ttl_ms`` milliseconds."""
-
-    def __init__(self, client: RaftKV[str], name: str, ttl_ms: int) -> None:
-        self._client = client
-        self._key = f"lock:{name}"
-        self._ttl_ms = ttl_ms
-        self._owner = secrets.token_hex(16)
-
-    def acquire(self) -> int | None:
-        """Return the fencing token if the lock was free, otherwise None.
-
-        Failed attempts also increment the counter. That is fine: tokens must increase, but need not be consecutive.
-        """
-        batch = self._client.pipeline(transaction=True)
-        batch.set(self._key, self._owner, nx=True, px=self._ttl_ms)
-        batch.incr(f"{self._key}:token")
-        granted, token = batch.execute()
-        return token if granted else None
-
-    def release(self) -> bool:
-        """Release the lock only if this holder still owns it, and return whether it did."""
-
-        def give_back(transaction: Transaction[str]) -> bool:
-            if transaction.get(self._key) != self._owner:
-                return False
-            batch = transaction.multi()
-            batch.delete(self._key)
-            batch.execute()
-            return True
-
-        return self._client.transaction(give_back, self._key)
 
 
 class Document:
@@ -76,24 +41,38 @@ class Document:
         return True
 
 
+def try_acquire(lock: Lock) -> int | None:
+    """Return the fencing token if the lock was free, otherwise None."""
+    return lock.fencing_token if lock.acquire(blocking=False) else None
+
+
+def try_release(lock: Lock) -> bool:
+    """Release the lock, and return whether it still belonged to this holder."""
+    try:
+        lock.release()
+    except LockNotOwnedError:
+        return False
+    return True
+
+
 def run_scenario(client: RaftKV[str], *, fenced: bool) -> None:
     """Run the scenario: Anna takes the lock and pauses past its expiry, Ben takes it and writes, Anna resumes."""
-    name = f"demo-{secrets.token_hex(4)}"
-    anna, ben = Lock(client, name, ttl_ms=500), Lock(client, name, ttl_ms=5000)
+    name = f"lock:demo-{secrets.token_hex(4)}"
+    anna, ben = client.lock(name, timeout=0.5), client.lock(name, timeout=5)
     document = Document(fenced=fenced)
 
-    first = anna.acquire()
+    first = try_acquire(anna)
     assert first is not None
-    print(f"  Anna gets the lock, token {first}; Ben gets {ben.acquire()}")
-    print("  Anna's process stands still for longer than the lock lasts ...")
-    while (second := ben.acquire()) is None:
-        time.sleep(0.1)
+    print(f"  Anna gets the lock, token {first}; Ben gets {try_acquire(ben)}")
+    print("  Anna's process pauses until the lock has expired ...")
+    ben.acquire()
+    second = ben.fencing_token
     document.write("Ben's work", second)
     print(f"  Ben gets the lock, token {'higher' if second > first else 'NOT HIGHER'}, and writes")
     accepted = document.write("Anna's stale work", first)
     print(f"  Anna wakes up and writes: {'accepted' if accepted else 'refused, her token is too old'}")
     print(f"  The document holds: {document.text}")
-    print(f"  Anna releases: {anna.release()}, Ben releases: {ben.release()}")
+    print(f"  Anna releases: {try_release(anna)}, Ben releases: {try_release(ben)}")
 
 
 def main() -> None:
