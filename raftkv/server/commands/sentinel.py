@@ -26,6 +26,18 @@ from raftkv.util.setting_types import split_address
 MASTER_NAMES: Final = (b"raftkv", b"mymaster")
 """The master names that resolve to the leader: raftkv's own, and the one used in every Sentinel example."""
 
+SENTINEL_USER: Final = "raftkv-sentinel"
+"""The ACL user to whom ROLE reports a Sentinel.
+
+redis-rs requires ROLE to return ``sentinel`` on its Sentinel connections and ``master`` on its data connections. Both go
+to the same port and start with the same commands, so only their credentials can tell them apart.
+"""
+
+
+def sentinel_role() -> Reply:
+    """Return the ROLE reply of a Sentinel, which lists the names of its masters."""
+    return [b"sentinel", list(MASTER_NAMES)]
+
 
 def members(node: Node) -> list[Member]:
     """Return the voters, which exclude this node if it is not one."""
