@@ -18,6 +18,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.replicator import ReplicationStatus
 from raftkv.server.client_state import completed
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
+from raftkv.server.commands.sentinel import SENTINEL_USER, sentinel_role
 from raftkv.server.commands.topology import leader, members
 from raftkv.server.context import Node, ServerContext
 
@@ -42,6 +43,8 @@ _NOT_NEGATIVE: Final = "value is out of range, must be positive"
     summary="Return master and the replicas on the leader, or slave and the leader's address on other nodes.",
 )
 def role(context: ServerContext, _argv: Argv) -> Reply:
+    if context.client.user == SENTINEL_USER:
+        return sentinel_role()
     status = context.node.replicator.status()
     found = members(context.node)
     if status.role == "leader":
