@@ -18,7 +18,7 @@ from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, Req
 from raftkv.client.pubsub import AsyncPubSub
 from raftkv.client.scripts import AsyncScript
 from raftkv.client.streams import Connection, Pool
-from raftkv.client.twins import AsyncCommands, PipelineCommands
+from raftkv.client.stubs import AsyncCommands, PipelineCommands
 from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
@@ -325,7 +325,7 @@ class AsyncTransaction(AsyncCommands[T]):
     async def _call(self, *words: Word, shape: Shape | None = None) -> Any:
         request = single_request(words)
         if request.kind is not RequestKind.READ:
-            raise CommandError("only reads are answered inside a watched transaction; write with multi()")
+            raise CommandError("only reads are allowed inside a watched transaction; write with multi()")
         await self._run_pinned(request)
         return result_of(request, shape, decode=self._decode)
 

@@ -17,7 +17,7 @@ from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, Req
 from raftkv.client.pubsub import PubSub
 from raftkv.client.scripts import Script
 from raftkv.client.sockets import Connection, Pool
-from raftkv.client.twins import PipelineCommands
+from raftkv.client.stubs import PipelineCommands
 from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
@@ -311,7 +311,7 @@ class Transaction(Commands[T]):
     def _call(self, *words: Word, shape: Shape | None = None) -> Any:
         request = single_request(words)
         if request.kind is not RequestKind.READ:
-            raise CommandError("only reads are answered inside a watched transaction; write with multi()")
+            raise CommandError("only reads are allowed inside a watched transaction; write with multi()")
         self._run_pinned(request)
         return result_of(request, shape, decode=self._decode)
 

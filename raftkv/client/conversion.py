@@ -30,7 +30,7 @@ def to_bytes(word: Word) -> bytes:
         return repr(word).encode()
     if isinstance(word, bytearray | memoryview):
         return bytes(word)
-    raise CommandError(f"{word!r} is no bytes, text or number: convert it first")
+    raise CommandError(f"{word!r} is not bytes, a string or a number: convert it first")
 
 
 def flatten(words: Iterable[Words]) -> list[Word]:

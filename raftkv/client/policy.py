@@ -246,9 +246,9 @@ class Options(TlsOptions):
                 raise ValueError(f"nodes: {node!r} is not host:port")
         for name in ("deadline_s", "attempt_timeout_s", "max_connections", "max_blocking_connections"):
             if getattr(self, name) <= 0:
-                raise ValueError(f"{name}: must be more than 0")
+                raise ValueError(f"{name}: must be positive")
         if not _READS.fullmatch(self.reads):
-            raise ValueError(f"reads: {self.reads!r} is none of linearizable, bounded <milliseconds>, token, local")
+            raise ValueError(f"reads: {self.reads!r} is not one of linearizable, bounded <milliseconds>, token, local")
 
 
 class RetryBudget:
@@ -484,7 +484,9 @@ class Policy:
         for request in chunk:
             if request.in_doubt:
                 request.finish(
-                    UnknownOutcomeError(f"no answer within {deadline_s:g} s, the write may yet happen: {last}")
+                    UnknownOutcomeError(
+                        f"no answer within {deadline_s:g} s, so the write may or may not have taken effect: {last}"
+                    )
                 )
             else:
                 request.finish(NoLeaderError(f"not done within {deadline_s:g} s: {last}"))
@@ -652,7 +654,7 @@ class Policy:
 
 def _fail_rejected(request: Request, error: RaftKVError) -> None:
     """Fail a request whose connection was rejected. If an earlier attempt is in doubt, the outcome stays unknown."""
-    doubt = UnknownOutcomeError(f"the command may have taken effect, and cannot be asked for: {error}")
+    doubt = UnknownOutcomeError(f"the command may have taken effect, and its reply cannot be retrieved: {error}")
     request.finish(doubt if request.in_doubt else error)
 
 

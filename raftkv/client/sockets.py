@@ -231,7 +231,7 @@ class Pool:
             if greeting.error is not None:
                 raise greeting.error
             if not self._policy.check_handshake(address, greeting.replies):
-                raise NoLeaderError(f"{address} does not lead")
+                raise NoLeaderError(f"{address} is not the leader")
         except BaseException:
             if connection is not None:
                 connection.close()

@@ -68,11 +68,11 @@ class Contexts:
     def __init__(self, options: TlsOptions) -> None:
         """Load the files. Raises ValueError for inconsistent options, and ConfigError for unusable files."""
         if options.ssl is not True and (options.ssl_ca_certs or options.ssl_ca_data or options.ssl_certfile):
-            raise ValueError("ssl: must be True where certificates are given, or they would not be used")
+            raise ValueError("ssl: must be True when certificates are given, because they would be ignored")
         if options.ssl_keyfile and not options.ssl_certfile:
             raise ValueError("ssl_keyfile: needs ssl_certfile")
         if options.ssl_cert_reqs not in _VERIFIES:
-            raise ValueError(f"ssl_cert_reqs: {options.ssl_cert_reqs!r} is none of required, optional, none")
+            raise ValueError(f"ssl_cert_reqs: {options.ssl_cert_reqs!r} is not one of required, optional, none")
         self._options = options
         self._files = self._read()
         given = options.ssl

@@ -9,7 +9,7 @@ import inspect
 import pytest
 
 from raftkv import commands as _data_commands
-from raftkv.client import kinds, make_twins
+from raftkv.client import kinds, make_stubs
 from raftkv.client.base import Batch
 from raftkv.client.commands import Commands
 from raftkv.client.conversion import convert_reply, decoded, to_argv, to_bytes
@@ -168,8 +168,8 @@ def test_errors_are_not_converted():
 
 
 def test_the_derived_types_are_up_to_date():
-    written = ast.parse(make_twins.TARGET.read_text(encoding="utf-8"))
-    assert ast.dump(written) == ast.dump(ast.parse(make_twins.render())), "python -m raftkv.client.make_twins"
+    written = ast.parse(make_stubs.TARGET.read_text(encoding="utf-8"))
+    assert ast.dump(written) == ast.dump(ast.parse(make_stubs.render())), "python -m raftkv.client.make_stubs"
 
 
 def test_kinds_agree_with_the_table_of_commands():

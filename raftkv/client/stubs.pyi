@@ -1,5 +1,4 @@
-# Derived from raftkv/client/commands by raftkv/client/make_twins.py; a test compares.
-# One line a method; they are read in commands/.
+# Generated from raftkv/client/commands by raftkv/client/make_stubs.py. Do not edit.
 # ruff: noqa: A002, ASYNC109 -- redis-py's names for arguments
 # fmt: off
 import builtins

@@ -1,6 +1,6 @@
-"""Generates ``twins.pyi``, the type stubs of the asyncio and pipeline methods, from the blocking methods.
+"""Generates ``stubs.pyi``, the type stubs of the asyncio and pipeline methods, from the blocking methods.
 
-Run ``python -m raftkv.client.make_twins`` after changing a command method.
+Run ``python -m raftkv.client.make_stubs`` after changing a command method.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from typing import Final
 from raftkv.client.commands import Commands
 from raftkv.client.commands.caller import Caller
 
-TARGET: Final = Path(__file__).with_name("twins.pyi")
+TARGET: Final = Path(__file__).with_name("stubs.pyi")
 _HEAD: Final = """\
-# Derived from raftkv/client/commands by raftkv/client/make_twins.py; a test compares.
-# One line a method; they are read in commands/.
+# Generated from raftkv/client/commands by raftkv/client/make_stubs.py. Do not edit.
 # ruff: noqa: A002, ASYNC109 -- redis-py's names for arguments
 # fmt: off
 import builtins
@@ -36,7 +35,7 @@ _CALL: Final = "    def _call(self, *words: Word, shape: Shape | None = None) ->
 
 
 def render() -> str:
-    """Return the contents of ``twins.pyi``."""
+    """Return the contents of ``stubs.pyi``."""
     methods = list(_methods())
     overloaded = {name for is_overload, name, _, _ in methods if is_overload}
     awaited = [
