@@ -109,7 +109,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         """Return an object that subscribes to channels and patterns on its own connection, like redis-py's."""
         return AsyncPubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
-    def pipeline(self, *, transaction: bool = False) -> AsyncPipeline[T]:
+    def pipeline(self, transaction: bool = False) -> AsyncPipeline[T]:
         """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
         return AsyncPipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
@@ -172,14 +172,14 @@ class AsyncRaftKV(AsyncCommands[T]):
                 return
 
     async def zscan_iter(
-        self, name: Word, match: Word | None = None, count: int | None = None
-    ) -> AsyncIterator[tuple[T, float]]:
+        self, name: Word, match: Word | None = None, count: int | None = None, score_cast_func: Shape = float
+    ) -> AsyncIterator[tuple[T, Any]]:
         """Iterate over the members and scores of a sorted set with ZSCAN."""
         cursor = 0
         while True:
             cursor, found = await self.zscan(name, cursor, match=match, count=count)
-            for item in found:
-                yield item
+            for member, score in found:
+                yield member, score_cast_func(score)
             if cursor == 0:
                 return
 

@@ -108,7 +108,7 @@ class RaftKV(Commands[T]):
         """Return an object that subscribes to channels and patterns on its own connection, like redis-py's."""
         return PubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
-    def pipeline(self, *, transaction: bool = False) -> Pipeline[T]:
+    def pipeline(self, transaction: bool = False) -> Pipeline[T]:
         """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
         return Pipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
@@ -165,12 +165,15 @@ class RaftKV(Commands[T]):
             if cursor == 0:
                 return
 
-    def zscan_iter(self, name: Word, match: Word | None = None, count: int | None = None) -> Iterator[tuple[T, float]]:
+    def zscan_iter(
+        self, name: Word, match: Word | None = None, count: int | None = None, score_cast_func: Shape = float
+    ) -> Iterator[tuple[T, Any]]:
         """Iterate over the members and scores of a sorted set with ZSCAN."""
         cursor = 0
         while True:
             cursor, found = self.zscan(name, cursor, match=match, count=count)
-            yield from found
+            for member, score in found:
+                yield member, score_cast_func(score)
             if cursor == 0:
                 return
 

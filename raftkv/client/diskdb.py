@@ -63,7 +63,7 @@ class DiskDB(RaftKV[str]):
     def __init__(self, nodes: Sequence[str] | None = None, **options: Unpack[ClientOptions]) -> None:
         super().__init__(nodes, decode_responses=True, **options)
 
-    def pipeline(self, *, transaction: bool = False) -> SendingPipeline:
+    def pipeline(self, transaction: bool = False) -> SendingPipeline:
         """Return a self-sending pipeline: ``with db.pipeline() as pipe: pipe.incr("a"); pipe.incr("b")``."""
         return SendingPipeline(Batch(transaction=transaction, decode=True), self._run)
 

@@ -27,8 +27,9 @@ _HEAD: Final = """\
 
 This page lists the interface of `raftkv.client`. The [guide](../guides/python-client.md) shows how to use it.
 `AsyncRaftKV` and the other `Async` classes have the same methods; await those that do I/O. In a pipeline, a command
-method returns the pipeline. Where a signature differs from redis-py's, redis-py's is accepted too. In return types, `T`
-is `bytes`, or `str` with `decode_responses=True`.
+method returns the pipeline. Where a signature differs from redis-py's, redis-py's is accepted too, except for
+`bitfield`, `transaction`, the `groups` argument of `sort`, and options that need a Redis newer than 7.0. In return types,
+`T` is `bytes`, or `str` with `decode_responses=True`.
 """
 _OBJECTS: Final = (
     *(Json, client.Pipeline, client.Transaction, client.Script, client.Lock, client.PubSub, client.AsyncPubSub),
@@ -90,7 +91,8 @@ def _method_table(classes: Iterable[type[Any]]) -> str:
 
 def _parameters(function: Any) -> str:
     parameters = list(inspect.signature(function).parameters.values())[1:]
-    return str(inspect.Signature([parameter.replace(annotation=parameter.empty) for parameter in parameters]))
+    plain = inspect.Signature([parameter.replace(annotation=parameter.empty) for parameter in parameters])
+    return re.sub(r"<class '(\w+)'>", r"\1", str(plain))
 
 
 def _returns(function: Any) -> str:

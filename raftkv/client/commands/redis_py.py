@@ -8,13 +8,13 @@ form, with renamed arguments (:data:`RENAMED`) or through a method of :class:`Re
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import wraps
+from functools import partial, wraps
 from inspect import CO_VARARGS
 from typing import Any, Final
 
 from raftkv.client.commands.caller import Caller, flags, option
 from raftkv.client.commands.zranges import sources
-from raftkv.client.conversion import Word, Words, is_ok, number, pair, pairs, popped_scores
+from raftkv.client.conversion import Shape, Word, Words, cursor_of_scores, is_ok, number, pair, pairs, popped_scores
 
 _BY_RENAMES: Final = {
     "name=key place1=one place2=other": "geodist",
@@ -31,10 +31,10 @@ _BY_RENAMES: Final = {
     "name=key time_ms=milliseconds": "psetex",
     "name=key when=unix_s": "expireat",
     "name=key when=unix_ms": "pexpireat",
-    "name=key end=stop": "lrange ltrim zrevrange",
+    "name=key end=stop": "lrange ltrim",
     "name=key refvalue=pivot": "linsert",
     "name=key value=member": "zincrby zscore",
-    "name=key min=low max=high": "zcount zlexcount zrangebyscore zremrangebylex zremrangebyscore zrevrangebyscore",
+    "name=key min=low max=high": "zcount zlexcount zremrangebylex zremrangebyscore",
     "name=key min=start max=stop": "zremrangebyrank",
     "src=key dst=new": "rename renamenx",
     "src=source dst=destination": "rpoplpush smove",
@@ -76,8 +76,21 @@ class RedisPySignatures(Caller[Any]):
             return client.set_and_get(name, value, ex=ex, px=px, exat=exat, pxat=pxat, nx=nx, xx=xx, keepttl=keepttl)
         return client.set(name, value, ex, px, nx, xx, keepttl, exat=exat, pxat=pxat)
 
-    def lcs(self, key1: Word, key2: Word, len: bool = False) -> Any:  # noqa: A002 -- redis-py's name
-        return self._call("LCS", key1, key2, *flags(len=len))
+    def lcs(
+        self,
+        key1: Word,
+        key2: Word,
+        len: bool = False,  # noqa: A002 -- redis-py's name
+        idx: bool = False,
+        minmatchlen: int | None = 0,
+        withmatchlen: bool = False,
+    ) -> Any:
+        words = [
+            *flags(len=len, idx=idx),
+            *option("MINMATCHLEN", minmatchlen or None),
+            *flags(withmatchlen=withmatchlen),
+        ]
+        return self._call("LCS", key1, key2, *words)
 
     def hrandfield(self, key: Word, count: int | None = None, withvalues: bool = False) -> Any:
         words = [*([] if count is None else [count]), *flags(withvalues=withvalues)]
@@ -127,15 +140,45 @@ class RedisPySignatures(Caller[Any]):
         end: Word,
         desc: bool = False,
         withscores: bool = False,
-        *,
+        score_cast_func: Shape = float,
         byscore: bool = False,
         bylex: bool = False,
         offset: int | None = None,
         num: int | None = None,
     ) -> Any:
         words = [*flags(byscore=byscore, bylex=bylex, rev=desc), *option("LIMIT", offset, num)]
-        shape = pairs if withscores else None
-        return self._call("ZRANGE", name, start, end, *words, *flags(withscores=withscores), shape=shape)
+        return _range(self, "ZRANGE", [name, start, end, *words], withscores, score_cast_func)
+
+    def zrevrange(
+        self, name: Word, start: int, end: int, withscores: bool = False, score_cast_func: Shape = float
+    ) -> Any:
+        return _range(self, "ZREVRANGE", [name, start, end], withscores, score_cast_func)
+
+    def zrangebyscore(
+        self,
+        name: Word,
+        min: Word,  # noqa: A002 -- as above
+        max: Word,  # noqa: A002 -- as above
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Shape = float,
+    ) -> Any:
+        words = [name, min, max, *option("LIMIT", start, num)]
+        return _range(self, "ZRANGEBYSCORE", words, withscores, score_cast_func)
+
+    def zrevrangebyscore(
+        self,
+        name: Word,
+        max: Word,  # noqa: A002 -- as above
+        min: Word,  # noqa: A002 -- as above
+        start: int | None = None,
+        num: int | None = None,
+        withscores: bool = False,
+        score_cast_func: Shape = float,
+    ) -> Any:
+        words = [name, max, min, *option("LIMIT", start, num)]
+        return _range(self, "ZREVRANGEBYSCORE", words, withscores, score_cast_func)
 
     def zrangestore(
         self,
@@ -195,9 +238,19 @@ class RedisPySignatures(Caller[Any]):
         client: Any = self
         return client.hscan(name, cursor, match=match, count=count)
 
-    def zscan(self, name: Word, cursor: int = 0, match: Word | None = None, count: int | None = None) -> Any:
-        client: Any = self
-        return client.zscan(name, cursor, match=match, count=count)
+    def zscan(
+        self,
+        name: Word,
+        cursor: int = 0,
+        match: Word | None = None,
+        count: int | None = None,
+        score_cast_func: Shape = float,
+    ) -> Any:
+        def shape(reply: list[Any]) -> tuple[int, list[tuple[Any, Any]]]:
+            following, scored = cursor_of_scores(reply)
+            return following, _cast_scores(scored, score_cast_func)
+
+        return self._call("ZSCAN", name, cursor, *option("MATCH", match), *option("COUNT", count), shape=shape)
 
     def flushdb(self, asynchronous: bool = False) -> Any:
         return self._call("FLUSHDB", *(["ASYNC"] if asynchronous else []), shape=is_ok)
@@ -212,6 +265,15 @@ class RedisPySignatures(Caller[Any]):
     def config_get(self, pattern: str = "*") -> Any:
         client: Any = self
         return client.config_get(pattern)
+
+
+def _cast_scores(scored: list[Any], cast: Shape) -> list[tuple[Any, Any]]:
+    return [(member, cast(score)) for member, score in scored]
+
+
+def _range(client: Caller[Any], command: str, words: list[Word], withscores: bool, cast: Shape) -> Any:
+    shape = partial(_cast_scores, cast=cast) if withscores else None
+    return client._call(command, *words, *flags(withscores=withscores), shape=shape)
 
 
 def _renamed(method: Callable[..., Any], names: Mapping[str, str]) -> Callable[..., Any]:
