@@ -7,17 +7,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftkv.client.command_table import TIMEOUT_AT
+
 TIMEOUT_S_MIN: Final = 0.001
 """The shortest timeout that is sent, because 0 would block indefinitely."""
 
-_SECONDS_AT: Final = {
-    **dict.fromkeys((b"BLMOVE", b"BLPOP", b"BRPOP", b"BRPOPLPUSH", b"BZPOPMAX", b"BZPOPMIN"), -1),
-    **dict.fromkeys((b"BLMPOP", b"BZMPOP"), 1),
-}
 _MILLISECONDS_AT: Final = dict.fromkeys((b"WAIT", b"WAITAOF", b"CRDT.WAIT"), -1)
+"""Like ``TIMEOUT_AT``, for the server commands that wait. Their timeouts are in milliseconds instead of seconds."""
 _STREAM_READS: Final = frozenset({b"XREAD", b"XREADGROUP"})
 _STREAM_OPTION_WORDS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
-_BLOCKING: Final = frozenset({*_SECONDS_AT, *_MILLISECONDS_AT, *_STREAM_READS})
+_BLOCKING: Final = frozenset({*TIMEOUT_AT, *_MILLISECONDS_AT, *_STREAM_READS})
 
 
 def blocking_timeout_s(argv: Sequence[bytes]) -> float:
@@ -26,14 +25,14 @@ def blocking_timeout_s(argv: Sequence[bytes]) -> float:
         return 0.0
     seconds = -1.0
     with suppress(IndexError, ValueError):  # the server reports the syntax error
-        seconds = float(argv[_timeout_index(argv)]) / (1 if argv[0].upper() in _SECONDS_AT else 1000)
+        seconds = float(argv[_timeout_index(argv)]) / (1 if argv[0].upper() in TIMEOUT_AT else 1000)
     return (seconds or math.inf) if seconds >= 0 else 0.0
 
 
 def with_timeout(argv: Sequence[bytes], seconds: float) -> list[bytes]:
     """Return a copy of a blocking command with a different, finite timeout."""
     changed, milliseconds = list(argv), math.ceil(seconds * 1000)
-    in_seconds = argv[0].upper() in _SECONDS_AT
+    in_seconds = argv[0].upper() in TIMEOUT_AT
     changed[_timeout_index(argv)] = b"%.3f" % (milliseconds / 1000) if in_seconds else b"%d" % milliseconds
     return changed
 
@@ -51,7 +50,7 @@ def streams_read_from_end(argv: Sequence[bytes]) -> dict[int, bytes]:
 
 def _timeout_index(argv: Sequence[bytes]) -> int:
     name = argv[0].upper()
-    return _SECONDS_AT.get(name) or _MILLISECONDS_AT.get(name) or _stream_option_index(argv, b"BLOCK") + 1
+    return TIMEOUT_AT.get(name) or _MILLISECONDS_AT.get(name) or _stream_option_index(argv, b"BLOCK") + 1
 
 
 def _stream_option_index(argv: Sequence[bytes], wanted: bytes) -> int:
