@@ -539,5 +539,5 @@ def test_reads_send_the_newest_token_and_discard_its_reply():
 
 @pytest.mark.parametrize("reads", ["", "fresh", "bounded", "bounded x", "at least 3"])
 def test_an_unknown_mode_is_refused(reads):
-    with pytest.raises(ValueError, match="none of linearizable"):
+    with pytest.raises(ValueError, match="not one of linearizable"):
         PolicyDriver(reads=reads)
