@@ -41,12 +41,12 @@ class VoltClient(RaftKV[str]):
         except RaftKVError:
             return False
 
-    def set(self, key: Word, value: Word, ttl_seconds: int | None = None, **options: Any) -> bool:  # type: ignore[override]
+    def set(self, key: Word, value: Word, ttl_seconds: int | None = None, **options: Any) -> bool:  # type: ignore[override]  # as above
         """Store a string, with an optional TTL."""
         options.setdefault("ex", ttl_seconds)
         return super().set(key, value, **options)
 
-    def delete(self, key: Word) -> bool:  # type: ignore[override]
+    def delete(self, key: Word) -> bool:  # type: ignore[override]  # as above
         """Delete a key. Return True even if it was missing, as Volt does."""
         super().delete(key)
         return True

@@ -205,9 +205,10 @@ class RedisPySignatures(Caller[Any]):
         words, shape = sources([keys], (), aggregate), pairs if withscores else None
         return self._call("ZINTER", *words, *flags(withscores=withscores), shape=shape)
 
-    def zunion(self, keys: Words, aggregate: str | None = None, withscores: bool = False) -> Any:
-        words, shape = sources([keys], (), aggregate), pairs if withscores else None
-        return self._call("ZUNION", *words, *flags(withscores=withscores), shape=shape)
+    def zunion(
+        self, keys: Words, aggregate: str | None = None, withscores: bool = False, score_cast_func: Shape = float
+    ) -> Any:
+        return _range(self, "ZUNION", sources([keys], (), aggregate), withscores, score_cast_func)
 
     def zdiff(self, keys: Words, withscores: bool = False) -> Any:
         return self._call("ZDIFF", *sources([keys]), *flags(withscores=withscores), shape=pairs if withscores else None)

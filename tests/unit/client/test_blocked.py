@@ -122,7 +122,7 @@ def blocks(argv):
 
 
 def test_blocked_commands_leave_the_pool_free_and_end_with_the_client(cluster, form):
-    cluster.leader.update_hooks = blocks
+    cluster.leader.hook = blocks
 
     async def scenario():
         async with form(cluster.addresses, max_connections=1, attempt_timeout_s=0.3) as client:
@@ -138,17 +138,17 @@ def test_blocked_commands_leave_the_pool_free_and_end_with_the_client(cluster, f
 @pytest.mark.parametrize("failure", ["frozen", "isolated"])
 def test_a_blocked_command_leaves_a_failed_node(cluster, form, failure):
     old, new = cluster.nodes[:2]
-    new.update_hooks = lambda argv: [b"q", b"a"] if b"BLPOP" in argv else None
+    new.hook = lambda argv: [b"q", b"a"] if b"BLPOP" in argv else None
 
     def failed(argv):
         return {b"role": b"candidate"} if failure == "isolated" and b"RAFT.STATUS" in argv else asyncio.sleep(60)
 
     def fail_at_blpop(argv):
         if b"BLPOP" in argv:
-            old.update_hooks, cluster.leader = failed, new
+            old.hook, cluster.leader = failed, new
         return blocks(argv)
 
-    old.update_hooks = fail_at_blpop
+    old.hook = fail_at_blpop
 
     async def scenario():
         async with form(cluster.addresses, attempt_timeout_s=0.2) as client:

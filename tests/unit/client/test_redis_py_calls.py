@@ -94,6 +94,8 @@ SKIPPED_ARGUMENTS = {
     "claim_min_idle_time",
 }
 """Arguments that are not compared: they need a later Redis version, or only affect the reply."""
+SKIPPED_PAIRS = {("config_set", "args"), ("zrank", "score_cast_func"), ("zrevrank", "score_cast_func")}
+"""The same, for single methods. ZRANK returns a score only from Redis 7.2."""
 EQUIVALENTS = (
     (rb"^(SORT|GEORADIUS\w*)_RO", rb"\1"),
     (rb"^SUBSTR", b"GETRANGE"),
@@ -135,8 +137,7 @@ def calls(name):
     parameters = [
         parameter
         for parameter in inspect.signature(getattr(redis.Redis, name)).parameters.values()
-        if parameter.name not in SKIPPED_ARGUMENTS | {"self", "kwargs"}
-        and (name, parameter.name) != ("config_set", "args")
+        if parameter.name not in SKIPPED_ARGUMENTS | {"self", "kwargs"} and (name, parameter.name) not in SKIPPED_PAIRS
     ]
 
     def value(one):
