@@ -41,9 +41,11 @@ class TlsOptions:
     ssl: bool | SSLContext = False
     """True enables TLS with the other options. An SSLContext is used unchanged."""
     ssl_ca_certs: File = None
+    """The file of CA certificates to trust. Without it or ``ssl_ca_data``, the system's are used."""
     ssl_ca_data: str | None = None
-    """The CA certificates to trust, as a file or as PEM text. Without either, the system's are used."""
+    """The CA certificates to trust, as PEM text."""
     ssl_certfile: File = None
+    """The client certificate file, for mutual TLS."""
     ssl_keyfile: File = None
     """The private key file. Not needed if the key is in ``ssl_certfile``."""
     ssl_password: str | None = field(default=None, repr=False)
@@ -51,6 +53,7 @@ class TlsOptions:
     ssl_cert_reqs: str | int | None = "required"
     """``none`` disables verification of the server's certificate."""
     ssl_check_hostname: bool = True
+    """Whether the server's certificate must name the host that the client connects to."""
 
 
 def check_tls_required(address: str, greeting: Sequence[object]) -> None:
@@ -65,11 +68,11 @@ class Contexts:
     def __init__(self, options: TlsOptions) -> None:
         """Load the files. Raises ValueError for inconsistent options, and ConfigError for unusable files."""
         if options.ssl is not True and (options.ssl_ca_certs or options.ssl_ca_data or options.ssl_certfile):
-            raise ValueError("ssl: must be True where certificates are given, or they would not be used")
+            raise ValueError("ssl: must be True when certificates are given, because they would be ignored")
         if options.ssl_keyfile and not options.ssl_certfile:
             raise ValueError("ssl_keyfile: needs ssl_certfile")
         if options.ssl_cert_reqs not in _VERIFIES:
-            raise ValueError(f"ssl_cert_reqs: {options.ssl_cert_reqs!r} is none of required, optional, none")
+            raise ValueError(f"ssl_cert_reqs: {options.ssl_cert_reqs!r} is not one of required, optional, none")
         self._options = options
         self._files = self._read()
         given = options.ssl

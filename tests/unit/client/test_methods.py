@@ -9,7 +9,7 @@ import inspect
 import pytest
 
 from raftkv import commands as _data_commands
-from raftkv.client import kinds, make_twins
+from raftkv.client import kinds, make_stubs
 from raftkv.client.base import Batch
 from raftkv.client.commands import Commands
 from raftkv.client.conversion import convert_reply, decoded, to_argv, to_bytes
@@ -147,6 +147,9 @@ def test_a_field_without_a_value_is_refused():
         (lambda c: c.zscore("k", "m"), 2.0, 2.0),
         (lambda c: c.zrange_with_scores("k", 0, -1), [[b"m", 1.5]], [(b"m", 1.5)]),
         (lambda c: c.zmpop("k"), [b"k", [[b"m", 1.0]]], (b"k", [(b"m", 1.0)])),
+        (lambda c: c.zrange("k", 0, -1, withscores=True, score_cast_func=str), [[b"m", 1.5]], [(b"m", "1.5")]),
+        (lambda c: c.zrangebyscore("k", 0, 9, withscores=True, score_cast_func=int), [[b"m", 1.5]], [(b"m", 1)]),
+        (lambda c: c.zscan("k", score_cast_func=int), [b"0", [b"m", b"1.5"]], (0, [(b"m", 1)])),
         (lambda c: c.zmpop("k"), None, None),
         (lambda c: c.time(), [b"5", b"7"], (5, 7)),
         (lambda c: c.info(), b"# Server\r\na:1\r\nb:x:y\r\n", {"a": "1", "b": "x:y"}),
@@ -168,8 +171,8 @@ def test_errors_are_not_converted():
 
 
 def test_the_derived_types_are_up_to_date():
-    written = ast.parse(make_twins.TARGET.read_text(encoding="utf-8"))
-    assert ast.dump(written) == ast.dump(ast.parse(make_twins.render())), "python -m raftkv.client.make_twins"
+    written = ast.parse(make_stubs.TARGET.read_text(encoding="utf-8"))
+    assert ast.dump(written) == ast.dump(ast.parse(make_stubs.render())), "python -m raftkv.client.make_stubs"
 
 
 def test_kinds_agree_with_the_table_of_commands():
@@ -183,33 +186,20 @@ def test_kinds_agree_with_the_table_of_commands():
     assert not kinds.READS & kinds.WRITES
 
 
-def test_every_command_of_a_method_has_a_kind():
-    known = (
-        kinds.READS
-        | {b"ACL", b"PUBLISH"}
-        | kinds.WRITES
-        | {b"CONFIG", b"RAFT.ADD", b"RAFT.PROMOTE", b"RAFT.REMOVE", b"RAFT.SNAPSHOT", b"RAFT.TRANSFER", b"SLOWLOG"}
-    )
+def test_every_data_command_of_a_method_has_a_kind():
     tree = ast.parse("\n".join(inspect.getsource(group) for group in Commands.__mro__[1:-2]))
-    names = [
+    names = {
         node.args[0].value.encode()
         for node in ast.walk(tree)
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "_call"
-    ]
-    assert len(names) > 150
-    assert set(names) <= known
-    of_others = set(
-        b"""
-        EVAL EVALSHA FCALL FUNCTION SCRIPT CINCR CDECR CINCRBY PFDEBUG GEORADIUS GEORADIUSBYMEMBER RESTORE
-        BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN
-        CLEAR DELETE RAFT.AS
-        XAUTOCLAIM XCLAIM XSETID
-        """.split()
-    )
-    names += [
-        name for name in kinds.WRITES if name.startswith(b"JSON.")
-    ]  # in json(): tests/integration/server/test_json.py
-    assert kinds.WRITES - set(names) == of_others, "these writes have no client method"
+    }
+    assert len(names) > 190
+    sent_at_most_once = b"""
+        ACL BGREWRITEAOF BGSAVE CLIENT CONFIG CRDT.CONFLICTS CRDT.INFO CRDT.STATUS CRDT.TOKEN CRDT.WAIT LASTSAVE LATENCY
+        MIGRATE PUBLISH PUBSUB RAFT.ADD RAFT.PROMOTE RAFT.REMOVE RAFT.SNAPSHOT RAFT.TRANSFER SAVE SLOWLOG SPUBLISH WAIT
+        WAITAOF
+    """
+    assert names - kinds.READS - kinds.WRITES == set(sent_at_most_once.split())
 
 
 @pytest.mark.parametrize(
