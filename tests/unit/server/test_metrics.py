@@ -57,7 +57,7 @@ GET, SET, CONFIG_SET = declare("GET"), declare("SET"), declare("SET", "CONFIG")
 class FakeReplicator:
     def __init__(self) -> None:
         peer = PeerStatus("n2", "127.0.0.1:2", "127.0.0.1:12", "", connected=True, match_index=8, last_contact_s=0.25)
-        self.status = ReplicationStatus(
+        self.state = ReplicationStatus(
             node_id="n1",
             cluster_id="c-1",
             role="leader",
@@ -76,7 +76,7 @@ class FakeReplicator:
         )
 
     def status(self) -> ReplicationStatus:
-        return self.status
+        return self.state
 
 
 @pytest.fixture

@@ -82,7 +82,7 @@ class World:
     def observe_batch(self, commands, size_bytes):
         self.batches.append((commands, size_bytes))
 
-    def tickets(self, requests, started):
+    def record_requests(self, requests, started):
         self.counted.append((list(requests), started))
 
     def propose(self, entry, done):
