@@ -30,8 +30,10 @@ def is_slow(stored: bytes) -> bool:
 
 
 def hash_password(password: bytes, existing: Sequence[bytes], salt: bytes) -> bytes:
-    """Hash a password for storage. It reuses the salt of the user's ``existing`` hashes, so a login derives
-    only one.
+    """Hash a password for storage.
+
+    A scrypt hash reuses the salt of the user's ``existing`` hashes, so a login runs scrypt only once however many
+    passwords the user has. ``salt`` is used if there is no salt to reuse.
     """
     if _HEX.fullmatch(password):
         return _derive(password, b"")

@@ -49,9 +49,10 @@ class Rights:
         self._checkers = [_SelectorChecker(selector) for selector in selectors]
 
     def refusal(self, command: Command, argv: Argv) -> Refusal | None:
-        """Return None if the command is allowed, or else the refusal of the selector that came closest to allowing it.
+        """Return None if any of the user's ACL selectors allows the command, or else the reason for denying it.
 
-        The caller must already have checked the arity of ``argv``.
+        The reason comes from the selector that passed the most checks. The caller must already have checked the arity
+        of ``argv``.
         """
         if "no_auth" in command.flags or command.full_name in ALWAYS_ALLOWED:
             return None
@@ -72,7 +73,10 @@ class Rights:
 
     @cached_property
     def permit(self) -> Permit:
-        """The commands and key prefixes that are always allowed. Anything else must go through :meth:`refusal`."""
+        """The commands that this user may run without a full ACL check, each with the key prefixes that it may use.
+
+        The fast path reads this table. Any other command or key must be checked with :meth:`refusal`.
+        """
         found: Permit = {}
         for command in all_commands():
             first, last, step = command.keys
@@ -115,7 +119,10 @@ class _SelectorChecker:
         return None
 
     def arguments(self, command: Command) -> set[bytes] | None:
-        """Return the first arguments that the command is allowed with (``+select|0``), or None if any are allowed."""
+        """Return the values that the selector allows as the command's first argument, as in the rule ``+select|0``.
+
+        None means that any arguments are allowed, and an empty set means that the command is denied.
+        """
         if command.full_name not in self._arguments:
             name = command.wire_name.encode()
             names = {
@@ -141,8 +148,8 @@ class _SelectorChecker:
         return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
 
     def has_channel(self, channel: bytes, *, pattern: bool) -> bool:
-        """Return whether the selector allows the channel. A pattern must match one of the selector's patterns
-        literally.
+        """Return whether the selector allows the channel. If ``pattern`` is set, ``channel`` is a PSUBSCRIBE pattern,
+        which is allowed only if the selector lists exactly that pattern or ``*``.
         """
         if pattern:
             return channel in self._selector.channels or b"*" in self._selector.channels
@@ -173,7 +180,7 @@ def _keys(command: Command, argv: Argv) -> Iterator[tuple[bytes, int]]:
 
 
 def _prefixes(command: Command, argv: Argv) -> list[bytes]:
-    """Return the key prefixes under which the command may read any key."""
+    """Return the prefixes of the keys that the command may read without naming them. An empty prefix means all keys."""
     if command.name == "RAFT.WATCH":
         return _option_values(b"PREFIX", argv)
     return [b""] if command.reads_any_key(argv) else []

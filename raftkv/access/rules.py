@@ -250,7 +250,10 @@ def format_user(name: str, user: User) -> bytes:
 
 
 def parse_acl_file(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
-    """Parse an ACL file. Users already in ``known`` keep their identity. Raises CommandError with the line number."""
+    """Parse an ACL file into users by name. Raises CommandError with the line number.
+
+    A user who is already in ``known`` is reset and updated rather than recreated, and so keeps the same identity.
+    """
     found: dict[str, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
         words = line.split()

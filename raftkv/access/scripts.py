@@ -51,7 +51,7 @@ def _decode_rights(rules: bytes) -> Rights:
 
 @dataclass(frozen=True, slots=True)
 class _Caller:
-    """Implements :class:`raftkv.commands.registry.Caller`."""
+    """The restricted user who runs a script. Checks each command that the script calls against the user's ACL rules."""
 
     rights: Rights
     name: bytes

@@ -107,8 +107,9 @@ class _BitBuffer:
         """The buffered bytes, by byte offset."""
 
     def _window(self, field: _Field) -> tuple[int, int, int]:
-        """Return the bytes that cover a field as an integer, their byte offset, and the number of bits after
-        the field.
+        """Read the 9 bytes that contain a field, including buffered writes.
+
+        Return (the bytes as a big-endian integer, the offset of the first byte, the number of bits after the field).
         """
         start = field.offset >> 3
         window = bytearray(self._value[start : start + _WINDOW_BYTES].ljust(_WINDOW_BYTES, b"\0"))

@@ -50,12 +50,12 @@ def _all_keys(argv: Argv) -> list[bytes]:
 
 
 def _one_key(argv: Argv, key: bytes) -> Argv:
-    """Narrow a command to one key, in the form ``BLPOP key timeout``."""
+    """Rewrite a command of the form ``BLPOP key [key ...] timeout`` so that it names only ``key``."""
     return [argv[0], key, argv[-1]]
 
 
 def _one_counted_key(argv: Argv, key: bytes) -> Argv:
-    """Narrow a command to one key, in the form ``BLMPOP timeout 1 key LEFT ...``."""
+    """Rewrite a command of the form ``BLMPOP timeout numkeys key [key ...] ...`` so that it names only ``key``."""
     return [*argv[:2], b"1", key, *argv[3 + int(argv[2]) :]]
 
 
@@ -137,7 +137,9 @@ def blmpop(ctx: Context, argv: Argv) -> Reply:
 
 
 def _undo_move(source: bytes, target: bytes, item: bytes, *, from_left: bool, to_left: bool) -> list[Argv]:
-    """Return the commands that undo a move. They have no effect if the item has since left the target list."""
+    """Return the commands that move ``item`` from the target list back to the source list, to undo a blocking move
+    whose reply was never delivered. They have no effect if the item is no longer in the target list.
+    """
     return [[b"LREM", target, b"1" if to_left else b"-1", item], [b"LPUSH" if from_left else b"RPUSH", source, item]]
 
 

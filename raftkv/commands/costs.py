@@ -1,9 +1,10 @@
-"""Cost functions for the ``script_cost`` argument of a declaration, in script steps of about 10 ns.
+"""Functions that compute how much of a Lua script's step limit each command call uses. A step is about 10 ns.
 
-The interpreter charges a fixed amount per command, plus the size of the arguments and the reply. A cost adds the work
-that those sizes do not reflect, such as the keys that SCAN skips. A cost may depend only on replicated state. The
-numbers are part of cluster version 4, because they determine where a script is stopped. ``python -m
-benchmarks.scripts`` compares them with CPU time.
+A command selects its function with the ``script_cost`` argument of its declaration. The interpreter always charges a
+fixed amount per command, plus the size of the arguments and the reply. A cost function adds the work that those sizes
+do not reflect, such as the keys that SCAN skips. A cost may depend only on replicated state. The numbers are part of
+cluster version 4, because they determine where a script is stopped. ``python -m benchmarks.scripts`` compares them with
+CPU time.
 """
 
 from __future__ import annotations
@@ -44,12 +45,17 @@ def reply_length(reply: Reply) -> int:
 
 
 def no_cost(_run: ExecutedCommand) -> int:
-    """The cost of a command that the interpreter's own charge covers. The runtime skips the call."""
+    """Return 0. This is the cost function of commands for which a script pays only the interpreter's base charge.
+
+    The script runtime recognizes this function and does not call it.
+    """
     return 0
 
 
 def fixed(steps: int, *, per_arg: int = 0, per_item: int = 0) -> Cost:
-    """Return a cost function with a constant part, and parts per argument and per item of the reply."""
+    """Return a cost function that charges a script ``steps`` per call, plus ``per_arg`` for each argument and
+    ``per_item`` for each item of the reply.
+    """
     return lambda run: steps + per_arg * len(run.argv) + per_item * reply_length(run.reply)
 
 
@@ -80,13 +86,16 @@ def string_write(run: ExecutedCommand) -> int:
 
 
 def _source_sizes(run: ExecutedCommand) -> list[int]:
-    """Return the sizes of the inputs of a set operation. The first key of a write is its destination."""
+    """Return the sizes of the input sets of a command such as SINTER. A STORE variant's destination key is omitted."""
     command = TABLE[run.argv[0].upper()]
     return [size_of(run.db, key) for key in command.keys_of(run.argv)[command.write :]]
 
 
 def difference(per_member: int) -> Cost:
-    """Return the cost function of a set difference, which visits at most the first set's size in each set."""
+    """Return the cost function of a set difference, which charges a script ``per_member`` steps per member visited.
+
+    In each input set, the command visits at most as many members as the first set has.
+    """
 
     def cost(run: ExecutedCommand) -> int:
         sizes = _source_sizes(run)
@@ -116,4 +125,6 @@ def copy_of(per_element: int) -> Cost:
 
 
 DEFAULT_COST: Final = fixed(1500)
-"""The cost of a command that declares none. The work that a JSON command meters is added to it."""
+"""The steps that a script is charged for a command that declares no ``script_cost``. A JSON command is also charged for
+the work that it counted (:mod:`raftkv.documents.budget`).
+"""

@@ -62,7 +62,10 @@ def _parse_options(args: Argv) -> tuple[bool, bool]:
 
 
 def _build(ctx: Context, replay: Replay) -> Any:
-    """Build a value by replaying commands in a scratch keyspace, so that an inconsistent payload changes nothing."""
+    """Build the value for RESTORE by running the commands decoded from its payload.
+
+    The commands run in a scratch keyspace, so that a payload that fails halfway leaves the real data unchanged.
+    """
     scratch, key = Keyspace(), b"key"
     scratch.now_ms = ctx.now_ms
     try:

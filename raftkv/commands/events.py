@@ -39,7 +39,11 @@ def default_event(command: Command) -> tuple[str, bytes]:
 
 
 def emits(name: bytes = b"", event_class: str = "") -> EventRule:
-    """Return the default rule, optionally with another event name or class."""
+    """Return a function that yields one keyspace event per changed key, followed by ``del`` if the key no longer
+    exists.
+
+    ``name`` and ``event_class`` override the command's default event name and class.
+    """
 
     def rule(write: Write) -> Iterator[Event]:
         event = name or write.event_name
@@ -52,7 +56,9 @@ def emits(name: bytes = b"", event_class: str = "") -> EventRule:
 
 
 def emits_or_deletes(name: bytes = b"", event_class: str = "") -> EventRule:
-    """Return a rule like :func:`emits` that emits only ``del`` for a removed key, as after storing an empty result."""
+    """Return a function that yields one keyspace event per changed key: the command's event if the key still exists,
+    and otherwise only ``del``, as after storing an empty result.
+    """
 
     def rule(write: Write) -> Iterator[Event]:
         for key in write.changed:
@@ -65,7 +71,8 @@ def emits_or_deletes(name: bytes = b"", event_class: str = "") -> EventRule:
 
 
 def no_events(_write: Write) -> Iterable[Event]:
-    """The rule of a command that emits no event of its own. In a script, each inner command emits its events.
+    """Return no keyspace events, for a command that emits none of its own. The commands that a script calls still emit
+    theirs.
 
     Redis also reports the consumers that XAUTOCLAIM, XCLAIM and XREADGROUP create, and trimming by XADD. Those events
     cannot be derived from the command alone.
@@ -88,7 +95,9 @@ _POP_EVENTS: Final = (
 
 
 def multi_pop_events(write: Write) -> Iterator[Event]:
-    """The rule of a command that pops from the first non-empty key, at the end that an option selects."""
+    """Yield the keyspace events of LMPOP, ZMPOP and similar commands. The event name depends on which end was
+    popped.
+    """
     options = {word.upper() for word in write.argv}
     event_class, name = next((event_class, name) for word, event_class, name in _POP_EVENTS if word in options)
     for key in write.changed:
@@ -100,7 +109,10 @@ _LIST_ENDS: Final = {b"LEFT": b"l", b"RIGHT": b"r"}
 
 
 def list_move_events(write: Write) -> Iterator[Event]:
-    """The rule of a command that moves an element between lists: from right to left, unless it names the ends."""
+    """Yield the keyspace events of a command that moves an element between lists.
+
+    The element is popped on the right and pushed on the left, unless the command has LEFT or RIGHT arguments.
+    """
     argv = write.argv
     source, destination = (write.db_index, argv[1]), (write.db_index, argv[2])
     ends = [_LIST_ENDS[word.upper()] for word in argv[3:5]] if len(argv) > 4 else [b"r", b"l"]

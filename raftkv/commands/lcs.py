@@ -48,7 +48,7 @@ class _Options:
 
 
 def _rows(a: bytes, b: bytes) -> list[int]:
-    """Return the bit vectors of rows 0..len(a), with one column per byte of ``b``."""
+    """Return rows 0..len(a) of the matrix of LCS lengths, each encoded as an integer with one bit per byte of ``b``."""
     full = (1 << len(b)) - 1
     reversed_b = b[::-1]
     where: dict[int, int] = {}
@@ -65,7 +65,9 @@ def _rows(a: bytes, b: bytes) -> list[int]:
 
 
 def _length_before(row: int, columns: int) -> int:
-    """Return L(row, columns), which is the number of clear bits below ``columns``."""
+    """Return the LCS length at column ``columns`` of a bit-encoded matrix row: the number of clear bits below that
+    position.
+    """
     return columns - (row & ((1 << columns) - 1)).bit_count()
 
 
@@ -97,7 +99,10 @@ def _traceback(a: bytes, b: bytes, rows: list[int], *, prefer_row: bool) -> list
 
 
 class _RowCursor:
-    """A column in one row, with the value of L there. Moving left is O(1) because the row is held as bytes."""
+    """A position in one row of the matrix of LCS lengths, and the length at that position.
+
+    Moving one column left is O(1), because the row is held as bytes rather than as a big integer.
+    """
 
     __slots__ = ("_bits", "_column", "length")
 
@@ -108,7 +113,7 @@ class _RowCursor:
         self.length = _length_before(vector, column)
 
     def length_left(self) -> int:
-        """Return the value of L one column to the left."""
+        """Return the LCS length one column to the left of the cursor."""
         at = self._column - 1
         byte = self._bits[at >> 3] if at >> 3 < len(self._bits) else 0
         return self.length if byte >> (at & 7) & 1 else self.length - 1

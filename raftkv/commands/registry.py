@@ -80,7 +80,9 @@ class Context:
     """Log index of the entry being applied (the applied index, for a read)."""
     _rng: Random | None = None
     runner: CommandRunner | None = None
-    """Runs a script's commands when calling their handlers directly is not enough."""
+    """Runs the commands that a script calls, if they must be checked or observed. If None, the script calls the command
+    handlers directly.
+    """
     version: int = LATEST
     """The cluster version of the entry being applied (:mod:`raftkv.versions`)."""
 
@@ -91,7 +93,9 @@ class Context:
     out_of_memory: bool = False
     """Whether the memory limit is reached, so that commands that may allocate are rejected."""
     native_locks: bool = False
-    """Whether EVALSHA supports only the native lock functions of version 1 (:mod:`raftkv.commands.scripts.locks`)."""
+    """Whether EVALSHA runs only the built-in equivalents of redis-py's lock scripts, as in cluster version 1
+    (:mod:`raftkv.commands.scripts.locks`).
+    """
     monitor: Monitor | None = None
     examined: int = 0
     """The number of elements that a command examined without returning them. Scripts are charged for this work."""
@@ -192,9 +196,11 @@ class Command:
     keyword_keys: tuple[KeywordKeys, ...] = ()
     """Describes to clients the keys that follow a keyword. ``key_finder`` must find them too."""
     acl_categories: str = ""
-    """The ACL categories that replace the one of the group. Subcommands inherit them."""
+    """The command's ACL categories, used instead of the category that its group implies. Subcommands inherit them."""
     alias_of: str = ""
-    """The Redis command that this one is another name for. ACL rules for that command cover this one too."""
+    """The name of the Redis command of which this command is an alias. ACL rules for that name also apply to
+    the alias.
+    """
     reads_any_key: Condition = never
     """Whether a call may reveal keys that it does not name, and so needs read access to all keys."""
 
@@ -203,7 +209,7 @@ class Command:
     script_cost: Cost | None = None
     """What a script is charged for the command, or None for the default (:mod:`raftkv.commands.costs`)."""
     growth: Growth | None = None
-    """How the command adds to the data. None is treated as proportional growth."""
+    """How much memory the command can add, for enforcing ``maxmemory``. None means about the size of its arguments."""
 
     increments: Condition = never
     """Whether a call adds to a number at its first key. An eventual database sums concurrent increments."""

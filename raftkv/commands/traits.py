@@ -46,20 +46,26 @@ class KeywordKeys(NamedTuple):
 
 
 class Growth(Enum):
-    """How a command adds to the data, which determines how apply enforces ``maxmemory`` on it."""
+    """How much memory a command can add, which determines how the state machine enforces ``maxmemory`` on the
+    command.
+    """
 
     PROPORTIONAL = auto()
-    """It adds about as many bytes as its arguments have, or fewer."""
+    """The command adds at most about as many bytes as its arguments have."""
     AMPLIFYING = auto()
-    """It can add far more than its arguments, so its keys are measured before and after."""
+    """The command can add far more bytes than its arguments have, so its keys are measured before and after it runs."""
     RENAME = auto()
-    """It removes its first key without freeing the memory."""
+    """The command removes its first key without freeing the memory of the value."""
     SCRIPT = auto()
-    """It runs other commands, whose arguments can be arbitrarily large."""
+    """The command runs other commands, whose arguments can be arbitrarily large."""
 
 
 class Removes(Enum):
-    """What a command deletes without reading it. Only such commands can remove a quarantined key."""
+    """The scope of a command that only deletes: the keys it names, one database or all databases.
+
+    In an eventually consistent database, only these commands can remove a key that is quarantined (refused to all other
+    commands).
+    """
 
     KEYS = auto()
     DATABASE = auto()

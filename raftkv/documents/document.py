@@ -27,8 +27,9 @@ _DOCUMENT_BYTES, _TREE_BYTES = 48, 240
 
 @dataclass(slots=True)
 class Edit:
-    """The assignment ``container[step] = value``, or a deletion. The container of the root is a box, a one-element
-    list.
+    """One change to a JSON document: the assignment ``container[step] = value``, or a deletion if ``value`` is ABSENT.
+
+    To edit the root, ``container`` is the one-element list that :meth:`Document.open` returns.
     """
 
     container: Any
@@ -158,7 +159,9 @@ class Document:
         return 0 if isinstance(self._form, bytes) else self._form.strings
 
     def __len__(self) -> int:
-        """Return the size that is used to split values into snapshot frames."""
+        """Return the approximate size in bytes. The snapshot writer uses ``len`` to decide how many values fit in a
+        frame.
+        """
         return self.memory
 
     @property
@@ -171,11 +174,17 @@ class Document:
         return self._form if isinstance(self._form, bytes) else text.write(self._form.box[0])
 
     def open(self) -> list[Any]:
-        """Return a one-element list that holds the root. Callers must modify it only through :meth:`apply`."""
+        """Return the parsed document, wrapped in a one-element list so that an edit can replace the root.
+
+        Callers must modify the result only through :meth:`apply`.
+        """
         return [text.read(self._form)] if isinstance(self._form, bytes) else self._form.box
 
     def apply(self, box: list[Any], edits: Sequence[Edit]) -> None:
-        """Apply edits that were computed against ``box``. Each edit must have a distinct target."""
+        """Apply edits to the document. ``box`` is the result of :meth:`open` from which the edits were computed.
+
+        No two edits may target the same position.
+        """
         if len(edits) > 1:
             edits = sorted(edits, key=Edit.sort_key)
         if isinstance(self._form, bytes):

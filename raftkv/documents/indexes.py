@@ -67,7 +67,9 @@ class Index:
         self.memory = 0
 
     def update_key(self, key: bytes, box: list[Any] | None) -> None:
-        """Update the entries for ``key`` from its current document. ``box`` is None if the document was removed."""
+        """Update the index entries of ``key``. ``box`` is a one-element list that holds the root of the key's current
+        document, or None if the document was removed.
+        """
         locations = () if box is None else self.path.find(box, WorkBudget(math.inf))
         new = dict.fromkeys([_entry(location.value, key) for location in locations if type(location.value) in RANKS])
         old = self.by_key.get(key, ())

@@ -15,8 +15,8 @@ PATH_BYTES_MAX: Final = 4096
 _CACHED_BYTES_MAX: Final = 256
 _STEP: Final = re.compile(r"\.([A-Za-z0-9_-]+)|\[(0|-?[1-9][0-9]{0,9})\]")
 _SIMPLE: Final = re.compile(rf"\$(?:{_STEP.pattern})*")
-"""Matches plain name and index paths, which skip the full parser. Most paths are such, and many (``$.items[1234]``)
-miss the cache.
+"""Matches paths that consist only of member names and array indexes. These skip the full parser, because they are the
+most common and many of them, like ``$.items[1234]``, miss the cache of parsed paths.
 """
 
 
@@ -35,7 +35,10 @@ class Path(NamedTuple):
     """The work charged for parsing the path."""
 
     def find(self, box: list[Any], work: WorkBudget) -> list[Location]:
-        """Return the locations that the path matches. Raises CommandError if the work budget runs out."""
+        """Return the locations that the path matches in a document. ``box`` is a one-element list that holds the root.
+
+        Raises CommandError if the work budget runs out.
+        """
         return PathEvaluator(box, work).find(self.segments)
 
 

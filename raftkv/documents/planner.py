@@ -63,8 +63,9 @@ def _parts(test: Expression) -> list[Expression]:
 
 
 def _narrowest(plans: list[list[Range]]) -> list[Range] | None:
-    """Return the smallest plan for a conjunction. Ranges on one index are intersected, unless that index is
-    multi-valued.
+    """Choose the index ranges to scan for an AND condition, given the ranges for each operand. The fewest entries win.
+
+    Ranges on the same index are also intersected, unless that index can hold several values per document.
     """
     cut: dict[Index, Range] = {}
     for ranges in plans:
@@ -86,8 +87,9 @@ def _range(index: Index, comparison: str, value: Any) -> Range:
 def candidates(
     collection: Collection, ranges: list[Range] | None, after: bytes | None, wanted: int, work: WorkBudget
 ) -> Iterator[bytes]:
-    """Yield the distinct keys of a plan in order. ``wanted`` is how many the caller expects to need. Raises
-    CommandError.
+    """Yield, in order and without duplicates, the keys that a query must examine according to the index ``ranges``.
+
+    ``wanted`` is the number of keys that the caller expects to need. Raises CommandError if the work budget runs out.
     """
     keys = collection.keys.irange(after, inclusive=(False, True))
     if ranges is None:

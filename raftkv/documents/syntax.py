@@ -51,7 +51,10 @@ class _Parser(Parser):
         return unescape_string(found.value, found, "'" if found.kind == token.TOKEN_SINGLE_QUOTE_STRING else '"')
 
     def _raise_for_non_comparable_function(self, *_: Any) -> None:
-        """Allow comparisons with multiple values. :func:`_operand` makes the remaining checks."""
+        """Disable a python-jsonpath check, so that a filter may compare a path that matches several values.
+
+        :func:`_operand` validates the operands instead.
+        """
 
 
 class _Environment(JSONPathEnvironment):

@@ -61,7 +61,8 @@ def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
 def _short_commands(
     data: bytes, at: int, most: int, words_max: int, word_bytes_max: int
 ) -> tuple[list[list[bytes]], int]:
-    """Do the first part of :func:`parse` at a third of the cost, up to an argument that is long or contains CRLF.
+    """Parse the leading commands for :func:`parse` at a third of the usual cost, stopping at an argument that is long
+    or contains CRLF.
 
     The data is split at every CRLF. That split is correct if each length line matches the line that follows it.
     """
@@ -89,9 +90,10 @@ READ: Final = 1
 WRITE: Final = 2
 
 Permit: TypeAlias = dict[bytes, tuple[int, tuple[bytes, ...]]]
-"""The commands that a client may certainly run, by upper-case name.
+"""The commands that a restricted client may run without a full ACL check, by upper-case name.
 
-Each maps to the step between its key arguments (0 if only the first argument is a key) and the allowed key prefixes.
+Each name maps to the step between the command's key arguments (0 if only the first argument is a key) and the allowed
+key prefixes.
 """
 
 
@@ -123,10 +125,10 @@ def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tup
 
 
 def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[bytes], int, int]:
-    """Execute rows that hold one command each, like :func:`run`.
+    """Like :func:`run`, for a list of byte strings (``_rows``) that each hold one RESP command.
 
-    Return the replies to the leading rows, the change in the number of keys, and the number of nil replies. Execution
-    stops before the first row that is not exactly one fast-path command.
+    Return the replies to the commands that were executed, the change in the number of keys, and the number of nil
+    replies. Execution stops before the first item that is not exactly one command that the fast path supports.
     """
     return [], 0, 0
 
@@ -143,13 +145,14 @@ def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, 
 def capture_strings(
     changed: dict[bytes, bool], _number: int, time: int, _replica: bytes, *_store: Any
 ) -> tuple[list[tuple[int, bytes, bytes]], dict[bytes, bool], int]:
-    """Create CRDT operations for the plain strings among the changed keys of eventual database ``_number``.
+    """Create CRDT operations for the plain strings that were just written in the eventually consistent database
+    ``_number``.
 
-    ``changed`` maps each key to whether a value was stored. The remaining arguments are the time of the newest
-    timestamp, the replica ID, and parts of a :class:`~raftkv.eventual.store.Store`.
+    ``changed`` maps each changed key to whether a value was stored. ``time`` is the current value of the hybrid logical
+    clock, ``_replica`` is this replica's ID, and ``_store`` holds fields of a :class:`~raftkv.eventual.store.Store`.
 
-    Return the (shard, timestamp, record) of each string, the keys that need the general path, and the time of the
-    newest timestamp. The Python version does nothing: :mod:`raftkv.eventual.capture` defines the behaviour.
+    Return the (shard, timestamp, encoded operation) of each string, the keys that the caller must handle in Python, and
+    the new clock value. The Python version does nothing: :mod:`raftkv.eventual.capture` defines the behaviour.
     """
     return [], changed, time
 
@@ -163,14 +166,15 @@ def apply_strings(
     time: int,
     *_store: Any,
 ) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:
-    """Apply records of :func:`capture_strings` from index ``at`` until one needs the general path. Skip duplicates.
+    """Apply the encoded CRDT string writes that another member's :func:`capture_strings` produced, from index ``at``
+    on.
 
-    ``_known`` has the sender's version vectors, which are updated. A timestamp later than ``_latest`` needs the general
-    path.
+    Duplicates are skipped. The function stops at the first operation that the caller must handle in Python, which
+    includes any with a timestamp after ``_latest``. ``_known`` holds the sender's version vectors, which are updated.
 
-    Return the index reached, the (shard, timestamp, record) of each new operation, the change in the number of keys,
-    and the time of the newest timestamp. The Python version does nothing: :meth:`raftkv.eventual.store.Store.receive`
-    defines the behaviour.
+    Return the index reached, the (shard, timestamp, encoded operation) of each new operation, the change in the number
+    of keys, and the new value of the hybrid logical clock ``time``. The Python version does nothing:
+    :meth:`raftkv.eventual.store.Store.receive` defines the behaviour.
     """
     return at, [], 0, time
 
@@ -185,7 +189,9 @@ _RECEIVE_BYTES: Final = 64 * 1024
 Lane: TypeAlias = tuple[int, int, bool]
 """The key by which unpipelined commands are batched: database, RESP version, and whether writes are allowed."""
 CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[bytes], bool, dict[bytes, int]]"
-"""Unpipelined commands of one lane: the lane, the clients, the commands, whether they write, and counts by name."""
+"""Unpipelined commands from several clients that can run together: (the batching key that the clients share, the
+clients, their commands, whether the commands write, the command counts by name).
+"""
 
 
 class ClientSocket:
@@ -208,9 +214,11 @@ class ClientSocket:
     owner: Any
     """The connection that this state belongs to."""
     lane: Lane | None
-    """The batch that the client's next unpipelined command may join, or None. Lanes are compared by identity."""
+    """The batching key (database, RESP version, whether writes are allowed) for the client's next unpipelined command,
+    or None if that command may not be batched. Keys are compared by identity.
+    """
     permit: Permit | None
-    """The commands that the client may certainly run, or None if it is unrestricted."""
+    """The commands that the client may run without a full ACL check, or None if its user is unrestricted."""
     commands: int
     """The number of commands that the client has sent."""
     last_command: bytes | str | None
@@ -240,11 +248,11 @@ class ClientSocket:
 def read_sockets(
     events: list[tuple[int, int]], clients: dict[int, ClientSocket], _word_bytes_max: int, _now: float, _direct: bool
 ) -> tuple[list[CommandBatch], list[tuple[int, bytes | None]]]:
-    """Read the sockets in ``events``, and return the batches of unpipelined commands and all other input.
+    """Read the sockets in ``events``. Return the unpipelined commands, batched across clients, and all other input.
 
-    A command joins a batch if :func:`run_each` supports it, its client has a lane, and ``_direct`` is set. Other input
-    is returned as (socket, data) in arrival order, with ``b""`` for no data yet and None for a closed connection. The
-    Python version builds no batches.
+    A command joins a batch if :func:`run_each` supports it, its client's :attr:`ClientSocket.lane` (the batching key)
+    is not None, and ``_direct`` is set. Other input is returned as (socket, data) in arrival order, with ``b""`` for no
+    data yet and None for a closed connection. The Python version builds no batches.
     """
     found: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
@@ -317,10 +325,11 @@ def murmur(data: bytes, seed: int) -> int:
 
 
 def locate(runs: bytes | bytearray, start: int, register: int) -> tuple[int, int, int]:
-    """Find the run of a sparse HyperLogLog (:mod:`raftkv.store.hyperloglog`) that holds ``register``.
+    """Find the run of equal registers that contains ``register`` in a sparse HyperLogLog
+    (:mod:`raftkv.store.hyperloglog`).
 
-    Return the offset of the previous run (or ``start``), the offset of the run (-1 if there is none), and its first
-    register.
+    Return the byte offset of the preceding run (``start`` if there is none), the byte offset of the run found (-1 if
+    there is none), and the number of the first register in the run found.
     """
     before = at = start
     first, end = 0, len(runs)

@@ -50,7 +50,9 @@ class MemoryAccounting:
         self.total = 0
         """The total size of all keys."""
         self.changed: set[bytes] = set()
-        """Keys that must be measured (:meth:`resize`), and containers that were removed. The owner empties the set."""
+        """The keys whose values must be measured and passed to :meth:`resize`, and the keys of containers that were
+        removed. :class:`raftkv.store.usage.MemoryUsage` processes and empties the set.
+        """
         self.now_ms = self.log_factor = self.decay_ms = 0
         self.by_frequency = False
         self._rows: dict[bytes, _KeyStats] = {}
@@ -64,7 +66,9 @@ class MemoryAccounting:
 
     # ------------------------------------------------------------ updates from commands
     def stored(self, key: bytes, value: object, /) -> None:
-        """Record a write. A string is measured at once. Any other value gets size 0 and is added to :attr:`apply_rules`."""
+        """Record a write to a key. A string is measured at once. For any other value, the key gets size 0 and is added
+        to :attr:`changed`, to be measured later.
+        """
         row = self._rows.get(key)
         if row is None:
             row = self._rows[key] = _KeyStats(len(self._keys), self.now_ms)
@@ -125,10 +129,12 @@ class MemoryAccounting:
         return (0, 0, COUNT_FIRST) if row is None else (row.size, max(self.now_ms - row.used_ms, 0), self._count(row))
 
     def coldest(self, among: int | list[bytes], most: int, spared: set[bytes], /) -> list[tuple[int, int, bytes]]:
-        """Return (coldness, size, key) of the ``most`` least used keys that are not in ``spared``, coldest first.
+        """Return the ``most`` best eviction candidates as (score, size, key), best first, omitting the keys in
+        ``spared``.
 
-        ``among`` is a list of candidates, or a number of keys to sample with replacement. All keys are candidates if
-        there are no more than that number.
+        A higher score means a longer idle time or, under LFU, a lower access frequency. ``among`` is either a list of
+        keys to consider or a number of keys to sample with replacement. If the database has no more keys than that
+        number, all are considered.
         """
         if isinstance(among, int):
             among = self._keys if among >= len(self._keys) else self._rng.choices(self._keys, k=among)

@@ -32,8 +32,8 @@ _ZERO: Final = ord("0")
 _STAR: Final = ord("*")
 _DOLLAR: Final = ord("$")
 _HTTP: Final = frozenset((b"post", b"host:"))
-"""A web page can make a browser send an HTTP request whose body holds commands. One of these words precedes
-any body.
+"""Words that identify an HTTP request, which is rejected because a web page can make a browser send one whose body
+holds commands. One of these words always comes before the body.
 """
 _NUMBER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 """A canonical 64-bit number, as Redis' string2ll wants it: no plus, no leading zero, no space."""
@@ -142,8 +142,10 @@ class ReferenceParser:
         self.limits = replace(self.limits, unauthenticated=True)
 
     def _hold_back(self, data: bytes) -> None:
-        """Buffer data that follows a pre-AUTH limit error, since AUTH may still lift it. Drop data after
-        other errors.
+        """Handle input that arrives after a protocol error.
+
+        If the error was a size limit for unauthenticated clients, buffer the input, because a successful AUTH lifts
+        that limit and parsing resumes. After any other error, drop the input.
         """
         if isinstance(self.error, _UnauthenticatedLimitError):
             self._line += data

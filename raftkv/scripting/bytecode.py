@@ -1,17 +1,19 @@
-"""Inserts guards into compiled Lua 5.1 functions, for the instructions that the step hook alone cannot make safe.
+"""Inserts runtime checks, called guards, into compiled Lua 5.1 functions.
 
-=============  ================================================================================================
-``CONCAT``     is charged by length, and memory is checked first: forty doublings fit between two hook calls.
-``LT``, ``LE`` are charged by length once the script holds a long string.
-``SETTABLE``   reports a key that is an object, whose address would decide the table's order, and the
-               assignment of a literal ``nil``, which leaves a hole that ``next`` has to pass over.
-``TAILCALL``   of a library function becomes a plain call, so that errors name the calling line. Redis' library is
-               written in C, which keeps the caller's frame; ours is not. Other tail calls stay.
-``SETGLOBAL``  is redirected to a name that does not exist, so that it always fails.
-=============  ================================================================================================
+Lua's debug hook counts instructions, but counting alone does not make the following instructions bounded, deterministic
+and compatible with Redis:
+
+- ``CONCAT`` is charged by length, and memory is checked first: a string can double forty times between two hook calls.
+- ``LT`` and ``LE`` are charged by length once the script holds a long string.
+- ``SETTABLE`` reports a key that is an object, whose address would decide the table's order, and the assignment of a
+  literal ``nil``, which leaves a hole that ``next`` has to pass over.
+- ``TAILCALL`` of a library function becomes a plain call, so that errors name the calling line. Redis' library is
+  written in C, which keeps the caller's frame; ours is written in Lua. Other tail calls are unchanged.
+- ``SETGLOBAL`` is redirected to a name that does not exist, so that it always fails.
 
 A guard is a few instructions inserted before the guarded instruction. It calls a global whose name is not a valid Lua
-identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua 5.1.
+identifier (lua/core.lua) and uses only free registers. The format is that of ``lundump.c`` and ``lopcodes.h`` of Lua
+5.1.
 """
 
 from __future__ import annotations
@@ -41,7 +43,9 @@ _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
 """``bytes.translate`` tables for the first byte of an instruction."""
 _NO_DATA_WORDS: Final = 500
-"""A function needs more instructions than this before ``SETLIST`` takes an operand word."""
+"""In a function with at most this many instructions, no ``SETLIST`` is followed by an operand word, so every word is an
+instruction.
+"""
 
 _CONSTANT: Final = 256
 """Operands from this value upwards refer to a constant, not to a register."""
@@ -55,11 +59,14 @@ _OTHER, _NUMBER, _SHORT_STRING = range(3)
 
 
 class _TooComplexError(Exception):
-    """The guards do not fit within the limits of the format."""
+    """With the runtime checks inserted, a function would exceed the limits of the Lua 5.1 bytecode format."""
 
 
 def instrument(dump: bytes) -> bytes | None:
-    """Return the output of ``string.dump`` with guards inserted, or None if they exceed the limits of the format."""
+    """Insert runtime checks for cost, memory and determinism into Lua bytecode produced by ``string.dump``.
+
+    Return the new bytecode, or None if it would exceed the limits of the Lua 5.1 format.
+    """
     if not dump.startswith(_HEADER):
         raise ValueError(f"Lua's bytecode begins with {dump[: len(_HEADER)].hex()}; only {_HEADER.hex()} is supported")
     if (simple := _without_tail_calls(dump)) is not None:
@@ -71,10 +78,10 @@ def instrument(dump: bytes) -> bytes | None:
 
 
 def _without_tail_calls(dump: bytes) -> bytes | None:
-    """Turn all tail calls into plain calls, or return None if the script needs more than that.
+    """Return the bytecode with all tail calls turned into plain calls, or None if the script needs any other rewriting.
 
-    This is the fast path for a script that defines no function, and so can only call the library, and needs no other
-    guard.
+    This is the fast path of :func:`instrument`. It applies to a script that needs no inserted runtime checks and
+    defines no function, so that all its tail calls go to the library.
     """
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]
@@ -185,7 +192,10 @@ class _Function:
         return _abx(_LOADK, register, operand - _CONSTANT) if operand >= _CONSTANT else _abc(_MOVE, register, operand)
 
     def _concat_guard(self, operands: list[int]) -> list[int]:
-        """Emit ``total = guard(total, left, right)`` for each pair of operands."""
+        """Return the instructions to insert before a ``CONCAT``, which charge for the result's length and check memory.
+
+        They compute ``total = check(total, left, right)`` for each pair of operands.
+        """
         free = self._registers
         guard = [self._global(free, b"(zero)")]
         for at in range(0, len(operands), 2):
@@ -200,7 +210,10 @@ class _Function:
         return [self._global(free, b"(compare)"), *_if_set(free, call)]
 
     def _key_guard(self, table: int, key: int) -> list[int]:
-        """Emit ``guard = guards[type(key)]``, followed by ``guard(table, key)`` if that guard exists."""
+        """Return the instructions to insert before a ``SETTABLE``, which report a key that is an object.
+
+        They look up a check function by ``type(key)`` and, if there is one, call ``check(table, key)``.
+        """
         free = self._registers
         return [
             self._global(free, b"(type)"),
@@ -216,9 +229,11 @@ class _Function:
         return [self._global(free, b"(removal)"), _abc(_MOVE, free + 1, table), _abc(_CALL, free, 2, 1)]
 
     def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
-        """Return the position and the instructions of a tail call's guard.
+        """Return instructions that make the tail call at ``pc`` a plain call if it calls a library function, and the
+        position at which to insert them.
 
-        No instruction may come between a call with a variable number of results and the call that consumes them.
+        That position may be before ``pc``, because no instruction may come between a call with a variable number of
+        results and the call that consumes them.
         """
         code, free, start = self._code, self._registers, pc
         while self._ops[start] in {_CALL, _TAILCALL} and not code[start] >> 23:
@@ -259,10 +274,11 @@ class _Function:
         )
 
     def _operand_guards(self) -> dict[int, list[int]]:
-        """Return the operand guards by position, omitting those that type inference shows to be unnecessary.
+        """Return the runtime checks to insert before ``SETTABLE``, ``CONCAT``, ``LT`` and ``LE``, by instruction
+        position.
 
-        Register types are tracked within each basic block. Only the variable of a numeric loop keeps its type across
-        blocks.
+        A check is omitted if the inferred operand types make it unnecessary. Register types are tracked within each
+        basic block. Only the variable of a numeric loop keeps its type across blocks.
         """
         rows = list(enumerate(zip(self._ops, self._code, strict=True)))
         targets = {_target(pc, word) for pc, (op, word) in rows if op in _JUMPS}
@@ -321,7 +337,7 @@ class _Function:
         self._locals = [(name, moved[start], moved[end]) for name, start, end in self._locals]
 
     def guarded(self) -> bytes:
-        """Return the prototype with guards, in the format of ``string.dump``."""
+        """Return this function's bytecode with the runtime checks inserted, in the format of ``string.dump``."""
         if not _GUARDED.isdisjoint(self._ops):
             self._insert_guards()
         return b"".join(

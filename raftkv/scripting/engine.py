@@ -1,13 +1,13 @@
 """Runs Lua 5.1 scripts deterministically: the same script on the same data has the same effect on every replica.
 
 A script is limited by counted steps and memory, never by time. ``lua/`` holds the library that scripts see, and
-bytecode.py the guards that are compiled into them. Both are part of the meaning of a log entry: changing a cost or a
-single instruction moves the point at which a script is stopped, and needs a new cluster version.
+bytecode.py inserts runtime checks into compiled scripts. Both are part of the meaning of a log entry: changing a cost
+or a single instruction moves the point at which a script is stopped, and needs a new cluster version.
 
 Scripts run in one *shared* Lua state, because creating a state takes milliseconds. The garbage and the stack of that
-state depend on this node's history, so it is never used to decide that a script exceeds the memory or stack limit. Such
-a script is restarted in a *private* state, which is identical on every replica. Commands that the script already ran
-are not executed again: their recorded replies are replayed.
+state depend on this node's history, so it is never used to decide that a script exceeds the memory or stack limit. A
+script that reaches a limit there is restarted in a *private* state, which is identical on every replica. Commands that
+the script already ran are not executed again: their recorded replies are replayed.
 
 lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
 """
@@ -49,9 +49,11 @@ class Limits(NamedTuple):
 
     steps: int = 500_000_000
     shared_kib: int = 24 * 1024
-    """Total memory of the shared state, including garbage."""
+    """The memory limit of the Lua state that scripts share, including garbage."""
     private_kib: int = 256 * 1024
-    """Live memory of a script in a private state."""
+    """The limit on the live memory of a script that outgrew the shared Lua state and was restarted in a state of its
+    own.
+    """
 
 
 LIMITS: Final = Limits()
@@ -88,7 +90,11 @@ _OK_VALUE: Final = (b"OK", OK)
 
 
 class _Charge(int):
-    """The step cost of a command, stored among the recorded replies so that a restart charges it again."""
+    """The steps that a script was charged for one command.
+
+    The charge is recorded with the command's reply, so that a script that is restarted from its recorded replies pays
+    the same.
+    """
 
 
 @cache

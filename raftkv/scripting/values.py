@@ -31,7 +31,7 @@ _ROW_MAX: Final = 100
 _ONLY_BYTES: Final = frozenset({bytes})
 _PLAIN: Final = frozenset({bytes, int})
 _TABLE_ITEMS: Final = 10
-"""The cost of creating a table, in items."""
+"""How many items :func:`measure` counts for each Lua table that a reply needs, in addition to the table's contents."""
 
 Table = Callable[[Any], Any]
 """Converts a list or a dict to a Lua table."""
@@ -141,7 +141,9 @@ def to_integer(value: float) -> int:
 
 
 def from_lua(row: Iterator[Any]) -> Reply:
-    """Decode the next reply from a flattened row."""
+    """Decode the next reply from a script's result, which Lua passes as a sequence of values with the tables
+    flattened.
+    """
     value = next(row)
     kind = type(value)
     if kind is bytes or (kind is int and value < _INT64):

@@ -10,7 +10,7 @@ from raftkv.store.id_rows import FIRST, ID_BYTES, IdRows
 from raftkv.store.parts import corrupt_snapshot, pack_parts, unpack_parts
 
 _PENDING: Final = Struct(">QQI")
-"""The data after the ID in a PEL row: delivery time, delivery count and consumer number."""
+"""The fields that follow the ID in a packed pending entry: delivery time, delivery count and consumer number."""
 _PENDING_BYTES: Final = ID_BYTES + _PENDING.size
 _GROUP: Final = Struct(">16sQ")
 """The last id that was delivered, and how many entries were read. Commands set that count to at most 2**63 - 1 and
@@ -21,7 +21,9 @@ _CONSUMER: Final = Struct(">IQ")
 """A consumer's number and last-seen time."""
 _GROUP_BYTES: Final = 700
 _CONSUMER_BYTES: Final = 500
-"""The object overhead of a consumer on a 64-bit machine, excluding its rows. _GROUP_BYTES is the same for a group."""
+"""The object overhead of a consumer on a 64-bit machine, excluding its pending entries. _GROUP_BYTES is the same for a
+consumer group.
+"""
 UNKNOWN: Final = -1
 """The value of a group's entries-read counter when it cannot be determined."""
 
@@ -43,7 +45,7 @@ class Consumer:
     def __init__(self, name: bytes, number: int, seen_ms: int, pending: bytes = b"") -> None:
         self.name = name
         self.number = number
-        """The number that identifies the consumer in the group's PEL rows."""
+        """The number that stands for this consumer in the consumer group's packed pending entries."""
         self.seen_ms = seen_ms
         self.pending = IdRows(ID_BYTES, pending)
         """The IDs of the entries that are pending for this consumer."""
@@ -75,7 +77,9 @@ class Group:
         return found
 
     def _free_number(self) -> int:
-        """Return the next unused consumer number. Numbers wrap around, because rows store them in 32 bits."""
+        """Return an unused number to identify a new consumer. Numbers wrap around, because pending entries store them
+        in 32 bits.
+        """
         number = (next(reversed(self._by_number), -1) + 1) % _CONSUMER_NUMBERS
         while number in self._by_number:
             number = (number + 1) % _CONSUMER_NUMBERS

@@ -44,7 +44,10 @@ def _digest_parts(parts: list[bytes]) -> bytes:
 
 
 def _kind_and_payload(value: Any) -> tuple[int, bytes]:
-    """Return a type number and a payload, which is a short string itself or a 16-byte digest of any other value."""
+    """Return the type tag and the bytes that represent a value in the state digest.
+
+    A short string represents itself. Any other value is represented by its 16-byte hash.
+    """
     if type(value) is bytes:
         return (0, value) if len(value) < _LONG_BYTES else (LONG_STRING_NUMBER, xxh3_128_digest(value))
     kind = value_type_of(value)

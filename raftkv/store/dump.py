@@ -62,8 +62,8 @@ _BLOCK_KEYS_MAX: Final = 2 * 1024
 """The maximum number of keys per frame, so that a frame of small values also loads within a few milliseconds."""
 _MARSHAL_VERSION: Final = 2
 _COPY_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The largest slot that is copied through marshal. A larger slot has a few large values, so reading it dirties few
-pages.
+"""The size of the largest hash slot that :func:`copy_without_refcounts` copies. A larger slot consists of a few large
+values, so reading it directly in a forked child causes little copy-on-write.
 """
 
 
@@ -234,8 +234,9 @@ def copy_without_refcounts(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
 
 
 def _rows_end(values: list[Any], start: int) -> int:
-    """Return the end index of the values from ``start`` that fit in one frame, at least one. A container counts by its
-    length.
+    """Return the largest ``end`` for which ``values[start:end]`` fits in one snapshot frame, taking at least one value.
+
+    Each value's size is estimated as its ``len``, which for a container is the number of elements.
     """
     stop = min(len(values), start + _BLOCK_KEYS_MAX)
     sizes = list(map(len, values[start:stop]))

@@ -85,9 +85,10 @@ class Cell(NamedTuple):
         return self.bits << shift, self.bits + 1 << shift
 
     def neighbour(self, north: int, east: int) -> Cell:
-        """Return an adjacent cell, wrapping around the map in both directions.
+        """Return the cell that is ``north`` rows and ``east`` columns away, wrapping around the map in both directions.
 
-        A location on the map's upper edge lies past the last row or column. That coordinate wraps only if it is moved.
+        A location at the maximum latitude or longitude has a row or column just outside the grid. Such a row or column
+        is wrapped only if its offset is not 0.
         """
         last = (1 << self.steps) - 1
         row, column = self.row + north & last, self.column + east & last

@@ -74,8 +74,8 @@ class Database:
     """
 
     eventual: ClassVar[bool] = False
-    """Whether this is an eventual (CRDT) database, which must see the operations of some commands and not only the
-    changed keys.
+    """Whether this is an eventually consistent (CRDT) database. Such a database needs to know what some commands did,
+    not only which keys they changed.
     """
 
     __slots__ = (
@@ -104,8 +104,8 @@ class Database:
         self.watched: Callable[[bytes], None] | None = None
         """The callback for every changed key, or None while no key of this database is watched."""
         self.awaited: dict[bytes, Callable[[bytes], None]] | None = None
-        """Per-key callbacks that must learn of a change before the next command runs, as blocked clients need. Writes
-        to other keys pay nothing for them. None if no key of this database is awaited.
+        """Callbacks by key, which are told of a change to their key before the next command runs, as blocked clients
+        require. Writes to other keys are not slowed down. None if there are no such callbacks.
         """
         self.collections: Collections | None = None
         """The JSON indexes, which are updated on every key change, or None if there are none."""
@@ -162,10 +162,10 @@ class Database:
         return at, done, misses, replies
 
     def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
-        """Like :meth:`run`, for a list of separately encoded commands. Return the replies and the number of nil
-        replies.
+        """Like :meth:`run`, for a list of byte strings (``rows``) that each hold one RESP command.
 
-        Execution stops at the first row that is not a single command that the fast path can handle.
+        Return the replies and the number of nil replies. Execution stops at the first item that is not exactly one
+        command that the fast path supports.
         """
         changed_keys: list[bytes] = []
         replies, grown, misses = run_each(rows, proto, *self._fast_path_args(changed_keys, writes=writes))
@@ -493,10 +493,11 @@ class Database:
             add(at_ms, key)
 
     def release(self, limit: int) -> int:
-        """Free up to ``limit`` slots, or the equivalent in expiry entries, and return the amount freed in slots.
+        """Free part of a discarded database: up to ``limit`` hash slots, where EXPIRIES_PER_SLOT deadlines count as one
+        slot.
 
-        The database is unusable afterwards. Freeing is incremental because a million keys at once take tenths of a
-        second.
+        Return the amount freed, in the same unit. The database is unusable afterwards. Freeing is incremental because
+        freeing a million keys at once takes tenths of a second.
         """
         self.ledger = None
         expired = min(len(self._expires), EXPIRIES_PER_SLOT * limit)
@@ -535,7 +536,9 @@ class Keyspace:
         self.snapshot_version = max(self.snapshot_version, value_type.snapshot_version)
 
     def may_hold(self, value_type: ValueType[Any]) -> bool:
-        """Return whether this type, or a newer one, was ever used."""
+        """Return whether this keyspace has ever used ``value_type``, or a type that needs at least the same snapshot
+        version.
+        """
         return self.snapshot_version >= value_type.snapshot_version
 
     def observe_expiry(self, at_ms: int) -> None:

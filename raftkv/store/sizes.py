@@ -19,12 +19,15 @@ KEY_BYTES: Final = 160
 
 
 def freeing_work(value: Any) -> int:
-    """Return the work of deleting a key with this value, in units of one small key."""
+    """Estimate the cost of deleting a key with this value. Deleting a key with a small value costs 1."""
     return 1 + len(value) // LENGTH_PER_WORK_UNIT.get(type(value), ELEMENTS_PER_UNIT)
 
 
 def charged_length(value: Any) -> int:
-    """Return the length on which the cost of a command in a script depends, or 0 for a missing key."""
+    """Return the length of ``value`` for computing what a Lua script is charged for a command on it.
+
+    The result is 0 for a missing key, and for a type whose length must not affect the charge.
+    """
     if value is None:
         return 0
     value_type = BY_CLASS.get(type(value))

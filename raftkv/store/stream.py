@@ -329,8 +329,10 @@ class Stream:
         return int(_COUNTS.unpack_from(self._counts)[2])
 
     def set_counts(self, last_id: Id, added: int) -> None:
-        """Override the last ID and the entries-added counter. An empty stream drops its blocks, because its IDs may go
-        backwards.
+        """Set the stream's last ID and its count of entries ever added, as XSETID does.
+
+        An empty stream also drops its storage blocks, because the new last ID may be lower than the IDs that they
+        record.
         """
         if not len(self):
             self.blocks.clear()

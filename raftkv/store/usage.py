@@ -25,8 +25,9 @@ CREDIT_MAX: Final = 100_000
 
 
 class MemoryUsage:
-    """Tracks one database's memory use through a ``MemoryAccounting``. It becomes stale when the database's ledger is replaced,
-    as by FLUSHDB.
+    """Tracks the memory use of one database, based on the per-key sizes in the database's ``MemoryAccounting``.
+
+    An instance becomes stale when the database replaces that ``MemoryAccounting``, as FLUSHDB does.
     """
 
     def __init__(self, database: Database, seed: int) -> None:
@@ -35,7 +36,7 @@ class MemoryUsage:
         self.evicting: set[bytes] = set()
         """The keys whose eviction is in flight."""
         self._slot = 0 if len(self.ledger) < database.size else SLOTS
-        """The next slot whose existing keys still have to be added to the ledger."""
+        """The next hash slot that :meth:`count` will scan for keys that existed before tracking began."""
         self._large: dict[bytes, tuple[int, int]] = {}
         """The (element count, size in bytes) of each large value when it was last measured."""
         self._remeasure_queue: OrderedDict[bytes, None] = OrderedDict()
@@ -43,12 +44,14 @@ class MemoryUsage:
 
     @property
     def complete(self) -> bool:
-        """Whether all existing keys have been counted."""
+        """Whether all keys that existed before tracking began have been counted."""
         return self._slot == SLOTS
 
     @property
     def key_bytes(self) -> int:
-        """The overhead per key beyond its size in the ledger, including an equal share of the JSON indexes."""
+        """The overhead per key in bytes, beyond the key's name and value. It includes an equal share of the JSON
+        indexes.
+        """
         return self.database.key_bytes + self._indexes // max(self.database.size, 1)
 
     @property
@@ -63,7 +66,7 @@ class MemoryUsage:
         return self.ledger.total + keys + deadlines + self._indexes
 
     def count(self, keys: int) -> None:
-        """Add about ``keys`` more of the pre-existing keys to the ledger."""
+        """Start tracking about ``keys`` more of the keys that existed before tracking began."""
         while keys > 0 and self._slot < SLOTS:
             bucket = self.database.bucket(self._slot)
             for key, value in bucket.items():
@@ -74,8 +77,10 @@ class MemoryUsage:
             self._slot += 1
 
     def update_sizes(self, effort: int) -> None:
-        """Account for changed values, then remeasure queued large values at an average of ``effort`` elements
-        per call.
+        """Update the recorded sizes of the values that changed since the last call.
+
+        A large container whose length changed little gets an estimate and is queued for measurement. Each call then
+        measures queued containers, visiting ``effort`` elements on average.
         """
         ledger, raw = self.ledger, self.database.raw
         for key in ledger.changed:

@@ -36,8 +36,9 @@ def arity_error(argv: Argv) -> CommandError:
 
 
 def optional_path(argv: Argv, *, at: int = 2, more: int = 0) -> Path:
-    """Parse the path at ``argv[at]``, which defaults to the legacy root. Up to ``more`` arguments may follow
-    the path.
+    """Parse the optional path argument at ``argv[at]``. The default is ``.``, the root in RedisJSON's legacy syntax.
+
+    Raises CommandError if more than ``more`` arguments follow the path.
     """
     if len(argv) > at + 1 + more:
         raise arity_error(argv)

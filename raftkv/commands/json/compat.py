@@ -32,9 +32,10 @@ def documents_allowed(ctx: Context) -> bool:
 
 
 def record_json_use(ctx: Context, text: bytes) -> None:
-    """Record that a script stored by a version 3 entry mentions a JSON command.
+    """If the script ``text`` mentions a JSON command and is stored by a log entry of cluster version 3, mark the
+    keyspace as using JSON, so that later entries of lower versions may use JSON documents too.
 
-    Version 4 needs no record, because a lower-version entry never follows a version 4 entry.
+    Version 4 needs no such mark, because a lower-version entry never follows a version 4 entry.
     """
     if ctx.version == V3 and _mentions_json_command(text):
         ctx.keyspace.mark_used(JSON)

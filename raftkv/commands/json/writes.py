@@ -43,9 +43,9 @@ class _Assignment(NamedTuple):
     value: Any
 
     def edits(self, box: list[Any], work: WorkBudget, only: bytes = b"") -> list[Edit]:
-        """Return edits that replace every match of the path, or that add an object member if nothing matches.
+        """Return the edits that replace every match of the path, or that add an object member if nothing matches.
 
-        ``only`` is the NX or XX condition, if any.
+        ``box`` is a one-element list that holds the document's root. ``only`` is the NX or XX condition, if any.
         """
         locations = outermost(self.path.find(box, work), work)
         if only == (b"NX" if locations else b"XX"):
@@ -173,7 +173,7 @@ def _without_nulls(patch: Any) -> Any:
 
 
 def _merge_edits(at: Edit) -> Iterator[Edit]:
-    """Yield the edits that merge the value of ``at`` into the existing value, as a JSON merge patch."""
+    """Yield the edits that apply ``at.value``, a JSON merge patch (RFC 7396), to the position that ``at`` targets."""
     old, patch = at.current_value(), at.value
     if type(old) is dict and type(patch) is dict:
         for name, item in patch.items():

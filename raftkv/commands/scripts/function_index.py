@@ -90,10 +90,10 @@ def _reject_duplicates(taken: Iterable[Function]) -> None:
 
 
 def _load_stored(library: Library, code: bytes, version: int) -> list[Function]:
-    """Return the functions of a stored library.
+    """Return the functions that the stored function library with source ``code`` registers.
 
-    A library that was accepted before cluster version 4 and fails to load in the current interpreter keeps running in
-    the interpreter that accepted it.
+    If the source fails to load in the current interpreter, it is loaded in the interpreter of cluster version 3, so
+    that libraries accepted before version 4 keep working. If that fails too, the result is empty.
     """
     runtime = get_runtime(library, version)
     if version < V4:

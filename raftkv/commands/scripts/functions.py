@@ -52,7 +52,11 @@ _HELP: Final = [
 
 # ------------------------------------------------------------------ calls
 def _require_library(ctx: Context) -> Library:
-    """Return the cluster-wide script library. Raises CommandError if the selected database is eventual."""
+    """Return the replicated store of scripts and function libraries.
+
+    Raises CommandError if the selected database is eventually consistent, since functions run only in linearizable
+    ones.
+    """
     if ctx.db.eventual:
         raise CommandError(f"database {ctx.db_index} is eventual: load functions in a linearizable one, where they run")
     return ctx.keyspace.library

@@ -44,9 +44,11 @@ _TTL_DIGITS_MAX: Final = 12
 
 
 def runs_in_version_1(argv: Argv) -> bool:
-    """Return whether the native functions of version 1 and the scripts above execute this call identically.
+    """Return whether ``argv`` is an EVALSHA of a redis-py lock script that has the same effect in Lua as in the
+    built-in Python implementation of cluster version 1.
 
-    They treat unusual numbers and missing arguments differently, so only calls in the form that redis-py sends qualify.
+    The two implementations treat unusual numbers and missing arguments differently, so only calls in the form that
+    redis-py sends qualify.
     """
     if len(argv) < 5 or argv[0].upper() != b"EVALSHA" or argv[2] != b"1":
         return False
@@ -56,12 +58,14 @@ def runs_in_version_1(argv: Argv) -> bool:
 
 
 def is_built_in(name: bytes) -> bool:
-    """Return whether release 7ed8c9e had a native implementation of the script with this digest."""
+    """Return whether ``name`` is the SHA-1 of a redis-py lock script that release 7ed8c9e implemented in Python."""
     return name.lower() in _VERSION_1_ARGUMENTS
 
 
 def run_natively(ctx: Context, name: bytes, keys: list[bytes], args: list[bytes]) -> int:
-    """Execute EVALSHA exactly as release 7ed8c9e did. Raises CommandError."""
+    """Run the Python implementation of the redis-py lock script whose SHA-1 is ``name``, exactly as EVALSHA did in
+    release 7ed8c9e, which had no Lua. Raises CommandError.
+    """
     name = name.lower()
     wanted = _VERSION_1_ARGUMENTS.get(name)
     if wanted is None:

@@ -159,8 +159,11 @@ class ScriptRuntime:
         return reply
 
     def _next_time_us(self) -> int:
-        """Return a time later than any earlier script saw. A script outside the log must not advance the replicated
-        clock.
+        """Return the time in microseconds for a script's TIME call, later than the time that any earlier script
+        received.
+
+        A script that runs only on this node, outside the Raft log, advances a local clock instead of the replicated
+        one.
         """
         keyspace = self._ctx.keyspace
         self._time_us = max(keyspace.now_ms * 1000, keyspace.library.time_us + 1)
@@ -235,9 +238,13 @@ _REFUSED: Final = frozenset(
 log replay does not register them and must still produce the same errors.
 """
 _NODE_SUBCOMMANDS: Final = {b"MEMORY": (b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS")}
-"""Node-level subcommands that scripts may not call, listed here for the same reason."""
+"""Node-level subcommands that scripts may not call. They are listed here because offline log replay does not register
+them and must still produce the same errors.
+"""
 _UNKNOWN: Final = frozenset({b"CLEAR", b"DELETE", b"RAFT.AS"})
-"""The version 3 commands that scripts do not need. Calling one must fail as it does on an older node."""
+"""Commands added in cluster version 3 that are hidden from scripts. Calling one must fail as an unknown command, as it
+does on an older node.
+"""
 
 
 def _is_too_new(ctx: Context, name: bytes) -> bool:
@@ -245,10 +252,10 @@ def _is_too_new(ctx: Context, name: bytes) -> bool:
 
 
 def _exists_in(command: Command, version: int) -> bool:
-    """Return whether a script in an entry of cluster version ``version`` can see the command.
+    """Return whether ``command`` exists for a script in a log entry of cluster version ``version``.
 
-    A later command must be unknown, as it is on a node that has not been upgraded. The commands of versions up to 3
-    follow older rules: :data:`_UNKNOWN` and :func:`_is_too_new`.
+    A command introduced in a later version must appear unknown, as it is on a node that has not been upgraded. Commands
+    of versions 1 to 3 always pass this check; :data:`_UNKNOWN` and :func:`_is_too_new` restrict those instead.
     """
     return command.version <= max(version, V3)
 
@@ -356,6 +363,6 @@ STUB_COMMANDS: Final = {
     )
     for name in names.split()
 }
-"""Stub declarations that give those commands ACL categories. The real ones are in the server, which offline log replay
-does not load.
+"""Stub declarations that give ACL categories to the server commands that scripts may call, such as PUBLISH and SELECT.
+The real declarations are in the server package, which offline log replay does not load.
 """

@@ -26,7 +26,9 @@ from raftkv.store.stream import ID_MAX, ID_MIN, Id, Stream, id_after, id_text
 from raftkv.versions import V4
 
 REPEATED_BYTES_MAX: Final = 16 << 20
-"""The maximum total size of the streams that one command names repeatedly, counted once per repetition."""
+"""The limit on the extra data that one XREAD or XREADGROUP can request by naming a stream more than once. Each mention
+after the first counts the stream's full size.
+"""
 _NEW: Final = ID_MAX
 """The internal value of XREADGROUP's ``>``. The largest possible ID therefore means the same as ``>``."""
 _LENGTHS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}

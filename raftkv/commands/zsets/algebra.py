@@ -29,7 +29,7 @@ from raftkv.util.chunking import sorted_in_chunks
 
 Aggregate: TypeAlias = Callable[[float, float], float]
 Folded: TypeAlias = "dict[bytes, float]"
-"""Scores by member. The dict's order must never be observable."""
+"""The result of a union, intersection or difference, as scores by member. No reply may depend on the dict's order."""
 
 SET_SCORE: Final = 1.0
 """The score of a member of a plain set."""

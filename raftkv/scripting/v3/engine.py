@@ -56,7 +56,7 @@ class Limits(NamedTuple):
     shared_kib: int = 24 * 1024
     """Total memory of the shared state, including garbage. A script that needs more is restarted in a private state."""
     own_kib: int = 256 * 1024
-    """Memory of a script in a private state."""
+    """The memory limit of a script that outgrew the shared Lua state and was restarted in a state of its own."""
 
 
 LIMITS: Final = Limits()
@@ -276,7 +276,11 @@ class Engine:
             self._replay.clear()
 
     def _rerun_with_native_concat(self, program: Program, args: list[bytes] | None, count: int, result: Any) -> Any:
-        """Rerun a script with Lua's native ``..``, whose error message names the variable that was not a string."""
+        """Rerun a script whose concatenation failed, to get Lua's own error message, which names the offending
+        variable.
+
+        The first run used a replacement for ``..`` that accounts for string lengths and cannot name the variable.
+        """
         state = self._state()
         known = state.compiled[program.code]
         state.compiled[program.code] = state.compile_code(program, program.code)

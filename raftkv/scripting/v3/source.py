@@ -21,18 +21,23 @@ _TOKENS: Final = re.compile(
     re.DOTALL,
 )
 UNMETERED_CONCATS_MAX: Final = 8
-"""The number of unmetered concatenations allowed in a script without loops or functions. Each at most doubles
-a string.
+"""The most ``..`` operators that a script without loops or functions may have and still run without length accounting.
+Each operator at most doubles a string.
 """
 BYTECODE: Final = b"\x1b"
 
 
 UNNAMED_CONCAT_ERROR: Final = b" attempt to concatenate a "
-"""Part of the error message of the metered operator, which, unlike the native operator, cannot name the variable."""
+"""Part of the error message of the length-accounting replacement for ``..``. Unlike Lua's own message, it does not name
+the offending variable.
+"""
 
 
 def meter_concatenation(code: bytes, *, always: bool = False) -> bytes:
-    """Return the source code with ``..`` replaced by the metered operator, unless the script is trivially bounded."""
+    """Rewrite each ``..`` in Lua source code so that the length of its result is accounted for.
+
+    Unless ``always`` is set, a script with few concatenations and no loops or functions is returned unchanged.
+    """
     if b".." not in code:
         return code
     joins: list[int] = []

@@ -11,8 +11,8 @@ from raftkv.store.rdb.writer import CRC64, VERSION
 from raftkv.store.value_types.base import PayloadError
 
 _VERSION_MAX: Final = 11
-"""The newest RDB version that RESTORE accepts. It must stay below the importer's limit, because a log in which RESTORE
-rejected a payload has to replay to the same state.
+"""The newest RDB version that RESTORE accepts. It must not rise when the RDB importer learns a newer version, because a
+log in which RESTORE rejected a payload has to replay to the same state.
 """
 _FOOTER_BYTES: Final = 10
 """The size of the footer, which holds the RDB version and the checksum."""

@@ -381,7 +381,11 @@ class RdbReader:
         return self._unsupported("module", name)
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
-        """Split elements into pieces, reading one element ahead so that the last piece can be marked as last."""
+        """Yield the elements of one key in batches of bounded size, each as a copy of ``whole`` that holds the batch.
+
+        One element is read ahead, so that the final batch can be marked as last. An empty container yields
+        :class:`Skipped`.
+        """
         held: list[Any] = []
         size, first = 0, True
         for element in elements:
@@ -398,8 +402,8 @@ class RdbReader:
     def value(self, code: int) -> tuple[ValueType[Any], Iterator[Any]]:
         """Read a value of RDB type ``code``. Return its type and its elements.
 
-        RESTORE accepts exactly what this method accepts, also when replaying old logs, so the import-only encodings are
-        not supported here.
+        This method defines what RESTORE accepts, including when old logs are replayed. It therefore rejects the
+        encodings of Redis 7.4 and later and of Valkey 9, which only file imports support.
         """
         encoding = MODULE_ENCODINGS.get(self.length()) if code == MODULE else RDB_ENCODINGS.get(code)
         if encoding is None:

@@ -18,7 +18,9 @@ PIECE_BYTES_MAX: Final = 1 << 20
 
 
 class Piece(NamedTuple):
-    """A whole key, or one part of a large container."""
+    """The unit in which keys are imported and exported: a key with its whole value, or with some of the elements of a
+    large container.
+    """
 
     database: int
     key: bytes
@@ -36,9 +38,10 @@ class Piece(NamedTuple):
 
 
 def commands(piece: Piece) -> Iterator[list[bytes]]:
-    """Yield the commands that create the key or add this piece to it.
+    """Yield the commands that recreate ``piece``, which holds a key and all or some of its elements.
 
-    Until the last piece is applied, the key is visible in incomplete form and without its TTL.
+    A large container takes several pieces. Until the commands of the last one have run, the key is visible with only
+    some of its elements and without its TTL.
     """
     key, elements = piece.key, piece.elements
     if replace := piece.value_type.replace_command(key, elements, piece.expire_at_ms):
@@ -59,7 +62,9 @@ def index_commands(database: Database) -> list[list[bytes]]:
 
 
 def elements_of(value: Any) -> list[Any]:
-    """Convert a stored value to the elements of a :class:`Piece`."""
+    """Return a stored value as a list of elements, such as members or (field, value) pairs
+    (:meth:`ValueType.elements`).
+    """
     return value_type_of(value).elements(value)
 
 
@@ -71,13 +76,13 @@ def element_bytes(element: Any) -> int:
 
 
 def pieces(number: int, database: Database) -> Iterator[Piece]:
-    """Yield the pieces of all unexpired keys of a database, in iteration order."""
+    """Yield each unexpired key of a database as one :class:`Piece`, or as several if it holds a large container."""
     for key, value, expire_at_ms in live_items(database):
         yield from key_pieces(number, key, value, expire_at_ms)
 
 
 def key_pieces(number: int, key: bytes, value: Any, expire_at_ms: int | None) -> Iterator[Piece]:
-    """Yield the pieces of one key of database ``number``."""
+    """Yield a key of database ``number`` as one :class:`Piece`, or as several if it holds a large container."""
     value_type = value_type_of(value)
     return split_piece(Piece(number, key, value_type, value_type.elements(value), expire_at_ms))
 
@@ -91,7 +96,9 @@ def live_items(database: Database) -> Iterator[tuple[bytes, Any, int | None]]:
 
 
 def split_piece(piece: Piece) -> Iterator[Piece]:
-    """Split a piece into pieces of at most PIECE_ELEMENTS_MAX elements and about PIECE_BYTES_MAX bytes."""
+    """Split the elements of a :class:`Piece` into batches of at most PIECE_ELEMENTS_MAX elements and about
+    PIECE_BYTES_MAX bytes, and yield one Piece per batch.
+    """
     elements = piece.elements
     if len(elements) <= 1:
         yield piece

@@ -62,7 +62,9 @@ class ValueType(ABC, Generic[T]):
     :mod:`raftkv.eventual.contents` has a CRDT for the type.
     """
     eventual_restore_refusal: ClassVar[str] = ""
-    """The end of RESTORE's error, for the types that were released with a different text. Scripts can store it."""
+    """If set, replaces :attr:`eventual_refusal` in the error of RESTORE. Some types were released with a different
+    message for RESTORE, which must not change because a script can store it.
+    """
 
     def copy(self, value: Any, /) -> Any:
         """Return a copy that shares no mutable state with ``value``."""
@@ -73,7 +75,10 @@ class ValueType(ABC, Generic[T]):
         """Return the reply of OBJECT ENCODING: the encoding that Redis 7.0 would use with its default thresholds."""
 
     def eventual_error(self, database: int, *, restore: bool = False) -> CommandError:
-        """Return the error with which an eventual database refuses a command of this type, or its RESTORE."""
+        """Return the error for using this type in an eventually consistent database that does not support it.
+
+        ``restore`` selects the message for RESTORE.
+        """
         reason = f"{self.eventual_refusal}. Use a linearizable database"
         if restore and self.eventual_restore_refusal:
             reason = self.eventual_restore_refusal
@@ -101,7 +106,7 @@ class ValueType(ABC, Generic[T]):
 
     # ------------------------------------------------------------ deterministic sizes (see raftkv.store.sizes)
     length_per_work_unit: ClassVar[int] = ELEMENTS_PER_UNIT
-    """How much of a value's ``len`` costs as much to free as one small key."""
+    """The ``len`` of a value at which freeing the value costs as much as deleting one small key."""
     length_costs_steps: ClassVar[bool] = True
     """Whether the cost of a command in a script may depend on a value's ``len``."""
 
@@ -155,7 +160,7 @@ class ValueType(ABC, Generic[T]):
     rdb_readers: ClassVar[Mapping[int, ReadElements]] = {}
     """The readers for imports and RESTORE, by RDB type number."""
     module_readers: ClassVar[Mapping[int, ReadElements]] = {}
-    """The same for a type that is a module in Redis, by module ID. The reader starts after the ID."""
+    """The readers for a type that Redis implements as a module, by module ID. A reader starts after the ID."""
     module_advice: ClassVar[str] = ""
     """What to tell the user when an import meets this module in an encoding that has no reader."""
     redis_import_readers: ClassVar[Mapping[int, ReadElements]] = {}
@@ -163,7 +168,9 @@ class ValueType(ABC, Generic[T]):
     such a payload has to replay to the same state.
     """
     valkey_import_readers: ClassVar[Mapping[int, ReadElements]] = {}
-    """The same for Valkey 9, which assigns the numbers from 22 on differently."""
+    """The import-only readers for encodings of Valkey 9, whose RDB type numbers differ from those of Redis
+    from 22 on.
+    """
     restore_version: ClassVar[int] = V1
     """The cluster version from which RESTORE accepts this type. A new type must name the version that introduces it."""
 

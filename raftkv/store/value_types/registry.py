@@ -1,4 +1,4 @@
-"""The registry of value types, indexed by each key under which other code looks a type up.
+"""The registry of value types, with tables that look a type up by class, snapshot tag, RDB type, module ID and so on.
 
 Only :func:`register` and :func:`unregister` may change the tables.
 """
@@ -39,7 +39,10 @@ NOT_EVENTUAL_GROUPS: Final[dict[str, ValueType[Any]]] = {}
 
 
 def register(value_type: _Declared) -> _Declared:
-    """Add a type and return it. Raises InvariantError, and adds nothing, if one of its keys is taken."""
+    """Add a value type to all lookup tables and return it.
+
+    Raises InvariantError, and adds nothing, if the type's class, number or another identifier is already registered.
+    """
     if value_type.number == LONG_STRING_NUMBER or not 0 <= value_type.number <= _NUMBER_MAX:
         raise InvariantError(f"value type {value_type.name} cannot have the number {value_type.number}")
     entries = list(_entries(value_type))
@@ -58,7 +61,9 @@ def unregister(value_type: ValueType[Any]) -> None:
 
 
 def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, Any, Any]]:
-    """Yield (table, description of its keys, key, entry) for each table entry of a type."""
+    """Yield (table, what the table is indexed by, lookup key, value) for each registry entry that a value
+    type needs.
+    """
     yield BY_CLASS, "class", value_type.value_class, value_type
     yield LENGTH_PER_WORK_UNIT, "class", value_type.value_class, value_type.length_per_work_unit
     yield BY_NUMBER, "number", value_type.number, value_type
