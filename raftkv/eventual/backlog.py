@@ -51,7 +51,9 @@ class ReplicationBacklog:
 
     @property
     def half_full(self) -> bool:
-        """Whether operations that a member still needs may be dropped soon."""
+        """Whether the backlog uses over half of its memory limit, so operations that a peer needs may be
+        dropped soon.
+        """
         return 2 * self._bytes > KEPT_BYTES
 
     def since(self, number: int) -> Iterator[EncodedOperation]:

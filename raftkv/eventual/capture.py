@@ -25,7 +25,7 @@ from raftkv.eventual.timestamps import Timestamp, VersionVector
 from raftkv.eventual.view import EventualDatabase
 
 ANCHORS: Final = 3
-"""The number of elements to which a container's expiry time is attached in format 1."""
+"""The number of elements to which a container's expiry time is attached in operation format 1."""
 WIPED_MIN: Final = 16
 """Deleting a container of at least this many elements sends a version vector instead of listing each write."""
 
@@ -51,7 +51,7 @@ class Capture:
         self.key = key
         self.entry = entry
         self.format_version = format_version
-        """The format of the operation."""
+        """The format version in which to write the operation."""
         self.value: Any = view.raw(key)
         self.sums = sums
         self.before = before
@@ -147,9 +147,10 @@ class Capture:
         return change
 
     def _ttl_change(self, operation: Operation) -> TtlChange | None:
-        """Return the TTL change that gives the entry the expiry time that commands left in the view, or None.
+        """Return the TTL change that brings the CRDT entry in line with the expiry time that commands gave the key.
 
-        The operation's parts must already have been applied to the entry.
+        Return None if no change is needed. The operation's changes to the value must already have been applied to the
+        entry.
         """
         entry, stamp = self.entry, operation.stamp
         at_ms = self.view.expiries.get(self.key, 0)
@@ -180,7 +181,8 @@ class Capture:
         return TtlChange(gone, at_ms or FOREVER, self._anchors(operation))
 
     def _anchors(self, operation: Operation) -> list[Anchor]:
-        """Return the writes that a TTL is attached to in format 1.
+        """Return the writes that a TTL is attached to in operation format 1, where the TTL lasts as long as any of
+        them.
 
         These are all writes of a string, or a few elements of a container, changed elements first.
         """
@@ -211,7 +213,7 @@ def _live_timestamps(content: CrdtValue, element: bytes) -> list[Timestamp]:
 
 
 def _removal_of(kind: int, content: CrdtValue) -> Part:
-    """Return the part of an operation that removes all of ``content``."""
+    """Return the changes that remove every element of ``content``, a key's CRDT value of type ``kind``."""
     for element in content.touched:
         content.put(element, content.cell(element))  # restore the earlier state: the new write is never replicated
     if len(content.marks) < WIPED_MIN:

@@ -35,7 +35,7 @@ class Sum(msgspec.Struct, gc=False, frozen=True):
 
     @property
     def alive(self) -> bool:
-        """Whether the sum has been incremented since it was last cut."""
+        """Whether the replica has made an increment that no overwrite or delete has cancelled."""
         return self.stamp > self.cut_stamp
 
 
@@ -48,9 +48,12 @@ class Cell(msgspec.Struct, gc=False, eq=False):
     writes: dict[Timestamp, Payload]
     sums: dict[Timestamp, Sum]
     digest: int = 0
-    """The cell's share of a digest when it was last stored. It is changed in place before it is stored again."""
+    """What the cell contributed to a digest when it was last stored.
+
+    The cell is changed in place, so this hash cannot be recomputed when it has to be removed from the digest.
+    """
     queued: frozenset[tuple[Timestamp, Timestamp]] = frozenset()
-    """Epoch and cut of the dead sums that are already queued for collection."""
+    """The fully cancelled sums that are already queued for garbage collection, as (key in ``sums``, ``cut_stamp``)."""
 
     @classmethod
     def from_row(cls, row: CellRow) -> Cell:
@@ -64,7 +67,9 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return cls(dict(row.writes), sums)
 
     def hashed(self, element: bytes) -> int:
-        """Return the XOR of the hashes of the cell's writes and live sums."""
+        """Return the XOR of the hashes of the cell's writes and of its increment totals that are not fully
+        cancelled.
+        """
         total = 0
         for stamp in self.writes:
             total ^= murmur(element + stamp, 0)
@@ -95,16 +100,18 @@ class Cell(msgspec.Struct, gc=False, eq=False):
 
     @property
     def newest(self) -> Timestamp:
-        """The newest timestamp among the cell's writes and live sums."""
+        """The timestamp of the cell's newest write or increment, ignoring increments that have been cancelled."""
         return max([*self.writes, *(item.stamp for item in self.sums.values() if item.alive)], default=b"")
 
     @property
     def counted(self) -> bool:
-        """Whether the cell has any sums, live or cut."""
+        """Whether the cell has any per-replica increment totals (:class:`Sum`), including cancelled ones."""
         return bool(self.sums)
 
     def holds(self, stamp: Timestamp) -> bool:
-        """Return whether ``stamp`` identifies a surviving write or a sum that has never been cut."""
+        """Return whether ``stamp`` identifies a surviving write, or a :class:`Sum` that no overwrite or delete has
+        seen.
+        """
         return stamp in self.writes or (stamp in self.sums and not self.sums[stamp].cut_stamp)
 
     @property
@@ -121,7 +128,8 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return Change(element, value, list(self.writes), cuts)
 
     def add(self, element: bytes, stamp: Timestamp, amount: ExactNumber) -> Change | None:
-        """Return the change that adds ``amount`` to the sum of the replica that issued ``stamp``.
+        """Return the change that adds ``amount`` to the running total of increments of the replica that issued
+        ``stamp``.
 
         Return None if the new total would have too many digits to encode.
         """
@@ -186,7 +194,9 @@ SCORE_CODEC: Final = NumberCodec(exact_numbers.from_score, exact_numbers.to_scor
 
 
 def visible_value(cell: Cell, numbers: NumberCodec) -> Payload | None:
-    """Return the value that clients see: the newest write plus all live sums. Return None if the cell is empty."""
+    """Return the value that clients see: the newest write plus all uncancelled increments, or None for an
+    empty cell.
+    """
     value = cell.writes[max(cell.writes)] if cell.writes else None
     counted = [item.total - item.cut_total for item in cell.sums.values() if item.alive]
     if not counted:

@@ -1,8 +1,9 @@
 """Sends the state of a shard in chunks of bounded size, while writes to the shard continue.
 
-The rows are a fuzzy snapshot: each key, and each element of a large value, is read at a different time. The chunks also
-carry every operation that was applied to the shard meanwhile. Applying those operations in order to the rows gives the
-exact state at the time of the last chunk, because an operation adds or removes specific writes and is idempotent.
+The keys in the chunks are a fuzzy snapshot: each key, and each element of a large value, is read at a different time.
+The chunks also carry every operation that was applied to the shard meanwhile. Applying those operations in order to the
+fuzzy snapshot gives the exact state at the time of the last chunk, because an operation adds or removes specific writes
+and is idempotent.
 """
 
 from __future__ import annotations
@@ -23,20 +24,27 @@ from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import Timestamp
 
 CHUNKED: Final = 3
-"""The first format whose log has chunks. Nodes that support only cluster version 3 can neither receive nor read them."""
+"""The first log format that can hold :class:`Chunk` records. Nodes that support only cluster version 3 can neither
+receive nor read chunks.
+"""
 CHUNK_MARK: Final = b"C"
 """The prefix of a chunk record in the log."""
 CHUNK_BYTES: Final = 256 * 1024
-"""The size at which a row or a chunk is closed. A single string or element is never split."""
+"""The size limit of a chunk's key data, and of one record of a large value. A single string or element is
+never split.
+"""
 OPERATIONS_PER_CELL: Final = 32
 OPERATION_BYTES: Final = 1024 * 1024
-"""Limits on the operations in a chunk, in addition to its rows. They are generous because operations are only copied,
-and the transfer must keep up with new writes.
+"""Limits on the operations in a chunk, in addition to its key data. They are generous because operations are only
+copied, and the transfer must keep up with new writes.
 """
 
 
 class Chunk(msgspec.Struct, array_like=True, gc=False):
-    """One piece of a shard transfer. The receiver starts merging only when it has the last chunk."""
+    """One message of a full sync of a shard: some keys, and operations applied to the shard during the sync.
+
+    The receiver starts merging only when it has the last chunk.
+    """
 
     sender: bytes
     """The sender's replica ID. A replica has at most one transfer in progress to each member."""
@@ -46,7 +54,9 @@ class Chunk(msgspec.Struct, array_like=True, gc=False):
     base: list[Timestamp]
     """The shard's version vector when the transfer began."""
     rows: list[bytes]
-    """Encoded keys. A large value spans consecutive rows; the first row has its deadlines and creation timestamps."""
+    """Encoded :class:`KeyRow` records. A large value spans several; the first has its deadlines and creation
+    timestamps.
+    """
     operations: list[bytes]
     vector: list[Timestamp] | None = None
     """In the last chunk only: the shard's version vector at that time."""
@@ -56,7 +66,9 @@ decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
 
 
 def cell_count(mark: object) -> int:
-    """Return the number of cells in a key's metadata."""
+    """Return the number of elements (hash fields, members, list items) in a key's CRDT metadata. A string counts as
+    one.
+    """
     return sum(len(content.marks) for content in mark.contents.values()) if isinstance(mark, Entry) else 1
 
 
@@ -85,7 +97,9 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
 
 
 class ShardTransfer:
-    """One outgoing shard transfer. ``max_cells`` limits the number of cells in a chunk."""
+    """Produces the chunks of one outgoing full sync of a shard. ``max_cells`` limits the strings and elements per
+    chunk.
+    """
 
     def __init__(self, store: Store, feed: ReplicationBacklog, shard: int, max_cells: int) -> None:
         self.shard = shard
@@ -102,7 +116,11 @@ class ShardTransfer:
         chunk.vector, self._unsent = None, chunk
 
     def next(self) -> Chunk:
-        """Return the next chunk. The caller must not send it if reading it quarantined a key of the shard."""
+        """Return the next chunk.
+
+        If reading a key raises an exception, the key is quarantined and missing from the chunk. The caller must then
+        not send the chunk.
+        """
         if self._unsent is not None:
             chunk, self._unsent = self._unsent, None
             return chunk
@@ -127,7 +145,9 @@ class ShardTransfer:
         return chunk
 
     def _read(self) -> Iterator[tuple[bytes, int]]:
-        """Yield encoded rows, each with its number of cells."""
+        """Yield the shard's keys as encoded :class:`KeyRow` records, each with the number of strings or
+        elements in it.
+        """
         for number, view in list(self._store.views.items()):
             for key in list(view.entries[self.shard]):
                 mark = view.entries[self.shard].get(key)

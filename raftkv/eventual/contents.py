@@ -28,11 +28,13 @@ LARGE: Final = 256
 """A container of at least this many elements is never scanned for a small change, and is freed incrementally."""
 _ALL_BITS: Final = (1 << 8 * 14) - 1
 _DELETED_SINGLY: Final = 32
-"""For more elements than this, copying the rest of a list once is cheaper."""
+"""The most list elements that are deleted one by one. For more, copying the rest of the list once is cheaper."""
 _SLOTS: Final = ("counted", "dead", "digest", "marks", "recency", "touched")
 
 DeadSum: TypeAlias = tuple[bytes, Timestamp, Timestamp]
-"""The tombstone of a fully cut sum: element, epoch and timestamp of the cut."""
+"""The tombstone of one replica's cancelled increments: the element, the timestamp of the first increment, and the
+timestamp up to which they were cancelled.
+"""
 
 
 class ValueContext:
@@ -66,13 +68,13 @@ class CrdtValue:
     home: ValueContext
     key: bytes
     digest: int
-    """The XOR of the hashes of all live writes and sums."""
+    """The XOR of the hashes of the value's surviving writes and uncancelled increments."""
     counted: dict[bytes, None] | None
-    """The elements that have sums, dead or alive."""
+    """The elements that have per-replica increment totals, including cancelled ones."""
     dead: list[DeadSum] | None
-    """New tombstones, until the store queues them."""
+    """New tombstones of cancelled increments, held here until the store queues them for garbage collection."""
     recency: WriteJournal | None
-    """The journal of recent writes. None until the container is large."""
+    """A record of the most recently written elements, which avoids full scans. None until the container is large."""
 
     def _init_metadata(self) -> None:
         self.marks, self.touched, self.digest = {}, {}, 0
@@ -90,7 +92,7 @@ class CrdtValue:
 
     # ------------------------------------------------------------ cells
     def cell(self, element: bytes) -> Cell:
-        """Return the cell of an element. For an element that a command has touched, return the state before that."""
+        """Return the CRDT state of an element, without any change by a command that is not yet part of an operation."""
         mark = self.marks.get(element)
         if type(mark) is not bytes:
             return mark if isinstance(mark, Cell) else Cell({}, {})
@@ -149,13 +151,14 @@ class CrdtValue:
             cell.queued = frozenset(dead)
 
     def counted_cells(self) -> list[tuple[bytes, Cell]]:
-        """Return the cells that have sums, with their elements."""
+        """Return (element, CRDT state) for each element that has increment totals, including cancelled ones."""
         return [(element, self.cell(element)) for element in self.counted or ()]
 
     def wiped(self, context: VersionVector) -> CrdtValue:
-        """Remove the writes that ``context`` covers, and return the value that replaces this value.
+        """Remove the writes that the version vector ``context`` covers, and return the container to use from now on.
 
-        For a large container, the few surviving elements move to a new container and the rest is freed incrementally.
+        That is usually ``self``. If few elements of a large container survive, they move to a new container and the old
+        container is freed incrementally.
         """
         marks = self.marks
         recent = self.recency.since(context) if self.recency is not None and len(marks) >= LARGE else None
@@ -200,7 +203,8 @@ class CrdtValue:
     def newest(self) -> Timestamp:
         """The timestamp of the newest visible write.
 
-        A large container is scanned only if every write in its journal has since been removed.
+        A large container remembers its most recently written elements (:class:`WriteJournal`), and is scanned in full
+        only if those writes have all been deleted.
         """
         marks, recency = self.marks, self.recency
         if recency is None:
@@ -237,7 +241,7 @@ def _journal(recency: WriteJournal, element: bytes, mark: Timestamp | Cell, size
 
 
 class CrdtString(CrdtValue):
-    """A CRDT string: one cell, stored under the empty element name. Commands see only its ``value``."""
+    """A CRDT string: a single :class:`Cell`, stored under the empty element name. Commands see only ``value``."""
 
     __slots__ = (*_SLOTS, "value")
     kind = TEXT
@@ -263,7 +267,7 @@ class CrdtString(CrdtValue):
 
 
 class CrdtHash(dict[bytes, bytes], CrdtValue):
-    """A CRDT hash: each field is a cell."""
+    """A CRDT hash, in which each field is merged independently as a last-writer-wins register with a counter."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = HASH
@@ -342,7 +346,7 @@ class CrdtSet(IndexedSet, CrdtValue):
 
 
 class CrdtSortedSet(ZSet, CrdtValue):
-    """A CRDT sorted set: each member's score is a cell."""
+    """A CRDT sorted set, in which each member's score is merged as a last-writer-wins register with a counter."""
 
     __slots__ = (*_SLOTS, "home", "key")
     kind = SORTED_SET

@@ -25,7 +25,9 @@ SAMPLE_BYTES: Final = 256
 
 
 def sample(number: int, view: EventualDatabase, shard: int, sample_round: int) -> int:
-    """Hash the values and deadlines in some slots of a shard, starting at the slot that ``sample_round`` selects."""
+    """Hash the values and deadlines in some hash slots of a shard, for anti-entropy. ``sample_round`` selects the first
+    slot.
+    """
     slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
     for offset in range(slots if view.entries[shard] else 0):
         bucket = view.bucket(shard * slots + (sample_round + offset) % slots)

@@ -22,7 +22,7 @@ from raftkv.eventual.states import SHARD_MARK, decode_state, merge_shard_state, 
 from raftkv.eventual.store import Store
 
 VERSION: Final = CHUNKED
-"""The newest format. Entries and snapshots begin with :attr:`Store.format`."""
+"""The newest disk format that this release reads. Each log entry and snapshot begins with its format number."""
 _REPLAY_CELLS: Final = 10_000
 _LENGTH: Final = struct.Struct("<Q")
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -30,7 +30,9 @@ _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
-    """Encode records as a log entry."""
+    """Encode operations, shard states and full-sync chunks (``records``) as one entry of the eventual
+    databases' log.
+    """
     return bytes([format_version]) + _encode(records)
 
 

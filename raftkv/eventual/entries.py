@@ -12,13 +12,15 @@ from raftkv.fast import murmur
 
 
 class Entry:
-    """The CRDT state of a key: ``contents`` by value type, and ``deadlines`` by timestamp, each with its anchors.
+    """The CRDT state of a key: its values by type (``contents``) and its expiry times by timestamp (``deadlines``).
+
+    Each deadline has *anchors*: the writes that identify the value for which the deadline was set.
 
     Usually a key has one type. If two nodes concurrently create different types, the value with the newest write is
     visible, and the next write to the key removes the other value.
 
     ``births`` holds the timestamps of the operations that created the container, until it is deleted. They distinguish
-    an edited container from one that was deleted and recreated, to which a concurrent deadline does not apply.
+    an edited container from a deleted and recreated container, to which a concurrent deadline does not apply.
     """
 
     __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
@@ -30,7 +32,7 @@ class Entry:
         self.digest = 0
         """The entry's contribution to the shard's digest when the entry was last stored."""
         self.orphaned_in = 0
-        """The tombstone generation in which the entry was last found :attr:`orphaned`."""
+        """The number of the batch of tombstones in which the entry was last queued for removal as :attr:`orphaned`."""
 
     @classmethod
     def from_string(cls, mark: Timestamp | Cell, value: bytes, at_ms: int) -> Entry:
@@ -82,7 +84,11 @@ class Entry:
         return 0 if FOREVER in times else max(times)
 
     def _applies(self, anchors: list[Anchor]) -> bool:
-        """Return whether a deadline with these anchors was set for the current value rather than a replaced one."""
+        """Return whether a deadline was set for the key's current value, rather than for a value that has been
+        replaced.
+
+        ``anchors`` are the writes that the deadline was attached to when it was set.
+        """
         if WHOLE_KEY not in anchors:
             return any(map(self.holds, anchors))
         if not self.births and any(content.alive for kind, content in self.contents.items() if kind != TEXT):
@@ -91,7 +97,11 @@ class Entry:
 
     @property
     def identity(self) -> list[Timestamp]:
-        """The timestamps that identify the current value: container creations, and a string's writes and live sums."""
+        """The timestamps that identify the key's current value.
+
+        For a container, these are the operations that created it. For a string, they are its surviving writes and the
+        first increment of each replica's total that is not fully cancelled.
+        """
         text = self.contents.get(TEXT)
         if text is None:
             return list(self.births)
@@ -100,7 +110,9 @@ class Entry:
 
     @property
     def needs_key_ttls(self) -> bool:
-        """Whether the entry needs format 2 or later."""
+        """Whether the entry has container creation timestamps or a TTL on the whole key, which need format 2
+        or later.
+        """
         return bool(self.births) or any(WHOLE_KEY in anchors for _, anchors in self.deadlines.values())
 
     @property
@@ -129,7 +141,7 @@ class Entry:
 
     @property
     def counted(self) -> bool:
-        """Whether any cell of the key has sums, live or cut."""
+        """Whether any element of the key has per-replica increment totals, including cancelled ones."""
         return any(
             content.counted_cells() if kind == TEXT else content.counted for kind, content in self.contents.items()
         )
@@ -174,7 +186,7 @@ class Entry:
         return Cell(dict.fromkeys(self.births, b""), {})
 
     def apply_part(self, part: Part, stamp: Timestamp, context: VersionVector) -> None:
-        """Apply one part of an operation to the content of its kind, which must exist."""
+        """Apply an operation's changes to the key's value of type ``part.kind``. That value must already exist."""
         content = self.contents[part.kind]
         if part.wiped:
             content = self.contents[part.kind] = content.wiped(context)
@@ -197,20 +209,27 @@ class Entry:
         self.deadlines = {stamp: deadline for stamp, deadline in self.deadlines.items() if not covers(context, stamp)}
 
     def has_dead_sum(self, kind: int, element: bytes, epoch: Timestamp, cut_stamp: Timestamp) -> bool:
-        """Return whether a sum still exists and has not been incremented after the cut at ``cut_stamp``."""
+        """Return whether a replica's increment total still exists with no increment later than ``cut_stamp``.
+
+        ``epoch`` identifies the total. An overwrite or delete has cancelled its increments up to ``cut_stamp``.
+        """
         content = self.contents.get(kind)
         cell = None if content is None else content.marks.get(element)
         return isinstance(cell, Cell) and epoch in cell.sums and cell.sums[epoch].stamp <= cut_stamp
 
     def forget_sum(self, kind: int, element: bytes, epoch: Timestamp) -> None:
-        """Remove a dead sum."""
+        """Remove the tombstone of a replica's cancelled increments to ``element``, which began at timestamp
+        ``epoch``.
+        """
         content = self.contents[kind]
         cell = content.cell(element)
         del cell.sums[epoch]
         content.put(element, cell)
 
     def prune(self) -> None:
-        """Drop deadlines whose anchors are gone, and value types that have no metadata left."""
+        """Drop deadlines that were attached only to writes that no longer exist, and values that have no
+        metadata left.
+        """
         if self.deadlines:
             self.deadlines = {
                 stamp: (at_ms, anchors)

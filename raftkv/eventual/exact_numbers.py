@@ -66,8 +66,9 @@ def to_score(number: ExactNumber) -> float:
 
 
 def can_pack(number: ExactNumber) -> bool:
-    """Return whether :func:`packed` can encode the number. A command whose sum is too long overwrites the value
-    instead.
+    """Return whether :func:`packed` can encode the number.
+
+    If a counter's total has too many digits, the increment is replicated as an overwrite instead.
     """
     return abs(number.numerator) < _PACKED_LIMIT and number.denominator < _PACKED_LIMIT
 

@@ -18,9 +18,10 @@ from raftkv.eventual.timestamps import Timestamp, replica_of
 def capture_fast(
     mark: Cell | Entry, value: Any, before: dict[bytes, bytes | None] | None, stamp: Timestamp
 ) -> Part | None:
-    """Capture a change and update ``mark`` with it. Return None, changing nothing, if the general path is needed.
+    """Convert a command's change to a key into replicable CRDT changes, and apply them to the key's metadata ``mark``.
 
-    ``value`` is the key's current value. ``before`` is given for an increment, and has the previous value of a string.
+    Return None, changing nothing, if the general path (:mod:`raftkv.eventual.capture`) is needed. ``value`` is the
+    key's current value. ``before`` is given for an increment, and has the previous value of a string.
     """
     if isinstance(mark, Cell):
         if not before or type(value) is not bytes:
@@ -50,7 +51,10 @@ def capture_fast(
 
 
 def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | None:
-    """Capture the touched elements. Return None unless each had at most one write before."""
+    """Return a CRDT change for each element that a command modified, and give the new writes the timestamp ``stamp``.
+
+    Return None, changing nothing, if any of those elements has concurrent writes or increments.
+    """
     marks, shown = content.marks, content.shown
     if any(isinstance(marks.get(element), Cell) for element in content.touched):
         return None
@@ -70,7 +74,11 @@ def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | No
 def _capture_increment(
     cell: Cell, numbers: NumberCodec, element: bytes, old: Payload | None, new: Payload | None, stamp: Timestamp
 ) -> Change | None:
-    """Capture an integer increment to this replica's existing sum in the cell. Return None in any other case."""
+    """Add an integer increment to this replica's running total in ``cell``, and return the change to replicate.
+
+    Return None if the replica has no running total there, a value is not an integer, or the total is too long to
+    encode.
+    """
     base, total = (None if item is None else numbers.read(item) for item in (old, new))
     if not isinstance(base, int) or not isinstance(total, int):
         return None

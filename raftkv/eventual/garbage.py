@@ -10,7 +10,7 @@ from raftkv.store.sets import IndexedSet
 from raftkv.store.zset import ZSet
 
 BATCH: Final = 64
-"""Objects freed for one unit of a budget."""
+"""The number of objects freed in one step of :meth:`LazyFreeQueue.release`."""
 
 
 class LazyFreeQueue:
@@ -27,7 +27,7 @@ class LazyFreeQueue:
         self._pending.append(steps)
 
     def release(self, budget: int) -> None:
-        """Run up to ``budget`` steps."""
+        """Free queued objects for up to ``budget`` steps of about :data:`BATCH` objects each."""
         pending = self._pending
         for _ in range(budget):
             if not pending:

@@ -27,7 +27,7 @@ from raftkv.eventual.store import Store
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
 
 Work: TypeAlias = Iterator[int]
-"""A resumable computation that yields the number of cells handled wherever it may pause."""
+"""A resumable computation. Wherever it may pause, it yields the number of elements handled since the last yield."""
 
 
 def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
@@ -35,8 +35,10 @@ def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
 
 
 def stage(store: Store, chunk: Chunk, max_cells: int) -> ShardMerge | None:
-    """Buffer a chunk, and return the merge if the chunk is the last. Raise ValueError if an earlier chunk is
-    missing.
+    """Buffer one chunk of an incoming full sync. On the last chunk, return the :class:`ShardMerge` for the caller to
+    run.
+
+    Raise ValueError if an earlier chunk is missing.
     """
     if not chunk.number:
         store.staged[chunk.sender] = deque()
@@ -66,7 +68,9 @@ class ShardMerge:
         self._flushes: list[Operation] = []
         self._switched: set[tuple[int, bytes]] = set()
         self._local_writes = 0
-        """Local operations since the last step. Each adds to the next step, or writes could outrun the merge."""
+        """The number of local operations since the last step. Each enlarges the next step, so writes cannot outrun the
+        merge.
+        """
         self._work = self._run(chunks)
         join_vector(store.seen[self.shard], self._remote_vector.values())
         for stamp in self._remote_vector.values():
@@ -87,7 +91,7 @@ class ShardMerge:
         return True
 
     def record_local(self, records: list[EncodedOperation]) -> None:
-        """Remember local operations on keys that have not switched yet."""
+        """Remember local operations on keys that are not merged yet, to apply them again to the merged values."""
         for shard, _, raw in records:
             if shard == self.shard:
                 self._index_operation(decode_operation(raw), self._local)
@@ -100,8 +104,9 @@ class ShardMerge:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
 
     def _observed(self, number: int, key: bytes) -> VersionVector:
-        """Return the version vector for a local delete. It excludes writes that have not been merged into the
-        key yet.
+        """Return the version vector of the writes that a local delete of ``key`` removes while the merge is running.
+
+        It excludes received writes that have not been merged into the key yet.
         """
         seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
         if shard_of(key) != self.shard or (number, key) in self._switched:
@@ -162,7 +167,11 @@ class ShardMerge:
     def _rebuild(
         self, head: KeyRow, pieces: Iterator[KeyRow], local_vector: VersionVector, missing: list[Operation]
     ) -> Work:
-        """Build a key's merged value beside the value in use, and then switch to it."""
+        """Merge a key's received state (``pieces``) with its local state into a new value, then swap that value in.
+
+        Clients see the old value until the swap. ``head`` is the first of ``pieces``. ``missing`` has the operations
+        that came with the transfer and that this node has not applied.
+        """
         store, number, key = self._store, head.database, head.key
         view = store.views[number]
         held, live, built = view.quarantined.get(key), store.load_entry(view, key, self.shard), Entry()
@@ -201,7 +210,10 @@ class ShardMerge:
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]
     ) -> Iterator[tuple[bytes, Cell, Cell] | None]:
-        """Yield each element of either side with its local and its received cell, or None if it is already merged."""
+        """Yield (element, local state, received state) for each element of the local or the received value.
+
+        A local element that is already in ``merged`` yields None instead.
+        """
         view, empty = self._store.views[number], Cell({}, {})
 
         def current() -> Entry:

@@ -39,13 +39,15 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     operations: list[bytes] = []
     states: list[ShardState] = []
     clock_ms: int = 0
-    """The sender has now sent everything that it had at this time on its clock. 0 if more is to come."""
+    """A time on the sender's clock: it has now sent everything that it had at that time. 0 if more is to come."""
     passed: int = 0
     """With ``clock_ms``: the position in the receiver's backlog that the sender had reached by that time."""
     head: int = 0
     """The position in the sender's backlog that the receiver reaches with these operations."""
     check: DigestProbe | None = None
-    """Sent by earlier releases and ignored: their digests are computed differently."""
+    """An anti-entropy probe from an earlier release. It is ignored, because those releases compute digests
+    differently.
+    """
     wanted_shards: list[ShardNumber] = []
     """The shards whose full state the sender requests."""
     ack_now: bool = False
@@ -57,7 +59,7 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     absent: dict[str, int] = {}
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
     chunk: Chunk | None = None
-    """A piece of a shard transfer. Replaces ``states`` from cluster version 4 on."""
+    """One chunk of a full sync of a shard. Replaces ``states`` from cluster version 4 on."""
     probe: DigestProbe | None = None
     merging: bool = False
     """Whether the sender is merging a shard. It acknowledges nothing until the merge has finished."""

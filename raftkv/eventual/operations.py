@@ -21,11 +21,11 @@ FOREVER: Final = 1 << 62
 KEY_TTLS: Final = 2
 """The first format with :data:`BIRTH` and :data:`WHOLE_KEY`. Nodes that support only cluster version 3 cannot read it."""
 BIRTH: Final = 5
-"""A pseudo value type: a part whose only cell has one empty write for each creation of a container at the key."""
+"""A pseudo value type that records when a container was created at a key: it holds one empty write per creation."""
 
 
 class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
-    """The observed total of a replica's sum, which an overwrite or delete cancels."""
+    """Cancels one replica's increments to a counter, up to the ``total`` that an overwrite or delete has observed."""
 
     epoch: Timestamp
     stamp: Timestamp
@@ -33,7 +33,7 @@ class Cut(msgspec.Struct, array_like=True, gc=False, frozen=True):
 
 
 class Change(msgspec.Struct, array_like=True, gc=False):
-    """The change that an operation makes to one cell."""
+    """The change that an operation makes to one string, hash field, set member or list element."""
 
     element: bytes
     """The hash field, set member or list position. Empty for a string."""
@@ -43,7 +43,9 @@ class Change(msgspec.Struct, array_like=True, gc=False):
     """The timestamps of the earlier writes that this change supersedes."""
     cuts: list[Cut] = []
     total: tuple[Timestamp, str] | None = None
-    """For an increment: the epoch of this replica's sum, and the sum's new total."""
+    """For an increment: the timestamp that identifies the writer's running total (its first increment), and the new
+    total.
+    """
 
 
 class Part(msgspec.Struct, array_like=True, gc=False):
@@ -52,13 +54,16 @@ class Part(msgspec.Struct, array_like=True, gc=False):
     kind: int
     changes: list[Change]
     wiped: bool = False
-    """Whether all writes that the operation's context covers are removed before the changes apply."""
+    """Whether all writes that the version vector ``Operation.context`` covers are removed before the changes apply."""
 
 
 Anchor: TypeAlias = tuple[bytes, Timestamp]
-"""An element, and the timestamp of the write or sum in it that a deadline is attached to."""
+"""A write or increment total that a deadline is attached to, as (element, timestamp)."""
 WHOLE_KEY: Final[Anchor] = (b"", b"")
-"""As the first anchor of a deadline, marks that only an operation that lists the deadline can remove it."""
+"""Placed first in :attr:`TtlChange.anchors` to attach a deadline to the whole key.
+
+Such a deadline does not disappear with particular writes. An operation has to remove it explicitly.
+"""
 
 
 class TtlChange(msgspec.Struct, array_like=True, gc=False):
@@ -85,9 +90,13 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
     parts: list[Part]
     ttl: TtlChange | None = None
     context: list[Timestamp] = []
-    """With a wiped part: the writer's version vector, as one timestamp per replica."""
+    """The writer's version vector, as one timestamp per replica. Set if the operation removes all writes that it
+    covers.
+    """
     shard: int = -1
-    """For FLUSHDB, which has no key: the shard in which everything that the context covers is removed, except sums."""
+    """For FLUSHDB, which has no key: the shard in which all writes that ``context`` covers are removed. Increments
+    stay.
+    """
 
     @property
     def target_shard(self) -> int:
@@ -96,12 +105,15 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def cuts(self) -> bool:
-        """Whether the operation cuts any sum."""
+        """Whether the operation cancels any increments, as an overwrite or delete of a counter does."""
         return any(change.cuts for part in self.parts for change in part.changes)
 
     @property
     def purges(self) -> bool:
-        """Whether the operation deletes a quarantined key. No other operation wipes a string."""
+        """Whether the operation deletes a key that was quarantined after an internal error.
+
+        Only such an operation removes a string by version vector, which is how it is recognized.
+        """
         return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
 
     def missing_dependency(self, vector: VersionVector) -> Timestamp | None:
@@ -127,7 +139,7 @@ EncodedOperation: TypeAlias = tuple[int, Timestamp, bytes]
 
 
 class SumRow(msgspec.Struct, array_like=True, gc=False):
-    """The serialized state of one replica's sum."""
+    """The serialized form of one replica's running total of increments (:class:`raftkv.eventual.cells.Sum`)."""
 
     epoch: Timestamp
     stamp: Timestamp
@@ -137,7 +149,7 @@ class SumRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class CellRow(msgspec.Struct, array_like=True, gc=False):
-    """The serialized state of one cell."""
+    """The serialized CRDT state of one string, hash field, set member or list element."""
 
     element: bytes
     writes: list[tuple[Timestamp, Payload]]
@@ -151,7 +163,7 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
     key: bytes
     parts: list[tuple[int, list[CellRow]]]
     deadlines: list[tuple[Timestamp, int, list[Anchor]]] = []
-    """The timestamp, expiry time and anchors of each deadline."""
+    """For each deadline: the timestamp at which it was set, the expiry time, and the writes that it is attached to."""
 
     @property
     def plain(self) -> tuple[Timestamp, Payload] | None:

@@ -29,13 +29,15 @@ class Limits:
     check_s: float = 5.0
     """The interval between anti-entropy probes to one peer."""
     away_s: float = 3600.0
-    """A member that is absent for this long is excused even within the budget (see :mod:`.retention`)."""
+    """After a member has been absent this long, newer tombstones and expired keys are no longer kept for it, even if
+    they fit in ``retained_bytes`` (see :mod:`.retention`).
+    """
     chunk_cells: int = 500
-    """Cells in one chunk of a full sync, and in one step of merging it."""
+    """The number of strings or container elements in one chunk of a full sync, and in one step of merging it."""
     grace_s: float = 5.0
     """A member counts as absent when it has not caught up for this long."""
     retained_bytes: int = 64 * 1024 * 1024
-    """The budget for tombstones and expired keys that wait for absent members."""
+    """The memory limit for tombstones and expired keys that are kept for absent members."""
 
 
 @dataclass(slots=True)
@@ -54,10 +56,10 @@ class Peer:
     other means.
     """
     held_back: dict[int, float] = field(default_factory=dict)
-    """Shards whose operations are held back, each with a timeout.
+    """Shards whose operations are not sent to the peer for now, each with a timeout.
 
-    This node merged a full state of each from another member. The peer must get those changes first, from another
-    member or, after the timeout, by a full sync from this node.
+    This node received changes to these shards in a full sync from another member, so it cannot stream them. The peer
+    must get those changes first, from another member or, after the timeout, by a full sync from this node.
     """
     vectors_to_send: set[int] = field(default_factory=set)
     """The shards whose version vectors must be sent to the peer."""
@@ -94,7 +96,10 @@ class Peer:
     restore_gap_s: float = RESTORE_FIRST_S
 
     def require(self, shard: int, stamps: Iterable[Timestamp]) -> None:
-        """Queue a full sync of a shard, unless the peer gets ``stamps`` and all earlier required ones elsewhere."""
+        """Queue a full sync of a shard, to give the peer the operations with the timestamps ``stamps``.
+
+        The sync is cancelled if the peer gets these operations, and those of earlier calls, from another member.
+        """
         lacks = self.full_sync.setdefault(shard, {})
         if lacks is not None:
             join_vector(lacks, stamps)

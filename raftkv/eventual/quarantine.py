@@ -49,10 +49,15 @@ class Quarantined:
         self.vector = dict(seen)
         """A version vector that covers every operation received here that may have changed the key."""
         self._sums: dict[tuple[int, bytes, Timestamp], Cut] = {}
-        """The latest total of each sum by type, element and epoch. A delete must list sums; it need not list writes."""
+        """Each replica's latest increment total, by value type, element and the timestamp of its first increment.
+
+        Deleting the key must cancel each total explicitly, whereas a version vector is enough to remove plain writes.
+        """
 
     def track_metadata(self, mark: KeyMetadata | None) -> None:
-        """Track the sums that were in memory when the exception occurred."""
+        """Remember the increment totals in the key's metadata at the time of the exception, so a delete can cancel
+        them.
+        """
         if isinstance(mark, Entry):
             cells = [(kind, *item) for kind, content in mark.contents.items() for item in content.marks.items()]
         else:
@@ -66,7 +71,9 @@ class Quarantined:
                         self._track_sum(kind, element, Cut(epoch, stamp, exact_numbers.packed(item.total)))
 
     def track_operation(self, operation: Operation) -> None:
-        """Track an operation that is logged but not applied."""
+        """Note the timestamp and increment totals of an operation on the quarantined key, which is logged but not
+        applied.
+        """
         advance_vector(self.vector, operation.stamp)
         for part in operation.parts:
             for change in part.changes:
@@ -74,7 +81,7 @@ class Quarantined:
                     self._track_sum(part.kind, change.element, Cut(change.total[0], operation.stamp, change.total[1]))
 
     def track_row(self, row: KeyRow, remote_vector: VersionVector) -> None:
-        """Track a peer's state that is logged but not merged."""
+        """Note the version vector and increment totals of a peer's state of the key, which is logged but not merged."""
         join_vector(self.vector, remote_vector.values())
         for kind, cells in row.parts:
             for cell in cells:
@@ -98,7 +105,11 @@ class Quarantined:
         return operation.purges and dominates({replica_of(item): item for item in operation.context}, self.vector)
 
     def tombstones(self) -> KeyRow:
-        """Return the state of the purged key: its cut sums, which a concurrent increment may continue."""
+        """Return the state that remains after the quarantined key is deleted: the tombstones of its cancelled
+        increments.
+
+        They are needed because another replica may be incrementing the key concurrently.
+        """
         parts: dict[int, dict[bytes, CellRow]] = {}
         for (kind, element, epoch), cut in self._sums.items():
             cell = parts.setdefault(kind, {}).setdefault(element, CellRow(element, []))

@@ -8,15 +8,16 @@ from typing import Final
 from raftkv.eventual.timestamps import Timestamp, VersionVector, advance_vector, dominates
 
 CHUNK: Final = 256
-"""The number of writes between two checkpoints."""
+"""The number of writes that a :class:`WriteJournal` records between two copies of its version vector."""
 ELEMENTS_PER_RECORD: Final = 8
-"""The journal holds about one write per this many elements of the container."""
+"""A :class:`WriteJournal` remembers about one write per this many elements of its container."""
 
 
 class WriteJournal:
-    """A bounded journal of the elements written last, in chunks.
+    """A bounded list of the most recently written elements of a large container, to find new writes without a scan.
 
-    Each chunk starts with a checkpoint: a version vector that covers every write before the chunk.
+    The list is divided into chunks. Each starts with a checkpoint: a version vector that covers every write before the
+    chunk.
     """
 
     __slots__ = ("bound", "chunks", "top")
@@ -41,8 +42,9 @@ class WriteJournal:
             self.top = (stamp, element)
 
     def since(self, context: VersionVector) -> list[bytes] | None:
-        """Return the elements that may have a write that ``context`` does not cover, or None if the journal is too
-        short.
+        """Return the elements that may have a write that the version vector ``context`` does not cover.
+
+        Return None if the recorded writes do not reach back far enough to tell.
         """
         found: list[bytes] = []
         if dominates(context, self.bound):

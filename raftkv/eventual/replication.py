@@ -34,7 +34,7 @@ from raftkv.eventual.timestamps import VersionVector, advance_vector, covers, do
 __all__ = ["EventualReplicator", "Limits"]
 
 MESSAGE_BYTES: Final = 1024 * 1024
-"""The size at which a message of operations is closed."""
+"""The size at which no more operations are added to a message."""
 BACKLOG_FACTOR: Final = 4
 """The backlog keeps this multiple of ``drain_threshold`` operations even after sending them, because links break."""
 AWAITS_HELLO: Final = -1
@@ -56,8 +56,9 @@ APPLY_BUDGET: Final = 50
 not count.
 """
 CREDIT_MAX: Final = 800
-"""The most that local writes add to a step's budget for remote work. Without credit, busy clients would starve that
-work.
+"""The most extra work on remote changes that one step may do because of local writes.
+
+Each local write raises the step's work limit. Otherwise busy clients would starve the work on remote changes.
 """
 
 
@@ -78,7 +79,9 @@ class EventualReplicator:
         self.peers: dict[str, Peer] = {}
         self.counters = Counters()
         self.on_received: Callable[[], None] = lambda: None
-        """Called after remote changes were applied, either directly from a message or later from the inbox."""
+        """Called after remote changes were applied, either when their message arrived or later, if it had to
+        be queued.
+        """
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
@@ -89,7 +92,9 @@ class EventualReplicator:
         """
         store.staged.clear()  # transfers that a crash interrupted
         self._applied = 0
-        """The cost of the operations received since the last step, less the credit for local writes."""
+        """The keys and elements that received operations have touched since the last step, less an allowance per local
+        write.
+        """
         self._credit = 0
         self._written: int | None = None
         """The number of local operations since the last expiry step, or None if that step left no keys due."""
@@ -223,7 +228,10 @@ class EventualReplicator:
         return peer.up and peer.known is not None
 
     def _apply_message(self, peer: Peer, message: Message, now: float, raws: list[bytes]) -> None:
-        """Apply a message, leaving in it the operations that must wait. Append the applied records to ``raws``."""
+        """Apply a message's operations and full-sync data, and append the records that must be logged to ``raws``.
+
+        Operations beyond this step's work limit stay in ``message.operations`` for a later step.
+        """
         store = self.store
         latest = store.clock.wall_ms() + self.limits.skew_ms
         operations, at = message.operations, 0
@@ -283,7 +291,7 @@ class EventualReplicator:
             self._merge = merge
 
     def _process_inbox(self, now: float) -> None:
-        """Run one step of the current merge, then handle queued messages if the merge has finished."""
+        """Run one step of merging a full sync. If no merge is left running, handle the messages queued meanwhile."""
         for peer in self.peers.values():
             peer.last_progress_s = now  # its acknowledgements may be in the inbox
         self._continue_merge()
@@ -295,7 +303,11 @@ class EventualReplicator:
                     return
 
     def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
-        """Hold back a shard's operations from peers that lack changes which are not in the backlog."""
+        """Notify peers that a shard has changes that cannot be streamed from the backlog, as after merging a full sync.
+
+        Peers that lack those changes get no further operations on the shard for now. ``source`` is the peer that sent
+        the changes.
+        """
         for other in self.peers.values():
             if other.transfer is not None and other.transfer.shard == shard:
                 other.transfer = None  # its operations would not account for the change
@@ -306,10 +318,10 @@ class EventualReplicator:
             other.vectors_to_send.add(shard)
 
     def _force_full_sync(self, now: float) -> None:
-        """Make every peer merge this node's state, by adding to each shard's version vector a timestamp of no
-        operation.
+        """Make every peer merge this node's full state, by advancing each shard's version vector without an operation.
 
-        Other members may have applied increments to sums that were dropped here. A merge drops them there too.
+        This is needed when a member returns after this node dropped counter tombstones without waiting for it. Other
+        members may have applied its increments to those counters; the merge drops the increments there too.
         """
         for shard, seen in enumerate(self.store.seen):
             if seen:
@@ -319,7 +331,11 @@ class EventualReplicator:
                 self._announce_floor(shard, now)
 
     def merge_state(self, state: ShardState) -> None:
-        """Merge a peer's shard state, and raise the backlog's floor because its changes are not in the backlog."""
+        """Merge a peer's full state of a shard.
+
+        The merged changes are not in the backlog, so record in ``backlog.floor`` that they cannot be streamed to other
+        peers.
+        """
         vector = {replica_of(stamp): stamp for stamp in state.vector}
         if not dominates(self.store.seen[state.shard], vector):
             join_vector(self.backlog.floor[state.shard], state.vector)
@@ -335,7 +351,7 @@ class EventualReplicator:
 
     @property
     def _applying(self) -> bool:
-        """Whether a merge or received messages wait for further steps."""
+        """Whether a full sync is still being merged, or received messages are still queued."""
         return self._merge is not None or bool(self._inbox)
 
     def pending(self, peer: Peer) -> int:
@@ -386,13 +402,18 @@ class EventualReplicator:
         )
 
     def _keep_alive(self, now: float) -> None:
-        """Send heartbeats during a long merge. A peer that timed out would start another full sync."""
+        """Send heartbeats while a long full sync is being merged. A peer that timed out would start another
+        full sync.
+        """
         for name, peer in self.peers.items():
             if peer.up and peer.known is not None and now >= max(peer.last_send_s + HEARTBEAT_S, peer.not_before):
                 self._send_message(name, peer, Message(0, 0, merging=True), now)
 
     def _request_quarantined_shards(self, name: str, peer: Peer, now: float) -> None:
-        """Request the shards that have quarantined keys. Back off, because merging them may fail every time."""
+        """Ask a peer for a full sync of the shards that have quarantined keys, in order to restore those keys.
+
+        Requests back off exponentially, because the merge may fail every time.
+        """
         shards = self.store.withheld
         if not shards:
             peer.restore_at_s, peer.restore_gap_s = now + RESTORE_FIRST_S, RESTORE_FIRST_S
@@ -491,7 +512,11 @@ class EventualReplicator:
             join_vector(known[export.shard], chunk.vector)
 
     def _exchange_vectors(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> None:
-        """Exchange version vectors for held-back shards, and queue a full sync of those that the peer still lacks."""
+        """Exchange version vectors with a peer, to learn whether it has the changes that this node got by full sync.
+
+        Streaming of a shard in ``peer.held_back`` resumes once the peer has them. If it still lacks them at the
+        timeout, a full sync of the shard is queued.
+        """
         for shard, until in list(peer.held_back.items()):
             floor = self.backlog.floor[shard]
             if until <= now or dominates(known[shard], floor):
@@ -506,7 +531,11 @@ class EventualReplicator:
             peer.vectors_to_send.clear()
 
     def _shards_below_floor(self, known: list[VersionVector]) -> dict[int, VersionVector | None]:
-        """Return the backlog's floor for each shard in which ``known`` is behind that floor."""
+        """Return the shards in which a peer with the version vectors ``known`` lacks changes that are not in the
+        backlog.
+
+        Each shard maps to the version vector that the peer must reach before streaming is enough.
+        """
         floor = self.backlog.floor
         return {shard: dict(floor[shard]) for shard in range(SHARDS) if not dominates(known[shard], floor[shard])}
 
@@ -584,7 +613,7 @@ class EventualReplicator:
 
     # ------------------------------------------------------------ garbage collection
     def collect_garbage(self, now: float) -> bool:
-        """Remove expired keys and tombstones that all members have passed. Return True if more work remains."""
+        """Remove expired keys and tombstones that no other member still needs. Return True if more work remains."""
         if self._merge is not None:
             return False
         # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.

@@ -31,7 +31,7 @@ GENERATION_BYTES: Final = 120
 EXPIRED_BYTES: Final = 400
 """Estimated memory per item. ``EXPIRED_BYTES`` is in addition to the key and its value."""
 MAXMEMORY_SHARE: Final = 8
-"""The budget is at most ``maxmemory`` divided by this."""
+"""The memory limit for tombstones and expired keys kept for absent members is at most ``maxmemory`` divided by this."""
 
 Stage: TypeAlias = Literal["present", "awaited", "excused", "abandoned"]
 
@@ -70,20 +70,30 @@ class Retention:
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
         self._started_ms = self._peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
-        """Pairs of a backlog position and the generation of tombstones that ended there."""
+        """Numbered batches of tombstones, as (backlog position that peers must reach before it is collected, batch
+        number).
+        """
         self._collectable = 0
-        """The newest generation that every awaited member has passed."""
+        """The number of the newest batch of tombstones whose deletes have reached every member that is still waited
+        for.
+        """
         self._expired: OrderedDict[tuple[int, bytes], int] = OrderedDict()
         """Expired keys that are kept for absent members, and their sizes."""
         self._expired_bytes = 0
         self._review_keys = self._review_tombstones = 0
-        """The number of kept items that must be reconsidered because a member's stage has changed."""
+        """How many expired keys and tombstones kept for absent members must be rechecked, as a member's status has
+        changed.
+        """
         self._excused_ms = self._baseline_bytes = 0
-        """The horizon when a member was last excused, and the bytes that are pinned up to it."""
+        """The result of :meth:`_horizon_ms` when a member last entered the ``excused`` stage, and the memory of the
+        tombstones and expired keys that are kept for that time.
+        """
 
     @property
     def budget_bytes(self) -> int:
-        """The configured budget, or less if ``maxmemory`` is small."""
+        """The memory allowed for tombstones and expired keys kept for absent members: as configured, or less if
+        ``maxmemory`` is small.
+        """
         return min(self._budget_bytes, self.maxmemory // MAXMEMORY_SHARE or self._budget_bytes)
 
     @property
@@ -102,19 +112,22 @@ class Retention:
 
     # ------------------------------------------------------------ members
     def set_members(self, names: Iterable[str], now: float) -> None:
-        """Track the named members, and release the items that were kept for removed members."""
+        """Set the members that garbage collection waits for. Tombstones and expired keys kept for a removed member are
+        released.
+        """
         before, self.members = self.members, {name: self.members.get(name) or Presence(now) for name in names}
         if before.keys() - self.members.keys():
             self._review()
 
     def note_contact(self, name: str) -> None:
-        """Record that a member may have everything that this node has now."""
+        """Record that a member is in contact now, and so may have received every write that this node has."""
         self.members[name].contact_ms = self._peek_ms()
 
     def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
-        """Record that a member has sent everything up to ``clock_ms``, and return its previous stage.
+        """Record that member ``name`` has sent everything up to ``clock_ms`` and so is present. Return its previous
+        :data:`Stage`.
 
-        ``absent`` has its last contact with each member to which it is not connected.
+        ``absent`` maps each member to which ``name`` is not connected to the time of their last contact.
         """
         for other, presence in self.members.items():
             presence.contact_ms = max(presence.contact_ms, absent.get(other, clock_ms))
@@ -136,7 +149,12 @@ class Retention:
         self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
 
     def _horizon_ms(self) -> int:
-        """Return the time of the newest timestamp that an excused member may have, or 0 if no member is excused."""
+        """Return the time of the newest write that a member in the ``excused`` stage may have received, or 0 without
+        such a member.
+
+        An excused member is absent, and only tombstones and expired keys of values created up to this time are kept for
+        it.
+        """
         excused = [presence for presence in self.members.values() if presence.stage == "excused"]
         return max((presence.contact_ms or self._started_ms for presence in excused), default=0)
 
@@ -159,8 +177,9 @@ class Retention:
 
     # ------------------------------------------------------------ removing
     def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[EncodedOperation], bool]:
-        """Remove one step's worth of expired keys plus ``extra``. Return the operations, and whether more may
-        be due.
+        """Examine up to ``EXPIRED_PER_STEP + extra`` expired keys, and delete those that no member can still extend.
+
+        Return the delete operations to replicate, and whether more keys may be due.
         """
         for name, peer in peers.items():
             if peer.up:
@@ -178,7 +197,12 @@ class Retention:
         return removed, more or bool(self._review_keys or self._review_tombstones)
 
     def _keep(self, number: int, key: bytes, horizon_ms: int) -> bool:
-        """Keep an expired key if its value may have existed at ``horizon_ms``."""
+        """Decide whether to keep an expired key for an absent member, who may have extended its TTL. Return True if
+        kept.
+
+        The key is kept if its value may have existed at ``horizon_ms``, the latest time from which that member may have
+        data.
+        """
         view = self._store.views[number]
         self._expired_bytes -= self._expired.pop((number, key), 0)
         origins = self._store.load_entry(view, key, shard_of(key)).identity
@@ -189,7 +213,9 @@ class Retention:
         return True
 
     def _requeue(self, limit: int) -> None:
-        """Return up to ``limit`` kept keys, and as many tombstones, to the store's queues."""
+        """Queue up to ``limit`` expired keys and ``limit`` tombstones that were kept for absent members to be checked
+        again.
+        """
         for _ in range(min(limit, self._review_keys, len(self._expired))):
             (number, key), size = self._expired.popitem(last=False)
             self._expired_bytes -= size
@@ -201,9 +227,10 @@ class Retention:
     def collect(
         self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[EncodedOperation]], None]
     ) -> bool:
-        """Collect some tombstones that every awaited member has passed. Return True if more remain.
+        """Remove some tombstones whose deletes have reached every member that is still waited for. Return True if more
+        remain.
 
-        ``head`` is the head of the replication backlog.
+        ``head`` is the head of the replication backlog. Any resulting operations are passed to ``publish``.
         """
         awaited = [peer for name, peer in peers.items() if self.members[name].stage in ("present", "awaited")]
         passed = min((peer.passed for peer in awaited), default=head)

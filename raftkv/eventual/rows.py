@@ -1,4 +1,6 @@
-"""Converts the metadata of one key to a row of a shard's state, and merges such a row into an entry."""
+"""Converts the CRDT state of one key to its serializable form (:class:`KeyRow`), and merges that form into a
+local key.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,10 @@ QUARANTINED: Final = (
 
 
 def _is_simple(command: Command) -> bool:
-    """Return whether every call of the command needs nothing but to have its changes captured afterwards."""
+    """Return whether a command needs no special handling in an eventual database, whatever its arguments.
+
+    Such a command simply runs, and its changes are converted to CRDT operations afterwards.
+    """
     return (
         command.increments is command.if_absent is command.cross_database is never
         and command.removes not in _FLUSHES
@@ -112,7 +115,11 @@ class EventualRunner(Runner):
         )
 
     def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
-        """Make the log and memory consistent after an exception. ``captured`` operations predate the command."""
+        """Log what a command had changed before it raised an unexpected exception, rebuild those keys, and return the
+        error reply.
+
+        ``captured`` is the number of pending operations that came from earlier commands.
+        """
         self._store.report(error, database, None)
         view = self._store.views[database]
         changed = dict.fromkeys([*view.changed_keys, *(content.key for content in view.home.touched)])

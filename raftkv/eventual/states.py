@@ -53,7 +53,9 @@ def rows_of(store: Store, shard: int) -> list[bytes] | None:
 
 
 def merge(store: Store, shard: int, rows: Iterable[KeyRow], remote_vector: VersionVector) -> None:
-    """Merge a peer's :func:`rows_of` of a shard, and join the peer's version vector into the local one."""
+    """Merge a peer's state of all keys in a shard (``rows``), and join the peer's version vector into the
+    local vector.
+    """
     local_vector = store.seen[shard]
     found = {(row.database, row.key): row for row in rows}
     for number, view in store.views.items():
@@ -84,7 +86,7 @@ def merge(store: Store, shard: int, rows: Iterable[KeyRow], remote_vector: Versi
 def merge_row(
     store: Store, view: EventualDatabase, row: KeyRow, local_vector: VersionVector, remote_vector: VersionVector
 ) -> None:
-    """Merge the state of one key in a single step."""
+    """Merge a peer's CRDT state of one key (``row``) into the local database, all at once rather than incrementally."""
     number, key = row.database, row.key
     shard = shard_of(key)
     known = view.entries[shard].get(key)

@@ -43,7 +43,10 @@ EXPIRY_TAKEOVER_MS: Final = 2000
 """How long a node waits for the replica that set a deadline to remove the expired key, before removing it itself."""
 
 Tombstone: TypeAlias = tuple[int, bytes, int, DeadSum | None]
-"""Database, key, value type and cut sum. Without a sum, it stands for the leftover metadata of a key with no value."""
+"""Metadata that awaits garbage collection, as (database, key, value type, cancelled increments).
+
+If the last item is None, it stands for the creation timestamps and deadlines that remain of a key with no value.
+"""
 
 
 class Store:
@@ -55,8 +58,9 @@ class Store:
     def __init__(self, replica: bytes, wall_ms: Callable[[], int], report: Report = reraise) -> None:
         self.report = report
         self.format = 1
-        """The format of the operations and files that this node writes. It rises with the cluster version, or on
-        evidence that another node has seen that version.
+        """The format version of the operations and files that this node writes.
+
+        It rises with the cluster version, or when data in a newer format shows that another node has already switched.
         """
         self.withheld: Counter[int] = Counter()
         """The number of quarantined keys in each shard that has any."""
@@ -69,13 +73,17 @@ class Store:
         self.seen: list[VersionVector] = [{} for _ in range(SHARDS)]
         self.conflicts = ConflictLog()
         self.tombstones: deque[tuple[int, Tombstone]] = deque()
-        """Tombstones and their generations, oldest first."""
+        """Tombstones that await garbage collection, oldest first, each with the number of the batch in which it was
+        queued.
+        """
         self.pinned: OrderedDict[Tombstone, None] = OrderedDict()
         """Tombstones that :meth:`collect` kept for an absent member."""
         self.staged: dict[bytes, deque[Any]] = {}
-        """The chunks of incomplete transfers, by sender."""
+        """The chunks received so far of each unfinished full sync, by the sender's replica ID."""
         self.observed: Callable[[int, bytes], VersionVector] | None = None
-        """Set during a stepwise merge: the part of ``seen`` that a key of a database reflects so far."""
+        """Set while a full sync is being merged. Given a database and key, returns the version vector that the key
+        reflects so far.
+        """
         self._generation = 1
 
     def open(self, number: int) -> EventualDatabase:
@@ -280,10 +288,10 @@ class Store:
     def receive_strings(
         self, records: list[bytes], at: int, known: list[VersionVector] | None, latest_ms: int
     ) -> tuple[int, list[EncodedOperation]]:
-        """Apply plain string writes on the fast path, from index ``at`` up to the first record of any other kind.
+        """Apply received operations on the fast path, from index ``at`` for as long as they are plain string writes.
 
-        Return the index of that record and the operations that were new. ``known`` has the sender's version vectors,
-        which are updated.
+        Return the index of the first record not handled, and the operations that this node did not have yet. ``known``
+        has the sender's version vectors, which are updated.
         """
         view = self.views.get(database_of(records[at]))
         if view is None or view.quarantined:
@@ -312,7 +320,11 @@ class Store:
         return Entry() if mark is None else Entry.from_string(mark, view.raw(key), view.expiries.get(key, 0))
 
     def store_entry(self, number: int, view: EventualDatabase, key: bytes, entry: Entry) -> None:
-        """Make an entry's value visible, store its metadata in the most compact form, and queue its new tombstones."""
+        """Store a key's changed CRDT state (``entry``) in its most compact form, and make the resulting value visible
+        to commands.
+
+        Any new tombstones are queued for garbage collection.
+        """
         entry.prune()
         shard, shown = shard_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
@@ -346,12 +358,16 @@ class Store:
         return held
 
     def release(self, held: Quarantined) -> None:
-        """End a quarantine."""
+        """End the quarantine of a key, because it has been restored from a peer or deleted."""
         del self.views[held.database].quarantined[held.key]
         self.withheld -= Counter([shard_of(held.key)])
 
     def _defer(self, held: Quarantined, operation: Operation) -> None:
-        """Handle an operation on a quarantined key. Only a purge takes effect; other operations are only tracked."""
+        """Handle an operation on a quarantined key.
+
+        A delete that covers every known write to the key ends the quarantine. Any other operation is noted in ``held``
+        but not applied.
+        """
         if not held.is_purged_by(operation):
             held.track_operation(operation)
             return
@@ -375,7 +391,9 @@ class Store:
         return shard, operation.stamp, record
 
     def rebuild(self, number: int, key: bytes) -> None:
-        """Recreate a container from its cells: an interrupted command may have left its indexes inconsistent."""
+        """Recreate a container from the CRDT state of its elements, as an interrupted command may have left its indexes
+        inconsistent.
+        """
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
         if isinstance(mark, Entry):
@@ -420,7 +438,9 @@ class Store:
 
     # ------------------------------------------------------------ states
     def row(self, number: int, key: bytes) -> KeyRow | None:
-        """Return the writes and sums of a key by value type, or None if the key has none."""
+        """Return the CRDT state of a key without its container creation timestamps, or None if it has no writes or
+        increments.
+        """
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
         if mark is None:
@@ -478,23 +498,30 @@ class Store:
         return found, not left
 
     def next_generation(self) -> int:
-        """Close the current generation of :attr:`tombstones` and return its number, or 0 if it is empty."""
+        """Close the current batch of :attr:`tombstones`, which are collected together, and return its number (0 if it
+        is empty).
+        """
         if not self.tombstones or self.tombstones[-1][0] < self._generation:
             return 0
         self._generation += 1
         return self._generation - 1
 
     def unpin(self, limit: int) -> None:
-        """Queue the oldest pinned tombstones for collection again."""
+        """Queue for garbage collection again up to ``limit`` of the tombstones that were kept for an absent member,
+        oldest first.
+        """
         for _ in range(min(limit, len(self.pinned))):
             self.tombstones.append((self._generation, self.pinned.popitem(last=False)[0]))
 
     def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[EncodedOperation], bool]:
-        """Free deleted values, and up to ``budget`` tombstones of generations that all members have received.
+        """Free deleted values, and remove up to ``budget`` tombstones from the batches numbered up to ``generation``.
 
-        Return operations, and whether more work remains. The operations remove the creation timestamps and deadlines of
-        keys without a value: if each node dropped them independently, a later write would meet them on some nodes only.
-        Tombstones from up to ``horizon_ms`` are kept and pinned.
+        Return operations to replicate, and whether more work remains. The operations remove the creation timestamps and
+        deadlines of keys without a value: if each node dropped that metadata independently, a later write would meet it
+        on some nodes only.
+
+        A tombstone of data created up to ``horizon_ms`` moves to :attr:`pinned` instead, as an absent member may have
+        that data.
         """
         found: list[EncodedOperation] = []
         graves = self.tombstones
@@ -533,7 +560,10 @@ class Store:
 
 
 def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int) -> int:
-    """Examine up to ``left`` keys that another replica should have removed. Return what remains of ``left``."""
+    """Examine up to ``left`` expired keys that another replica should delete, and delete them here if it has stalled.
+
+    Return ``left`` minus the number of keys handled.
+    """
     keys = overdue.keys
     while left and keys:
         at_ms, key = keys[0]

@@ -28,12 +28,14 @@ if TYPE_CHECKING:
 
 _STAMP_BYTES: Final = 48
 _CELL_BYTES: Final = 550
-"""The approximate memory of a cell, which a counter or a concurrently written element needs."""
+"""The approximate memory of the extra CRDT state that a counter or a concurrently written element needs."""
 _ENTRY_BYTES: Final = 550
 
 
 class OverdueKeys:
-    """The expired keys whose deadlines one other replica has set, and which that replica should remove."""
+    """A queue of expired keys that this node expects another replica to delete, because that replica set their
+    deadlines.
+    """
 
     __slots__ = ("keys", "progress_ms", "taken_over")
 
@@ -42,17 +44,19 @@ class OverdueKeys:
         self.progress_ms = 0
         """The last time at which the first key in the queue was found to be removed."""
         self.taken_over = False
-        """Whether that replica has stopped removing its keys, so that this node removes them."""
+        """Whether the replica that set the deadlines has stopped deleting these keys, so that this node
+        deletes them.
+        """
 
 
 class EventualDatabase(Database):
-    """An eventual database. ``entries`` holds each key's CRDT metadata, shard by shard.
+    """An eventually consistent database as commands see it. ``entries`` holds each key's CRDT metadata, shard by shard.
 
-    The metadata is a timestamp for a plain string, a cell for a counter or a concurrently written string, and an entry
-    otherwise.
+    The metadata is a timestamp for a plain string, a :class:`Cell` for a counter or a concurrently written string, and
+    an :class:`Entry` otherwise.
 
-    An expired key is hidden but kept until every member has passed its expiry time, because a member may have extended
-    the TTL.
+    An expired key is hidden but kept until every member's clock has passed its expiry time, because a member may have
+    extended the TTL.
     """
 
     eventual = True
@@ -65,7 +69,7 @@ class EventualDatabase(Database):
         self.digests = array("Q", [0] * SHARDS)
         """For each shard, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
         self.counted: list[dict[bytes, None]] = [{} for _ in range(SHARDS)]
-        """For each shard, the keys that have sums."""
+        """For each shard, the keys that have per-replica increment totals, including cancelled ones."""
         self.changed_keys: dict[bytes, bool] = {}
         """The keys that commands have changed, each with whether a new value was stored."""
         self.overdue: dict[bytes, OverdueKeys] = {}
@@ -144,8 +148,10 @@ class EventualDatabase(Database):
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
 
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
-        """Sample keys with a TTL. Keys that :meth:`due` has removed from the index are represented by the
-        oldest ones.
+        """Return a sample of about ``count`` keys that have a TTL.
+
+        Expired keys that :meth:`due` has already yielded are no longer in the deadline index. Their share of the sample
+        is filled with the keys that have had a TTL the longest.
         """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
@@ -169,7 +175,7 @@ class EventualDatabase(Database):
         self.digests[shard] ^= change ^ _stored_digest(mark)
 
     def drop_uncounted(self, shard: int) -> None:
-        """Drop the metadata of all keys of a shard that have no sums. Called after :meth:`clear`."""
+        """Drop the CRDT metadata of a shard's keys after :meth:`clear`, except for keys that have increment totals."""
         old = self.entries[shard]
         self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
         self.digests[shard] = 0

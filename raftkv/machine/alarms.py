@@ -82,7 +82,7 @@ class Alarms:
         return None
 
     def apply(self, args: Argv, now_ms: int) -> int:
-        """Apply the command of an ALARM group. Return the number of alarms raised or cleared (0 or 1)."""
+        """Apply a RAISE or CLEAR command from the log. Return the number of alarms raised or cleared (0 or 1)."""
         if args[0] == CLEAR:
             return self.clear(_text(args[1]), _text(args[2]))
         before = len(self.active)
@@ -101,7 +101,7 @@ def clear_command(node: str, kind: str) -> Argv:
 
 
 def check(args: Argv) -> None:
-    """Raise InvariantError unless ``args`` is a valid command for an ALARM group."""
+    """Raise InvariantError unless ``args`` is a well-formed command to raise or clear an alarm."""
     wanted = {RAISE: 4, CLEAR: 3}.get(args[0]) if args else None
     if wanted != len(args) or len(args[1]) > NODE_BYTES_MAX or _text(args[2]) not in KINDS:
         msg = f"malformed alarm command with {len(args)} arguments, starting with {args[:3]!r}"

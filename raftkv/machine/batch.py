@@ -49,7 +49,10 @@ WAITING: Final = 9
 ORDER: Final = 10
 FORWARDED: Final = 11
 FORWARDABLE: Final = frozenset({PLAIN, TXN, OPEN, WATCH, TICK, MODES, WAITING, ORDER})
-"""The kinds that a FORWARDED group may hold. An ALARM has to end its entry, which a nested group cannot ensure."""
+"""The kinds of command group that a follower's forwarded batch (FORWARDED) may hold.
+
+ALARM is excluded: it has to be the last group of its log entry, which a nested group cannot ensure.
+"""
 
 _ENTRY: Final = struct.Struct("!BBQ")
 _GROUP: Final = struct.Struct("!BBII")
@@ -76,7 +79,7 @@ class WatchedKey:
 
 @dataclass(frozen=True, slots=True)
 class SessionRequest:
-    """Identifies a group as one request of a client session."""
+    """Identifies a group of commands as one request of a client session, so that a retry is not executed twice."""
 
     session: bytes
     """The session ID, of SESSION_ID_BYTES bytes."""
@@ -86,7 +89,9 @@ class SessionRequest:
 
 
 class Group(NamedTuple):
-    """One decoded group. ``commands`` counts the RESP commands in ``data``."""
+    """A group of commands: the unit of which a log entry is a batch. ``commands`` counts the RESP commands in
+    ``data``.
+    """
 
     kind: int
     database: int
@@ -105,12 +110,14 @@ def header(stamp_ms: int, version: int = 1) -> bytes:
 
 
 def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
-    """Encode a PLAIN group of the RESP bytes ``chunks``, as a list of buffers to be joined."""
+    """Encode independent commands, given as RESP bytes in ``chunks``, for a log entry. Return buffers to be joined."""
     return [_GROUP.pack(PLAIN, database, commands, sum(map(len, chunks))), *chunks]
 
 
 def encode_group(group: Group) -> bytes:
-    """Encode a group of any kind. If ``run`` is set, the group (PLAIN or TXN) is wrapped in a RUN group."""
+    """Encode a group of commands for a log entry. A session request (``group.run`` is set) is wrapped in a
+    RUN group.
+    """
     head = _encode_head(group)
     kind = group.kind
     if group.run is not None:
@@ -148,12 +155,15 @@ def timestamp_of(entry: bytes) -> int:
 
 
 def groups(entry: bytes | memoryview) -> Iterator[Group]:
-    """Iterate over the groups of an entry, whose ``data`` are slices of it. Raises InvariantError if it is damaged."""
+    """Iterate over the command groups in a log entry, whose ``data`` are slices of the entry.
+
+    Raises InvariantError if the entry is damaged.
+    """
     return _groups(entry, _ENTRY.size)
 
 
 def groups_in(forwarded: Group) -> Iterator[Group]:
-    """Yield the groups nested in a FORWARDED group. Raises InvariantError if it is damaged."""
+    """Yield the command groups in a batch that a follower forwarded. Raises InvariantError if the batch is damaged."""
     for group in _groups(forwarded.data, 0):
         if group.kind not in FORWARDABLE:
             msg = f"log entry holds a forwarded group of kind {group.kind}, which no node forwards"

@@ -101,7 +101,7 @@ class BlockedCommand:
     undo: list[Argv] = field(default_factory=list)
     """The commands that put back the elements that this command took."""
     retried: bool = False
-    """Whether the origin node has retried the request, and so has the reply from the log."""
+    """Whether the client's node has retried the request, and so gets the reply by applying the log itself."""
 
     def packed(self) -> PackedCommand:
         """Serialize the command for a snapshot."""
@@ -145,11 +145,11 @@ class BlockedClientListener(Protocol):
     """Receives events about blocked clients while an entry is applied. It must not change any replicated state."""
 
     def on_reply(self, blocked: BlockedCommand) -> None:
-        """Handle a command that got its reply, or whose reply the origin node has requested again."""
+        """Handle a blocking command that got its reply, or whose reply the client's node has requested again."""
         ...
 
     def on_origin_dropped(self, origin: bytes) -> None:
-        """Handle the removal of all blocked clients of an origin node."""
+        """Handle the removal of all blocked clients that were connected to the node ``origin``."""
         ...
 
     def replaced(self) -> None:
@@ -158,7 +158,9 @@ class BlockedClientListener(Protocol):
 
 
 class BlockedClients:
-    """All blocking commands by origin node and client, and the queue of blocked commands at each key."""
+    """The replicated state of blocking commands such as BLPOP: each client's latest command, and the queue at
+    each key.
+    """
 
     def __init__(
         self, keyspace: Keyspace, runner: Runner, sessions: Sessions, listener: BlockedClientListener | None = None
@@ -192,7 +194,11 @@ class BlockedClients:
 
     # ------------------------------------------------------------ entries
     def apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
-        """Apply a WAITING group."""
+        """Apply a logged request to block a client, unblock it, or drop clients that have disconnected (a WAITING
+        group).
+
+        Return the log index for a request to block, and otherwise the number of clients affected.
+        """
         name, origin, *args = commands[0]
         if name == ASK:
             self._apply_ask(context, origin, args, commands[1], ordinal)
@@ -206,7 +212,9 @@ class BlockedClients:
         return self._apply_over(context, origin, int(args[0]), _sequences(args[1:]))
 
     def is_retry(self, args: Argv) -> bool:
-        """Return whether a group with this first command repeats a blocking command that is blocked or has a reply."""
+        """Return whether the logged request ``args`` retries a blocking command that is already blocked or
+        has a reply.
+        """
         if args[0] != ASK:
             return False
         known = self.by_origin.get(args[1], {}).get(int(args[2]))
@@ -247,7 +255,10 @@ class BlockedClients:
             self.listener.on_reply(blocked)
 
     def _resume(self, blocked: BlockedCommand, run: SessionRequest, now_ms: int) -> bool:
-        """Resume a known session request, whose client may have moved to another node. Return False if it is new."""
+        """Attach a retried session request to its first attempt, as the client may have reconnected to another node.
+
+        Return False if there was no earlier attempt.
+        """
         try:
             answer = self._sessions.find(run, now_ms)
         except CommandError as error:
@@ -491,7 +502,9 @@ def _blocking(argv: Argv) -> Blocking:
 
 
 def _run_of(args: Argv) -> SessionRequest | None:
-    """Return the session request in the arguments of an ASK that follow the origin, or None."""
+    """Return the session request in the arguments ``client seq ms [session sequence acked]`` of a logged ASK,
+    or None.
+    """
     return SessionRequest(args[3], int(args[4]), int(args[5])) if len(args) > 3 else None
 
 
@@ -514,30 +527,38 @@ def block_group(
     argv: Argv,
     run: SessionRequest | None = None,
 ) -> Group:
-    """Build the ASK group that runs a blocking command, or retries one to learn its outcome."""
+    """Build the log record that runs a blocking command for a client of node ``origin``, or retries it to learn its
+    outcome.
+    """
     numbers = [b"%d" % number for number in (client, sequence, timeout_ms)]
     session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
     return Group(WAITING, database, 2, encode_commands([[ASK, origin, *numbers, *session], argv]))
 
 
 def leave_group(origin: bytes, client: int, sequence: int) -> Group:
-    """Build the LEAVE group for a disconnected client that received the replies up to ``sequence``."""
+    """Build the log record that reports that a client has disconnected after receiving the replies up to
+    ``sequence``.
+    """
     return _control_group(LEAVE, origin, client, sequence)
 
 
 def unblock_group(origin: bytes, client: int, sequence: int, *, error: bool) -> Group:
-    """Build the UNBLOCK group that ends a blocking command now, with a timeout reply or an error."""
+    """Build the log record that ends a blocking command now, with a timeout reply or an error."""
     return _control_group(UNBLOCK, origin, client, sequence, b"ERROR" if error else b"TIMEOUT")
 
 
 def origin_unreachable_group(origin: bytes, unsent: Iterable[tuple[int, int]]) -> Group:
-    """Build the GONE group for an unreachable node. ``unsent`` lists the (client, sequence) replies not sent to it."""
+    """Build the log record that drops the blocked clients of the unreachable node ``origin``.
+
+    ``unsent`` lists, as (client, sequence), the replies that were not sent to that node. Their elements are put back.
+    """
     return _control_group(GONE, origin, *(number for item in unsent for number in item))
 
 
 def origin_exited_group(origin: bytes, index: int, delivered: Iterable[tuple[int, int]]) -> Group:
-    """Build the OVER group for a node that exited. ``delivered`` lists the replies after ``index`` that it
-    delivered.
+    """Build the log record that drops the blocked clients of the node ``origin``, which has exited.
+
+    Of the replies produced after log entry ``index``, ``delivered`` lists those that the node delivered to its clients.
     """
     return _control_group(OVER, origin, index, *(number for item in delivered for number in item))
 
@@ -552,7 +573,7 @@ _ARGUMENT_COUNTS: Final = {ASK: (5, 8), LEAVE: (4,), UNBLOCK: (5,)}
 
 
 def check(commands: Sequence[Argv]) -> None:
-    """Raise InvariantError unless the commands form a valid WAITING group."""
+    """Raise InvariantError unless the commands are a well-formed log record about blocked clients (a WAITING group)."""
     args = commands[0] if commands else []
     name = args[0] if args else b""
     valid = len(args) in _ARGUMENT_COUNTS.get(name, ()) or (

@@ -18,9 +18,14 @@ if TYPE_CHECKING:
     from raftkv.fast.plain import Buffer
 
 SEARCHED_MAX: Final = 32
-"""The most subscriptions for which commands are pre-filtered by a regex. Above it, all commands run one at a time."""
+"""The most subscriptions for which a regex search picks out the commands that may change a subscribed key.
+
+With more subscriptions, all commands run one at a time.
+"""
 SEARCHED_BYTES: Final = 64
-"""The length to which each name is truncated for the pre-filter. False positives are harmless."""
+"""The length to which subscribed keys and prefixes are cut for the regex search of commands. False positives are
+harmless.
+"""
 
 T = TypeVar("T")
 

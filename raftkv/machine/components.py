@@ -30,8 +30,9 @@ class Component(Protocol):
         ...
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        """Apply a control command, given without the component's name. Raise CommandError if it fails or is
-        malformed.
+        """Apply a logged command that changes this component. ``args`` omits the component's name.
+
+        Raise CommandError if the command fails or is malformed.
         """
         ...
 
@@ -45,12 +46,12 @@ class Component(Protocol):
 
 
 def control_group(component: bytes, *args: bytes, database: int = 0) -> Group:
-    """Build the ORDER group that carries a control command to a component."""
+    """Build the log record (an ORDER group) that carries a command to the named component of the replicated state."""
     return Group(ORDER, database, 1, encode_command([component, *args]))
 
 
 def target_component(components: Mapping[bytes, Component], commands: Sequence[Argv]) -> Component:
-    """Return the component that an ORDER group addresses. Raise InvariantError if there is none."""
+    """Return the state component that a logged control command names. Raise InvariantError if there is none."""
     if len(commands) != 1 or commands[0][0] not in components:
         msg = f"an ORDER group of {len(commands)} commands for {[argv[0][:32] for argv in commands[:1]]}, unknown here: upgrade this node"
         raise InvariantError(msg)

@@ -1,9 +1,9 @@
-"""The DIGEST groups of cluster versions 1 to 3, kept for nodes of older releases and the logs that they wrote.
+"""Compares replicas' state digests through the log, as cluster versions 1 to 3 do. Kept for older nodes and their logs.
 
 In each round of ``interval`` entries, every replica digests the next window of hash slots. The leader then puts its
 digest into the log. A node of an older release halts if its own digest differs. This release only reports the mismatch,
-since the leader may be the node that is wrong; :mod:`raftkv.consensus.repair.verification` decides. The windows depend on the
-log index alone, and must stay exactly as those releases compute them.
+since the leader may be the node that is wrong; :mod:`raftkv.consensus.repair.verification` determines which node has
+diverged. The windows depend on the log index alone, and must stay exactly as those releases compute them.
 
 A window is digested in steps, slot by slot if the interval allows. Digesting 64 slots of a million keys at once stalls
 the node for 20 ms while a forked child writes a snapshot, because reading an object updates its reference count and so
@@ -46,11 +46,16 @@ class DigestVerifier:
         self.restart(digest, 0)
 
     def round_of(self, index: int) -> int:
-        """Return the number of the round that contains entry ``index``."""
+        """Return the number of the digest round that contains entry ``index``. A round is ``interval`` log entries
+        long.
+        """
         return index // self.interval if self.interval else 0
 
     def restart(self, digest: StateDigest, index: int) -> None:
-        """Continue from a state that was loaded at ``index``. The round in progress produces no digest."""
+        """Resume digesting after a state was loaded at log index ``index``.
+
+        The current interval of entries produces no digest, because its start was missed.
+        """
         self._digest = digest
         self._round = self.round_of(index)
         self._step = index // self._step_entries
@@ -59,7 +64,8 @@ class DigestVerifier:
         self._local_digests: dict[int, int] = {}
 
     def after_entry(self, index: int, others: int = 0) -> None:
-        """Digest the slots that are due after entry ``index``, and record the window's digest at the end of a round.
+        """Digest the hash slots that are due after entry ``index``. Every ``interval`` entries, combine and record the
+        results.
 
         ``others`` is a checksum of the state outside the databases, or 0 if there is none.
         """

@@ -20,7 +20,7 @@ from raftkv.store.sizes import freeing_work
 from raftkv.versions import V4
 
 KEYS_BEFORE_V4: Final = 200
-"""The number of keys that an entry of an older version removes from each database."""
+"""The number of expired keys that a log entry of cluster version 3 or lower removes from each database."""
 WORK_PER_ENTRY: Final = 512
 """The expiry budget of one entry, shared by all databases. Removing a small key is one unit of work."""
 
@@ -38,7 +38,9 @@ class Expiry:
         """How many keys had a deadline before the commands."""
 
     def before(self, keyspace: Keyspace, version: int) -> int:
-        """Remove a bounded number of due keys."""
+        """Remove a bounded number of expired keys before a log entry's commands run, and return how many were
+        removed.
+        """
         self.has_backlog = False
         due = keyspace.overdue()
         if not due:
@@ -52,7 +54,9 @@ class Expiry:
         return removed
 
     def after(self, keyspace: Keyspace) -> int:
-        """Remove one due key for each deadline that the commands have added."""
+        """After a log entry's commands, remove as many expired keys as the commands added keys with a TTL. Return the
+        count.
+        """
         added, removed = _deadlines(keyspace) - self._deadlines, 0
         for database in keyspace.overdue():
             if removed < added:
@@ -65,7 +69,10 @@ def _deadlines(keyspace: Keyspace) -> int:
 
 
 def _affordable(database: Database, work: int) -> list[bytes]:
-    """Return the first due keys that can be freed with ``work`` units, and always at least one."""
+    """Return the first expired keys whose total cost of freeing is about ``work``. A small key costs 1.
+
+    At least one key is returned if any has expired, however large it is.
+    """
     keys = database.due_keys(work)
     for count, value in enumerate(map(database.raw, keys), 1):
         work -= freeing_work(value)

@@ -30,7 +30,10 @@ from raftkv.versions import V4
 ARGUMENT_OVERHEAD_BYTES: Final = 48
 """The memory overhead of a stored argument, in addition to its bytes."""
 CHARGES_KEPT: Final = 16
-"""The number of recent charges that stay refundable after a check, so that the next check is cheap."""
+"""How many keys' recorded growth is remembered after a memory check, to be subtracted if the key is deleted.
+
+The limit keeps the next check cheap.
+"""
 
 Run: TypeAlias = Callable[[Context, Sequence[Argv]], list[Reply]]
 Evict: TypeAlias = Callable[[Context, int], int]
@@ -39,9 +42,11 @@ _KeyRef: TypeAlias = tuple[Database, bytes]
 
 
 def tracked_commands() -> dict[bytes, Growth]:
-    """Return the growth of the counted commands by upper-case name. A container counts if a subcommand does.
+    """Return the commands whose memory use is not proportional to their arguments, by upper-case name, with how each
+    grows.
 
-    None of them may run in :mod:`raftkv.fast`, which does no counting.
+    A command is included if any of its subcommands qualifies. None of them may run in :mod:`raftkv.fast`, which does
+    not count added bytes.
     """
     return {
         name: command.growth
@@ -53,9 +58,10 @@ def tracked_commands() -> dict[bytes, Growth]:
 
 
 class GrowthLimit:
-    """Counts the bytes that commands add to the data, and evicts or refuses writes above the ceiling.
+    """Enforces ``maxmemory`` during apply: counts the bytes that commands add, up to a ceiling that the leader sets.
 
-    ``runner`` runs transactions. ``on_full`` is called when not enough memory can be freed.
+    Above the ceiling, keys are evicted or writes are refused. ``runner`` runs transactions. ``on_full`` is called when
+    not enough memory can be freed.
     """
 
     def __init__(self, runner: CommandRunner, on_full: Callable[[], None]) -> None:
@@ -76,14 +82,16 @@ class GrowthLimit:
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
-        """Let :attr:`grown` rise to ``ceiling``."""
+        """Set the limit for :attr:`grown`, the bytes that commands have added (None for no limit), and how to evict
+        above it.
+        """
         self.ceiling, self._evict = ceiling, evict
         self._charges.clear()
         if ceiling is None:
             self.grown = 0
 
     def concerns(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Return whether any of the commands may have to be counted."""
+        """Return whether the memory that any of the commands adds may have to be counted against ``maxmemory``."""
         return (
             self.ceiling is not None
             and context.version >= V4
@@ -100,7 +108,9 @@ class GrowthLimit:
             self._enforce(context)
 
     def settle(self, context: Context, commands: Sequence[Argv]) -> None:
-        """After a command or transaction, mark memory as full if the ceiling is exceeded and nothing may be evicted."""
+        """After a command or transaction, mark memory as full if the data has outgrown its limit and eviction is not
+        allowed.
+        """
         if self._evict is None and self._is_above(context, commands):
             self._enforce(context)
 
@@ -115,9 +125,9 @@ class GrowthLimit:
         return replies
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Return whether the ceiling is exceeded and the commands may trigger a check.
+        """Return whether the data has outgrown its limit, and one of the commands is of a kind that enforces the limit.
 
-        Only tracked commands may trigger one, because another replica may run the rest on the fast path.
+        Only commands in :func:`tracked_commands` enforce it, because another replica may run the rest on the fast path.
         """
         if (
             self.ceiling is None
@@ -143,7 +153,7 @@ class GrowthLimit:
             self._on_full()
 
     def _refund(self, context: Context) -> None:
-        """Refund the charges for keys that uncounted commands have since deleted or overwritten."""
+        """Subtract from :attr:`grown` the bytes that this log entry added to keys but later deleted or overwrote."""
         remaining = []
         for (database, key), charged in self._charges_of(context).items():
             value = database.raw(key)
@@ -217,7 +227,9 @@ class GrowthLimit:
 
 
 class _CountingGate:
-    """Routes the commands of a script to :meth:`GrowthLimit.measure` when the context has no other gate."""
+    """Routes the commands that a script calls to :meth:`GrowthLimit.measure`. Used if ``context.runner`` is not set
+    already.
+    """
 
     __slots__ = ("_limit", "_run")
 
@@ -240,10 +252,10 @@ def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
 
 
 def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
-    """Return a key's direct size and, for a container, the value, from which its growth can be computed later.
+    """Return a key's size without its elements and, for a container, the value, to compute the key's growth later.
 
-    These commands replace containers as a whole, so elements are measured only if the object changed. A string is not
-    returned, because a second reference would make ``SETBIT`` copy it.
+    The commands that are measured this way replace containers as a whole, so elements are measured only if the object
+    changed. A string is not returned, because a second reference would make ``SETBIT`` copy it.
     """
     value = database.raw(key)
     return direct_bytes(key, value), value if is_container(value) else None

@@ -41,15 +41,15 @@ REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 OVERHEAD_BYTES: Final = 256
 """The memory of a record, in addition to its replies."""
 ERROR_BYTES_FREE: Final = 512
-"""This many bytes of an error are not counted, because its wording may differ between the releases that
-replicas run.
+"""This many bytes of an error reply do not count against the cache's capacity, because the wording may differ between
+the releases that replicas run.
 """
 DIGEST_BYTES: Final = 16
 _HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIQ")
 
 
 class _Head(NamedTuple):
-    """The header of a record. The replies follow it, in RESP."""
+    """The header of a transaction's cached result. The replies follow it, in RESP."""
 
     fingerprint: bytes
     entry: int
@@ -69,9 +69,9 @@ def idempotent_group(
     window_ms: int,
     capacity: int,
 ) -> Group:
-    """Build the group that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
+    """Build the log record that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
 
-    Without commands, the group only looks up the earlier result.
+    Without commands, it only looks up the earlier result.
     """
     return control_group(
         RECEIPTS,
@@ -96,9 +96,10 @@ class IdempotencyCache:
         self.checksum = 0
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        """Run a transaction unless its key is known, and return ``[log index, 1 if replayed else 0, replies]``.
+        """Run a transaction unless its idempotency key was used before, and return ``[log index, 1 if replayed else 0,
+        replies]``.
 
-        A lookup without commands returns None if the key is unknown.
+        A lookup without commands returns None if the idempotency key is unknown.
         """
         if len(args) != 6 or {len(args[0]), len(args[1])} != {DIGEST_BYTES}:
             raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")
@@ -125,7 +126,7 @@ class IdempotencyCache:
         return [context.index, 0, Raw(encoded)]
 
     def collect(self, now_ms: int) -> None:
-        """Remove a bounded number of records that are more than a day old."""
+        """Remove a bounded number of cached results that are more than a day old."""
         for _ in range(COLLECT_PER_ENTRY):
             if not self.by_name or self._oldest().stamp_ms + AGE_MS_MAX > now_ms:
                 return

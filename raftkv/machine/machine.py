@@ -97,7 +97,10 @@ class StateMachine:
         self.cluster_version = V1
         """The highest version of any entry applied (:mod:`raftkv.versions`)."""
         self.native_locks = False
-        """Whether the cluster once ran release 7ed8c9e (:mod:`raftkv.server.writes.lineage`)."""
+        """Whether the cluster once ran release 7ed8c9e, which changes how EVALSHA is applied in entries of version 1.
+
+        See :mod:`raftkv.server.writes.lineage`.
+        """
         self._digest = StateDigest(self.keyspace)
         self.verifier = DigestVerifier(self._digest, digest_interval)
         self._expiry = Expiry()
@@ -140,15 +143,16 @@ class StateMachine:
 
     # ------------------------------------------------------------ apply
     def prepare(self, entry: bytes, requests: Sequence[Sequence[Requester]]) -> None:
-        """Register the requests that await the replies of ``entry``, one sequence per group.
+        """Register the client requests that await the replies of ``entry``: one sequence for each command group in the
+        entry.
 
-        They are kept until :meth:`forget`, because the entry may be applied from another copy read from the log, or
-        never.
+        The requests are kept until :meth:`forget`, because the entry may be applied from another copy read from the
+        log, or never be applied.
         """
         self._prepared[id(entry)] = (entry, requests)
 
     def forget(self, entry: bytes) -> None:
-        """Drop the requests of a prepared entry whose outcome is known."""
+        """Drop the client requests that :meth:`prepare` registered for ``entry``, once the entry's outcome is known."""
         self._prepared.pop(id(entry), None)
 
     def apply(
@@ -191,7 +195,9 @@ class StateMachine:
     def _stepper(
         self, entry: bytes, aborted: Sequence[Position], on_step: Callable[[Position], None] | None
     ) -> Stepper | None:
-        """Return a stepper for the entry, or None if it can take the fast path after all."""
+        """Return a :class:`Stepper` to apply the entry one command at a time, or None if its commands can run
+        in bulk.
+        """
         quarantine = self.quarantine
         quarantine.collect(self.stamp_ms)
         if aborted:
@@ -207,7 +213,11 @@ class StateMachine:
         return args[0] == RECEIPTS and args[1] in self.idempotency.by_name
 
     def _locate(self) -> Position | None:
-        """Return the position of the command that raised, if the runner saw it and it is unique in its group."""
+        """Return the position within the log entry of the command that raised an unexpected exception.
+
+        Return None if it is not known which command raised, or if the same command occurs twice in its group of
+        commands.
+        """
         failed, group = self.runner.failed, self._group
         if failed is None or group is None or group.kind not in {PLAIN, TXN}:
             return None
@@ -272,7 +282,10 @@ class StateMachine:
         return None
 
     def confirm_abort(self, index: int) -> bool:
-        """Apply an abort record for entry ``index``. Return False if this state was built without honouring it."""
+        """Apply a log record that declares a command of the earlier entry ``index`` aborted.
+
+        Return False if this state machine did not skip that command when it applied entry ``index``.
+        """
         return self.quarantine.confirm(index)
 
     def _expire_state(self) -> None:
@@ -287,7 +300,7 @@ class StateMachine:
             self.blocked.expire_timeouts(now_ms)
 
     def validate_group(self, group: Group) -> list[Argv] | None:
-        """Validate a group from another node before it enters the log, and return its commands.
+        """Validate a group of commands from another node before it enters the log, and return the parsed commands.
 
         Return None if all of them are fast-path commands, which need no further checks. Raise InvariantError for a
         group that would halt every replica when applied.
@@ -545,7 +558,9 @@ class StateMachine:
         return StagedSnapshot()
 
     def adopt(self, staging: StagedSnapshot) -> None:
-        """Swap in a finished staged snapshot. ``staging`` receives the old keyspace, which the caller must release."""
+        """Replace the state with a fully loaded snapshot. ``staging`` receives the old keyspace, which the caller must
+        release.
+        """
         state, keyspace = staging.state, staging.keyspace
         assert state is not None
         staging.keyspace, self.keyspace = self.keyspace, keyspace
@@ -576,8 +591,9 @@ class StateMachine:
 
     # ------------------------------------------------------------ after a failed apply
     def discard(self) -> StagedSnapshot:
-        """Detach the half-changed keyspace and return it for the caller to release. Users and settings stay
-        in force.
+        """After a failed apply, detach the half-changed keyspace and return it for the caller to free.
+
+        ACL users and settings stay in force.
         """
         staging = StagedSnapshot()
         staging.keyspace, self.keyspace = self.keyspace, staging.keyspace

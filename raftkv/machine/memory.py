@@ -38,22 +38,26 @@ EXPIRING: Final = b"EXPIRING"
 
 
 def settings_group(values: Mapping[str, str]) -> Group:
-    """Build the group that changes memory settings. Its result is the index of its entry."""
+    """Build the log record that changes memory settings. Applying it returns the index of its log entry."""
     return control_group(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
 
 
 def evict_group(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
-    """Build the group that evicts keys. Its result is the number of keys removed."""
+    """Build the log record that evicts keys. Applying it returns the number of keys removed."""
     return control_group(MEMORY, b"EVICT", b"%d" % revision, EXPIRING if expiring else ANY, *keys, database=database)
 
 
 def full_group(*, full: bool) -> Group:
-    """Build the group that starts or stops refusing commands that may use memory."""
+    """Build the log record that starts or stops refusing commands that may use memory."""
     return control_group(MEMORY, b"FULL", b"%d" % full)
 
 
 def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -> Group:
-    """Build the group that sets or removes the growth ceiling. ``evictable`` is NONE, ANY or EXPIRING."""
+    """Build the log record that sets or removes the limit on the bytes that commands may add
+    (:mod:`raftkv.machine.growth`).
+
+    ``evictable`` says which keys may be evicted above the limit: NONE, ANY or EXPIRING.
+    """
     words = () if ceiling is None else (b"%d" % ceiling, evictable)
     return control_group(MEMORY, b"CEILING", b"%d" % revision, *words)
 
@@ -62,13 +66,17 @@ class _Packed(msgspec.Struct, array_like=True):
     settings: dict[bytes, bytes]
     full: bool
     growth: tuple[int, int, bytes] | None = None
-    """The ceiling, the growth so far, and which keys may be evicted. Omitted without a ceiling, as older
-    nodes expect.
+    """The limit on the bytes that commands may add, the bytes added so far, and which keys may be evicted.
+
+    Omitted if there is no limit, as older nodes expect.
     """
 
 
 class MemoryState:
-    """The replicated memory settings, full flag and growth ceiling. Implements :class:`raftkv.machine.components.Component`."""
+    """The replicated memory state: settings, whether memory is full, and how many bytes commands may still add.
+
+    Implements :class:`raftkv.machine.components.Component`.
+    """
 
     def __init__(self, runner: Runner) -> None:
         self._runner = runner
@@ -76,7 +84,7 @@ class MemoryState:
         self.revision = 0
         """A hash of the settings, or 0 if there are none."""
         self.evictable = NONE
-        """Which keys may be evicted above the ceiling."""
+        """Which keys may be evicted during apply, when commands add more bytes than the leader has allowed."""
         self.evicted_keys = 0
         """The number of keys that this process has evicted."""
         self.on_settings: Callable[[], None] = lambda: None
@@ -88,7 +96,9 @@ class MemoryState:
 
     @property
     def headroom(self) -> int | None:
-        """The bytes that commands may add before the ceiling is reached, or None without a ceiling."""
+        """The bytes that commands may still add before they reach the limit that the leader set, or None without a
+        limit.
+        """
         growth = self._runner.growth
         return None if growth.ceiling is None else growth.ceiling - growth.grown
 

@@ -48,12 +48,14 @@ class EventualPlaceholder(Database):
 
 
 def modes_group(databases: Iterable[int]) -> Group:
-    """Build the group that makes the given databases eventual."""
+    """Build the log record that makes the given databases eventually consistent."""
     return Group(MODES, 0, 1, encode_command([EVENTUAL, *(b"%d" % number for number in databases)]))
 
 
 def check(commands: Sequence[Argv]) -> list[int]:
-    """Return the database numbers in a MODES group. Raise InvariantError if the group is malformed."""
+    """Return the database numbers in a logged ``EVENTUAL number ...`` command. Raise InvariantError if it is
+    malformed.
+    """
     args = commands[0] if len(commands) == 1 else []
     numbers = [int(word) for word in args[1:] if word.isdigit() and int(word) < DATABASES]
     if args[:1] != [EVENTUAL] or len(numbers) != len(args) - 1:
@@ -63,7 +65,10 @@ def check(commands: Sequence[Argv]) -> list[int]:
 
 
 def make_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
-    """Make the ``wanted`` databases eventual and return all eventual ones. Raise CommandError if one has keys."""
+    """Make the ``wanted`` databases eventually consistent, and return the numbers of all databases that now are.
+
+    Raise CommandError if a database that would change mode has keys.
+    """
     new = sorted(set(wanted) - set(known))
     for number in new:
         if keyspace.databases[number].size:

@@ -29,12 +29,16 @@ from raftkv.store.keyspace import Keyspace
 ORIGINS: Final = b"origins"
 """The name of this component."""
 ORIGINS_MAX: Final = 256
-"""The number of origins kept, with LRU eviction. An origin resends for only seconds, and restarts its session if
-evicted.
+"""The number of forwarding nodes whose sessions are kept, with LRU eviction.
+
+A node resends a batch for only seconds, and starts a new session if its session was evicted.
 """
 
 RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Requester] | None, bool], object]
-"""Applies one group for the given requests. The flag says whether a result is needed if there are no requests."""
+"""Applies one group of commands and produces replies for the requests that await it.
+
+The flag says whether a result is needed even if there are no such requests.
+"""
 
 
 class Skipped(Enum):
@@ -49,11 +53,13 @@ class Batch(Protocol):
 
     @property
     def owners(self) -> Sequence[Sequence[Requester]]:
-        """The requests that await each group of the batch."""
+        """For each group of commands in the batch, the client requests that await its replies."""
 
 
 class LocalOrigin(Protocol):
-    """This node's own forwarding session. It is called during apply, and must not change or read the state."""
+    """The sending side of this node's write forwarding. It is called during apply, and must not change or read
+    replicated state.
+    """
 
     @property
     def origin(self) -> int: ...
@@ -68,7 +74,11 @@ class LocalOrigin(Protocol):
 
 
 class ForwardingSessions:
-    """The sessions of all origins. Implements :class:`raftkv.machine.components.Component`."""
+    """Deduplicates and orders the write batches that nodes forward to the leader, by each node's last applied sequence
+    number.
+
+    Implements :class:`raftkv.machine.components.Component`.
+    """
 
     def __init__(self, run_group: RunGroup) -> None:
         self._run_group = run_group
@@ -82,7 +92,10 @@ class ForwardingSessions:
         return xxh3_64_intdigest(self.packed()) if self.last else 0
 
     def run(self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool) -> object:
-        """Apply a FORWARDED group. On the leader that proposed it, ``requests`` holds one :class:`Batch`."""
+        """Apply a batch of forwarded writes, unless it is a duplicate or out of order.
+
+        On the leader that proposed the batch, ``requests`` holds one :class:`Batch`.
+        """
         origin, sequence, previous = group.numbers
         skipped = self.admit(origin, sequence, previous)
         if skipped is not None:
@@ -116,8 +129,9 @@ class ForwardingSessions:
         return None
 
     def finish(self) -> None:
-        """Deliver the results of this node's batches. Call this after the whole entry, because a failed entry is rolled
-        back.
+        """Deliver the results of the batches that this node forwarded.
+
+        Call this only after the whole log entry is applied, because a failed entry is rolled back.
         """
         if self._local_results and self.local is not None:
             done, self._local_results = self._local_results, []

@@ -34,14 +34,18 @@ from raftkv.store.keyspace import Keyspace
 
 QUARANTINE: Final = b"quarantine"
 DURATION_MS: Final = 5 * 60 * 1000
-"""How long after its last strike a class is forgotten."""
+"""How long a class of similar commands stays on record after the last abort of a command in it."""
 CLASSES: Final = ("same arguments", "same keys", "any arguments", "any script")
-"""The class at index ``n`` is refused from ``n + 1`` strikes on."""
+"""Ever wider classes of commands that resemble an aborted one. The class at index ``n`` is refused after ``n + 1``
+aborts.
+"""
 NAME_BYTES_MAX: Final = 64
 
 
 class Strikes(msgspec.Struct, array_like=True):
-    """The aborts counted against one class of commands."""
+    """The number of aborted commands in one class of similar commands (see :data:`CLASSES`), and when that count
+    expires.
+    """
 
     name: bytes
     width: int
@@ -55,25 +59,31 @@ class Strikes(msgspec.Struct, array_like=True):
 
 
 def clear_group() -> Group:
-    """Build the group that ends the quarantine of all commands. Its result is the number of classes that were
-    refused.
+    """Build the log record that ends the quarantine of all commands.
+
+    Applying it returns how many classes of similar commands were being refused.
     """
     return control_group(QUARANTINE, b"CLEAR")
 
 
 class Quarantine:
-    """Counts strikes and decides which commands are refused. Implements :class:`raftkv.machine.components.Component`."""
+    """Counts the commands that were aborted because they failed during apply, and refuses similar commands for a while.
+
+    Implements :class:`raftkv.machine.components.Component`.
+    """
 
     def __init__(self) -> None:
         self.strikes: dict[int, Strikes] = {}
-        """The strikes of each class, by the hash of the class."""
+        """The abort count of each class of similar commands, by the hash of the class."""
         self._unconfirmed: dict[int, int] = {}
-        """By log index: the number of aborts that this state has honoured and whose records it has not reached yet."""
+        """By log index: how many commands of that entry were skipped as aborted, with their abort records still to be
+        applied.
+        """
         self._names: re.Pattern[bytes] | None = None
         self.checksum = 0
 
     def strike(self, argv: Argv, now_ms: int) -> None:
-        """Count the abort of ``argv``."""
+        """Count the abort of ``argv`` against every class of similar commands that it belongs to."""
         name, hashes = _classes(argv)
         for width, key in enumerate(hashes):
             strikes = self.strikes.setdefault(key, Strikes(name, width))
@@ -92,7 +102,7 @@ class Quarantine:
         return self._names is not None and self._names.search(entry) is not None
 
     def collect(self, now_ms: int) -> None:
-        """Drop the classes whose quarantine has expired."""
+        """Forget the abort counts that have expired, so that the commands they covered may run again."""
         if (due := self.next_expiry_ms) is not None and due <= now_ms:
             self.strikes = {key: strikes for key, strikes in self.strikes.items() if strikes.until_ms > now_ms}
             self._changed()
@@ -102,12 +112,16 @@ class Quarantine:
         return min((strikes.until_ms for strikes in self.strikes.values()), default=None)
 
     def expect_records(self, index: int, count: int) -> None:
-        """Record that entry ``index`` was applied with ``count`` aborts, whose records come later in the log."""
+        """Note that ``count`` commands of entry ``index`` were skipped as aborted. The records that abort them come
+        later in the log.
+        """
         self._unconfirmed[index] = count
         self._changed()
 
     def confirm(self, index: int) -> bool:
-        """Consume an abort record for entry ``index``. Return False if none was expected."""
+        """Match a logged abort record with a command that was skipped in entry ``index``. Return False if there is
+        none.
+        """
         left = self._unconfirmed.pop(index, 0)
         if left > 1:
             self._unconfirmed[index] = left - 1
@@ -142,7 +156,9 @@ class Quarantine:
 
 
 def _classes(argv: Argv) -> tuple[bytes, list[int]]:
-    """Return the name of a command, and the hashes of its classes from the narrowest to the widest."""
+    """Return a command's name, and a hash for each class of similar commands (:data:`CLASSES`), narrowest
+    class first.
+    """
     argv = unwrap_script(argv)
     name = argv[0][:NAME_BYTES_MAX].upper()
     script = argv[1:2] if name in SCRIPTS else []

@@ -65,8 +65,8 @@ class Requester(Protocol):
 
 
 class PerRequestResults(list[Any]):
-    """The results of a group of commands, one per request.
+    """The results of commands that ran together, one result per client request.
 
     Each result is the RESP bytes of a short successful reply, an :class:`EncodedReplies`, or a list of values if the
-    request is not ``encoded``.
+    request wants Python values rather than RESP.
     """

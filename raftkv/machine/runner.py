@@ -31,10 +31,15 @@ _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".spl
 
 
 class Observer(ChangeListener, Protocol):
-    """A listener that is also notified of command boundaries. A change between commands is an expiry."""
+    """A listener for key changes that is also told when each command begins and ends. A change between commands is an
+    expiry.
+    """
 
     def concerns(self, raw: Buffer) -> bool:
-        """Return False if the fast-path commands in ``raw``, which change only keys they name, may run unobserved."""
+        """Return False if the observer need not see the commands in ``raw``, so that they may run on the fast path.
+
+        Fast-path commands change only the keys that they name.
+        """
         ...
 
     def begin(self) -> None:
@@ -61,7 +66,9 @@ class Runner:
             for name, command in TABLE.items()
             if "fast" in command.flags or (command.write and command.group == "string")
         )
-        """Commands whose replies copy no large value. A pipeline must not hold the replies of many others at once."""
+        """Commands whose replies copy no large value. For other commands, a pipeline must not hold many replies at
+        once.
+        """
         self.observers: Sequence[Observer] = ()
         """The registered observers. While there are none, observation costs nothing."""
         self.serve_blocked: Callable[[Context], None] | None = None
@@ -229,9 +236,10 @@ class Runner:
     def run_unpipelined(
         self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
     ) -> tuple[list[bytes], int]:
-        """Run one command per client on the fast path, stopping at the first that needs :meth:`run_encoded`.
+        """Run single commands from different clients on the fast path, stopping at the first that needs
+        :meth:`run_encoded`.
 
-        Return the encoded replies and the number of nil replies.
+        ``rows`` has the RESP bytes of each command. Return the encoded replies and the number of nil replies.
         """
         if writes and (self.observers or not self._accepts_writes or self.stepper is not None):
             return [], 0
@@ -259,7 +267,7 @@ class Runner:
         return results
 
     def run_request(self, context: Context, request: Requester, *, writes: bool) -> EncodedReplies | list[Reply]:
-        """Run one request. A few commands that were already parsed take the general path."""
+        """Run one client's pipeline and return its replies. A short, already parsed pipeline bypasses the fast path."""
         parsed = request.parsed
         if not request.encoded:
             return self.run(context, parsed or [])
@@ -272,8 +280,10 @@ class Runner:
     def _encoded(
         self, commands: Sequence[Argv], replies: list[Reply], proto: int, room: int, *, writes: bool
     ) -> EncodedReplies:
-        """Encode replies. A failure does not count as a failed apply: only the client's node encodes, and the state is
-        sound.
+        """Encode replies in RESP.
+
+        If encoding the replies to writes fails, the client gets errors but the apply does not fail: only the client's
+        node encodes replies, and the state is intact.
         """
         try:
             return encode_replies(commands, replies, proto, room)

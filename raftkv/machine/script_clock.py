@@ -25,7 +25,7 @@ class ScriptClock:
         return self._library.time_us
 
     def apply(self, _context: Context, _args: Argv, /) -> Reply:
-        """Raise CommandError: this component has no control commands."""
+        """Raise CommandError: only scripts that call TIME change this clock, never a logged command addressed to it."""
         raise CommandError("the script clock takes no orders")
 
     def packed(self) -> bytes:

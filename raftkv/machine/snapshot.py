@@ -43,7 +43,7 @@ class SnapshotHeader(msgspec.Struct, array_like=True):
     sessions: list[tuple[bytes, int, int, int, list[tuple[int, bytes, bytes]]]]
     watches: list[tuple[int, bytes, int, int, bool]]
     audit_round: int
-    """Derived from ``index``. It is written only because the format has the field."""
+    """The number of the digest round that contains ``index``. It is written only because the format has the field."""
     alarms: list[tuple[str, str, str, int]] = []
     eventual: list[int] = []
     """The numbers of the eventual databases."""

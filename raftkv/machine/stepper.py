@@ -14,9 +14,9 @@ from raftkv.machine.batch import ORDER, WAITING, Group, commands_in
 from raftkv.machine.quarantine import DURATION_MS, Quarantine
 
 HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
-"""The pseudo-command under which the expiry work of every entry is quarantined."""
+"""The pseudo-command that stands for an entry's expiry work, so that this work can be quarantined like a command."""
 _REQUESTS: Final = frozenset({WAITING, ORDER})
-"""Group kinds that a client can trigger repeatedly. Such a group is quarantined by its last command."""
+"""The kinds of internal log record that a client can trigger repeatedly. The quarantine checks their last command."""
 
 # Sessions store these replies, so the texts are part of what the log means.
 ABORTED: Final = "the command failed on every replica and was aborted; it had no effect. The server log has the cause"
@@ -27,7 +27,7 @@ QUARANTINED: Final = (
 
 
 class Stepper:
-    """Tracks the position within one entry, and decides whether the command there may run."""
+    """Tracks which command of a log entry is being applied, and skips commands that are aborted or quarantined."""
 
     def __init__(
         self,
@@ -37,10 +37,10 @@ class Stepper:
         on_step: Callable[[Position], None] | None,
         is_retry: Callable[[int, Sequence[Argv]], bool],
     ) -> None:
-        """``on_step`` is called with each position before its command runs.
+        """``on_step`` is called with each command's position in the entry before the command runs.
 
-        ``is_retry`` returns whether a group repeats a request that was already executed. The quarantine lets such a
-        group pass, because its client must get the first reply, not an error that says nothing was done.
+        ``is_retry`` returns whether a group of commands repeats a request that was already executed. The quarantine
+        lets a retry pass, because its client must get the first reply, not an error that says nothing was done.
         """
         self._quarantine = quarantine
         self._now_ms = now_ms
@@ -56,7 +56,9 @@ class Stepper:
         return self._refusal([(HOUSEKEEPING, HOUSEKEEPING_COMMAND)]) is None
 
     def admit_group(self, ordinal: int, group: Group) -> AbortedError | None:
-        """Begin a group. Return the error if the whole group is skipped, otherwise None."""
+        """Begin the entry's next group of commands. Return the error if the whole group must be skipped, otherwise
+        None.
+        """
         self._next = 0
         self.move_to(Position(ordinal, WHOLE_GROUP))
         if group.kind not in _REQUESTS:
@@ -69,14 +71,16 @@ class Stepper:
         return self._refusal([(self.position, command)])
 
     def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
-        """Begin the group's next command, or all commands of a transaction. Return the error if they are skipped."""
+        """Begin the next command, or all commands of a transaction. Return the error if they are aborted or
+        quarantined.
+        """
         group, self._first = self.position.group, self._next
         self._next += len(commands)
         self.enter(0)
         return self._refusal([(Position(group, at), argv) for at, argv in enumerate(commands, self._first)])
 
     def enter(self, offset: int) -> None:
-        """Move to the command at ``offset`` among those last admitted."""
+        """Set the current position to the command at ``offset`` among the commands last passed to :meth:`admit`."""
         self.move_to(Position(self.position.group, self._first + offset))
 
     def move_to(self, position: Position) -> None:

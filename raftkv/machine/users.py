@@ -47,9 +47,9 @@ def unpack(packed: bytes) -> UserTable:
 
 
 def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Group:
-    """Build the group that changes the users from ``seen`` to ``users``.
+    """Build the log record that changes the ACL users from ``seen`` to ``users``.
 
-    Its result is the index of its entry, or 0 if another change came first.
+    Applying it returns the index of its log entry, or 0 if another change came first.
     """
     changes = {name: users.get(name) for name in {**seen.users, **users} if users.get(name) != seen.users.get(name)}
     return control_group(USERS, b"%d" % seen.revision, actor.encode(), msgspec.msgpack.encode(changes))

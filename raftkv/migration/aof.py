@@ -96,9 +96,9 @@ def _check_size(source: Source, started_at: int) -> None:
 
 
 def _check_supported(argv: list[bytes], empty: Database, where: str, *, skip: bool) -> Generator[Skipped, None, bool]:
-    """Yield the parts of a command that raftkv does not support, and return whether the command should be run.
+    """Yield a :class:`Skipped` for each feature of a command that raftkv lacks, and return whether to run the command.
 
-    Raises UnsupportedError instead, unless ``skip`` is set.
+    Unless ``skip`` is set, an unsupported feature raises UnsupportedError instead.
     """
     try:
         for item in translate_command(argv, empty):

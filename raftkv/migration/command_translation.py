@@ -33,10 +33,11 @@ _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
 
 def translate_command(argv: Argv, database: Database) -> _Translation:
-    """Yield commands with the same effect as ``argv``, and a Skipped for each unsupported part. Raises CommandError.
+    """Yield raftkv commands with the same effect as the Redis command ``argv``, and a Skipped for each effect that is
+    unsupported.
 
-    Run each command on ``database`` before requesting the next. The skipped parts do not depend on the database's
-    contents.
+    Run each command on ``database`` before requesting the next. What is skipped does not depend on the database's
+    contents. Raises CommandError.
     """
     translate = _TRANSLATIONS.get(argv[0].upper())
     if translate is None:

@@ -155,7 +155,11 @@ class ImportSource:
 
     @staticmethod
     def _check_replayable(event: _Event) -> _Event:
-        """Check that a key's database exists in raftkv. Commands may move keys, so none can be filtered out yet."""
+        """Return ``event``, or raise ImportedFileError if it is a key in a database number that raftkv does not have.
+
+        Keys of unselected databases are checked too: AOF commands that follow may move keys between databases, so no
+        key can be filtered out before the replay.
+        """
         if isinstance(event, Piece) and event.database >= DATABASES:
             raise ImportedFileError(
                 f"commands follow keys of database {event.database}, and can only be run for 0 to {DATABASES - 1}: have Redis "

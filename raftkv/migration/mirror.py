@@ -43,22 +43,26 @@ def _may_touch_other_keys(command: Command) -> bool:
 
 @dataclass(slots=True)
 class MirrorBatch:
-    """The accumulated effect of a run of replicated commands."""
+    """What must be sent to the cluster for a sequence of commands from Redis: commands to forward, and keys
+    to rewrite.
+    """
 
     soon_ms: int
     """Keys that expire before this time may be gone from the cluster by the time the batch arrives."""
     steps: list[Step] = field(default_factory=list)
     valid_until_ms: int = INT64_MAX
-    """The earliest expiry among the steps' keys. The steps are correct only if they run before this time."""
+    """The earliest expiry among the keys of the commands in ``steps``. They are correct only if they run before this
+    time.
+    """
     rewrites: set[KeyRef] = field(default_factory=set)
-    """The keys to rewrite in full after the steps."""
+    """The keys to rewrite in full after the commands in ``steps`` have run."""
     changed: set[KeyRef] = field(default_factory=set)
     writes: int = 0
     """The number of commands that changed data, not counting Redis's deletions of expired keys."""
 
 
 class Mirror:
-    """The mirror of one Redis master.
+    """An in-memory copy of one Redis master's data, which turns its replication stream into commands for the cluster.
 
     ``databases`` maps each source database to import to a distinct target. None imports all databases.
     """
@@ -103,9 +107,10 @@ class Mirror:
             raise RaftKVError(f"raftkv cannot load '{printable_arg(name)}' from Redis: remove it there and try again")
 
     def run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> list[Skipped]:
-        """Run a command and add its effect to ``batch``. Return the unsupported parts that were skipped.
+        """Run a replicated command on the in-memory copy, and add what the cluster must do to ``batch``.
 
-        ``now_ms`` is the time on the Redis server. Raises UnsupportedError.
+        Return the command's effects that were skipped as unsupported. ``now_ms`` is the time on the Redis server.
+        Raises UnsupportedError.
         """
         skipped: list[Skipped] = []
         wrote = False
@@ -124,7 +129,10 @@ class Mirror:
         return skipped
 
     def _run(self, source: int, argv: Argv, now_ms: int, batch: MirrorBatch) -> bool:
-        """Run one translated command, and return whether it counts as a write. Raises CommandError."""
+        """Run one translated command, and return whether it changed data other than by deleting expired keys.
+
+        Raises CommandError.
+        """
         database, libraries = self._database(source), self._keyspace.library.functions
         changed = self._changed
         changed.clear()
@@ -217,7 +225,11 @@ class MirrorUnion:
                 (self.duplicates if ref in seen else seen).add(ref)
 
     def reconcile(self, source: Mirror, batch: MirrorBatch) -> None:
-        """Adapt a batch that was made by ``source`` to what the other mirrors hold."""
+        """Adjust a batch from the mirror ``source`` for keys that another Redis master also holds, as during slot
+        migration.
+
+        If there are any such keys, the batch rewrites all its changed keys in full instead of forwarding commands.
+        """
         others = [mirror for mirror in self.mirrors if mirror is not source]
         shared = {ref for mirror in others for ref in batch.changed if ref in mirror}
         if shared or self.duplicates:  # a command might find another master's value in the cluster

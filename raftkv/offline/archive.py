@@ -13,7 +13,11 @@ from raftkv.offline.points import parse_index, parse_time
 
 
 def list_runs(path: str, files: Files | None = None) -> list[dict[str, Any]]:
-    """Return one row per restorable run, oldest first. Raises RaftKVError."""
+    """Describe each restorable run (a gapless sequence of log entries, with its base backups) in an archive, oldest
+    first.
+
+    Raises RaftKVError.
+    """
     files = files or OsFiles()
     rows = []
     with translate_errors(path):

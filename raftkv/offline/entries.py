@@ -33,7 +33,7 @@ NO_OP: Final = 1
 ARGUMENT_BYTES_SHOWN: Final = 32
 ARGUMENTS_SHOWN: Final = 8
 COMMANDS_SHOWN: Final = 4
-"""The number of commands shown per group, unless full output is requested."""
+"""The number of commands shown for each group of commands in a log entry, unless full output is requested."""
 
 _KINDS: Final = {
     PLAIN: "plain",
@@ -165,7 +165,9 @@ def all_lines(found: dict[str, Any]) -> list[str]:
 
 
 def _flat(found: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return an entry's groups, with each forwarded batch followed by its nested groups."""
+    """Return the command groups of a decoded log entry as a flat list: each forwarded batch, then the groups
+    inside it.
+    """
     return [item for group in found["groups"] for item in (group, *group.get("groups", ()))]
 
 

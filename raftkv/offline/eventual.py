@@ -24,7 +24,7 @@ RESTORED: Final = SnapshotMeta(2, TERM, b"")
 
 
 def recover(store: Store, data_dir: Path, options: LogOptions, files: Files | None) -> tuple[Log, SnapshotStore, int]:
-    """Load an empty ``store`` from disk, and return the open log, the snapshot store and the last snapshot index.
+    """Fill the empty ``store`` from disk, and return the open log, the snapshot store and the last snapshot index.
 
     Raises CorruptionError.
     """
@@ -74,9 +74,10 @@ def install(store: Store, data_dir: Path, files: Files) -> None:
 
 
 def store_from_directory(data_dir: Path, files: Files, now_ms: int) -> Store:
-    """Load a stopped node's eventual databases. Recovery writes to ``files``, so pass an overlay to avoid changes.
+    """Load a stopped node's eventual databases.
 
-    Raises CorruptionError, OSError, RaftKVError.
+    Recovery writes through ``files``, so pass an in-memory overlay to leave the disk unchanged. Raises CorruptionError,
+    OSError, RaftKVError.
     """
     store = Store(bytes(REPLICA_BYTES), lambda: now_ms)
     log, _, _ = recover(store, data_dir, LogOptions(), files)

@@ -263,7 +263,7 @@ def from_backup_and_archive(
 def _run_after(
     start: RestoredState, archive: str, found: list[RestoreRange], target: RestoreTarget, files: Files
 ) -> Run:
-    """Return the newest run that continues from ``start`` and contains ``target``.
+    """Return the archive's newest gapless sequence of entries that continues from ``start`` and contains ``target``.
 
     Raises RaftKVError if there is a gap before the target.
     """

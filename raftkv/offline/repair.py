@@ -73,7 +73,7 @@ class Diagnosis:
 
     @property
     def other_voters(self) -> tuple[str, ...]:
-        """The other voters, one of which must readmit this node."""
+        """The other voters in the cluster. One of them must readmit this node after its damaged data is moved aside."""
         return tuple(member.node_id for member in self.members if member.voter and member.node_id != self.node_id)
 
 

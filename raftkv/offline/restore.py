@@ -38,7 +38,7 @@ from raftkv.offline.backup import translate_errors
 from raftkv.offline.points import RestoredState
 
 INDEX_MIN = 2
-"""The lowest restorable index, because the new log needs one entry before the restored one."""
+"""The lowest restorable log index, because the new log needs one entry before the entry at the restore point."""
 STATE_HASH_DIGITS = 12
 SNAPSHOT_LEVEL = 3
 
