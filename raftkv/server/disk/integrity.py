@@ -60,7 +60,7 @@ class Integrity(Component):
 
     def _on_digest_failure(self, reason: str) -> None:
         self._replica.core.count("digests_failed")
-        self._log.warning("the digest could not be computed, and will be tried again", reason=reason)
+        self._log.warning("the digest could not be computed and will be retried", reason=reason)
 
     def on_snapshot(self, _index: int, size_bytes: int, _seconds: float) -> None:
         """Update the bad values after a snapshot was written or failed (size 0)."""

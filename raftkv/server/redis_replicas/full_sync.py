@@ -131,7 +131,7 @@ class RedisReplicas(Component):
         try:
             child = forked.start("a copy for Redis", lambda: self._write(into, options, sized=sized), {into})
         except OSError as error:
-            raise CommandError(f"no process can be started for a copy: {error.strerror}") from error
+            raise CommandError(f"cannot fork a process for the full sync: {error.strerror}") from error
         finally:
             child_end.close()
         if not options.rdb_only:

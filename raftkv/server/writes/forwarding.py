@@ -123,7 +123,7 @@ class Forwarder(Component):
         was_scheduled = bool(self._outbox or self._returned)
         for request in (*requests, *self._proposer.take_back()):  # those still queued there must not overtake them
             if is_remote(request):
-                request.fail(NoLeaderError("this node does not lead; nothing was done"))  # its origin node retries
+                request.fail(NoLeaderError("this node is not the leader; nothing was done"))  # its origin node retries
             else:
                 self._returned.append(request)
         if self._returned and not was_scheduled:

@@ -249,7 +249,7 @@ class _EntryCallback:
 
 def too_large(size: int) -> RaftKVError:
     """Return the error for commands too large to replicate in one entry."""
-    return RaftKVError(f"commands of {size} bytes, {ENTRY_BYTES_MAX} are the most for one log entry; send less at once")
+    return RaftKVError(f"commands of {size} bytes exceed the log entry limit of {ENTRY_BYTES_MAX}; send less at once")
 
 
 def tick_group() -> Group:

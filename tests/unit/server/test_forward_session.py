@@ -121,7 +121,7 @@ class Node:
         if self.is_leader and not self.transfer.target:
             self.proposed.append((entry, done))
         else:
-            done(None, NoLeaderError("this node does not lead"))
+            done(None, NoLeaderError("this node is not the leader"))
 
     def observe_batch(self, commands, size):
         """Ignored."""

@@ -335,7 +335,7 @@ def test_commands_too_large_to_replicate_fail_definitely(monkeypatch):
     world.add(largest, larger)
     (error,) = larger.got
     assert (error.code, error.definite) == ("ERR", True)
-    assert f"{size} are the most" in str(error)
+    assert f"exceed the log entry limit of {size}" in str(error)
     world.run_loop()
     world.commit()
     assert largest.got == [[OK]]
@@ -344,7 +344,7 @@ def test_commands_too_large_to_replicate_fail_definitely(monkeypatch):
 @pytest.mark.parametrize("at_once", [True, False])
 def test_requests_of_a_deposed_leader_are_returned_not_failed(at_once):
     world = World()
-    world.error_at_once = NoLeaderError("this node does not lead") if at_once else None
+    world.error_at_once = NoLeaderError("this node is not the leader") if at_once else None
     requests = [sets(b"a"), group_request(tick_group(), [], []), sets(b"b")]
     world.add(*requests)
     world.run_loop()
