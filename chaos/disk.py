@@ -193,7 +193,9 @@ class DiskFile:
             inode.sync_newest()
 
     def _syncs(self, newest: int) -> bool:
-        """Run the fault checks for a sync of the last ``newest`` writes, and return whether the sync takes effect."""
+        """Record a sync of the last ``newest`` writes and raise any injected fault. Return False if the disk is set to
+        acknowledge this sync without making anything durable.
+        """
         call = Call("sync", self.path)
         try:
             self._disk.call(call)

@@ -89,7 +89,9 @@ class _Fields(dict[str, tuple[Any, Any]]):
         return field
 
     def map_of(self, text: str) -> dict[Any, Any] | None:
-        """Return the map with this text between its braces, or None if the general parser must decide."""
+        """Parse ``text``, the content between the braces of an EDN map, using the cache of fields. Return None if the
+        text needs the general parser.
+        """
         fields = text.split(", ")
         try:
             found = dict(map(self.__getitem__, fields))

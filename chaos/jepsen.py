@@ -150,7 +150,9 @@ def _unwrap_transaction(invoked: _Event, end: _Event | None) -> None:
 
 
 def _model(pairs: Sequence[_Pair]) -> Model:
-    """Return the first model that has all the functions of the history."""
+    """Return the first checker model, such as register or queue, that supports every ``:f`` in the Jepsen history.
+    Raise ValueError if none does.
+    """
     models = list(_ACTIONS)
     for invoked, _ in pairs:
         models = [name for name in models if invoked.f in _ACTIONS[name]]
@@ -164,7 +166,9 @@ def _is_pair(value: Any) -> bool:
 
 
 def _have_keys(invocations: Sequence[_Event]) -> bool:
-    """Return whether values are ``[key value]``: a read then asks for ``[key nil]``, a cas for ``[key [old new]]``."""
+    """Return whether the history's values are ``[key value]`` pairs, as with ``jepsen.independent``. In that case a
+    read is invoked with ``[key nil]`` and a cas with ``[key [old new]]``.
+    """
     reads = [event for event in invocations if event.f in _READS]
     if any(_is_pair(event.value) and event.value[1] is None for event in reads):
         return True

@@ -51,7 +51,7 @@ def _reads(history: Sequence[Operation]) -> Iterator[Operation]:
 
 
 def _by_value(history: Sequence[Operation], action: str) -> dict[Hashable, list[Operation]]:
-    """Return the operations that may have happened, by argument."""
+    """Return the acknowledged and indeterminate operations that have this ``action``, grouped by their argument."""
     found: defaultdict[Hashable, list[Operation]] = defaultdict(list)
     for operation in history:
         if operation.action == action and operation.outcome != "fail":

@@ -296,7 +296,7 @@ def _expiring_task(one: Operation) -> _Task:
 
 
 def _overdue(state: _ExpiringValue | None, one: Operation) -> bool:
-    """Return whether the value must have expired before the operation was invoked."""
+    """Return whether the key's value, ``state``, must have expired before the operation ``one`` was invoked."""
     return state is not None and one.invoked > state.latest
 
 
@@ -316,7 +316,11 @@ def _counter_task(one: Operation) -> _Task:
 def _list_tasks(
     key: str, history: Sequence[Operation], effective: Sequence[Operation]
 ) -> tuple[list[Violation], list[_Task]]:
-    """Return the violations that the reads show directly, and tasks for a state that is the length of the list."""
+    """Prepare the linearizability search for an append-only list, using the list's length as the model state.
+
+    Return the violations that are evident without a search, such as a read that is not a prefix of the longest read,
+    and the operations as tasks for the search.
+    """
     reads = [operation for operation in effective if operation.action == "read"]
     longest = max(reads, key=lambda operation: len(operation.result), default=None)
     order = [] if longest is None else [frozen(value) for value in longest.result]
@@ -441,7 +445,9 @@ class _PendingOperations:
         heapq.heappush(self._free, bit)
 
     def successors(self, configuration: _Configuration) -> list[_Configuration]:
-        """Return the configurations that result when one more pending operation takes effect."""
+        """Return the search configurations (model state, operations that have taken effect) that follow from
+        ``configuration`` when one more pending operation takes effect.
+        """
         state, done = configuration
         for bit, task in self.reads.items():
             if not done & bit and task.step(state) is not _IMPOSSIBLE:
@@ -485,8 +491,11 @@ def _search(tasks: Sequence[_Task], initial: Any, until: float) -> Operation | N
 def _linearize_through(
     configurations: set[_Configuration], pending: _PendingOperations, bit: int, now: float, until: float
 ) -> set[_Configuration]:
-    """Return the configurations reachable by ``now`` in which operation ``bit`` has taken effect, with that bit
-    cleared.
+    """Advance the linearizability search past the completion, at time ``now``, of the pending operation with this
+    ``bit``.
+
+    A configuration is a model state and a bit set of the pending operations that have taken effect. Return the
+    reachable configurations in which the operation has taken effect, with its bit cleared.
     """
     kept: set[_Configuration] = set()
     visited: defaultdict[_Configuration, list[int]] = defaultdict(list)

@@ -116,11 +116,12 @@ def _check_model(model: Model, by_key: dict[str, list[Operation]], shared: set[s
 
 
 def _require_process_order(key: str, history: Sequence[Operation], checker: Checker) -> None:
-    """Raise UndecidedError if a key may be valid only because a coarse clock hides the order within a process.
+    """Raise UndecidedError if a key's history may pass ``checker`` only because equal timestamps hide the order of a
+    client's operations.
 
-    Operations with equal timestamps count as concurrent, but two operations of one process never are. So they are moved
-    apart by the smallest possible steps and checked again. Moving them also orders them relative to other processes, so
-    a failure of this second check does not prove a violation.
+    Operations with equal timestamps count as concurrent, but two operations of one client process never are. So their
+    timestamps are moved apart by the smallest possible steps, and the history is checked again. Moving them also orders
+    them relative to other processes, so a failure of this second check does not prove a violation.
     """
     ends: dict[int, tuple[float, int]] = {}
     moved, touching = [], False

@@ -99,7 +99,9 @@ def _search(key: str, history: Sequence[Operation], until: float) -> Iterator[Vi
 
 
 def _check(key: str, history: Sequence[Operation], read: Operation | None) -> Iterator[Violation]:
-    """Check the history with one final read, or none."""
+    """Yield the FIFO violations in the history of one queue. ``read`` is the final read of the queue's contents, or
+    None if there is none.
+    """
     jobs = {
         frozen(operation.argument): _Job(operation, operation.completed)
         for operation in history
@@ -210,8 +212,8 @@ def _falsely_empty(key: str, jobs: Sequence[_Job], empties: Sequence[Operation])
 def _check_between_reads(
     key: str, history: Sequence[Operation], reads: Sequence[Operation], until: float
 ) -> Iterator[Violation]:
-    """Check that final reads differ only by indeterminate operations that had not taken effect before the
-    first read.
+    """Check that several final reads of a queue agree. A later read may differ from the first only through
+    indeterminate pushes and pops that took effect after the first read.
     """
     first, *later = reads
     if any(operation.invoked <= first.completed for operation in later) or any(

@@ -51,7 +51,7 @@ class Generator:
     """
 
     def __init__(self, rng: Random, *, without: Sequence[str] = ()) -> None:
-        """Choose this instance's weights. The command groups in ``without`` are generated only rarely."""
+        """Choose random weights for the commands. The command groups in ``without`` are generated only rarely."""
         self.rng = rng
         self.random = rng.random
         self.boundary_share = rng.choice((0.03, 0.1, 0.1, 0.3))

@@ -1,4 +1,6 @@
-"""A case is a list of steps, each of which is one log entry with its index and time."""
+"""Generates the fuzzer's test cases. A case is a list of steps, each of which is one log entry with its index
+and time.
+"""
 
 from __future__ import annotations
 
@@ -73,10 +75,12 @@ class CaseGenerator:
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, arguments.START_MS).decode())
 
     def log(self, commands: int, version: int | None = None) -> list[Step]:
-        """Generate entries with every kind of group.
+        """Generate log entries with about ``commands`` commands in total, mixing all kinds of request
+        (:class:`raftkv.machine.batch.Group`).
 
-        Without a ``version``, some logs begin before the upgrade to version 4. They contain no boundary values before
-        the upgrade, because version 3 replicas disagree on a few of them and old logs must keep their meaning.
+        ``version`` is the cluster version of the entries. Without it, some logs begin at version 3 and upgrade partway.
+        Those logs have no boundary-value arguments before the upgrade, because version 3 replicas disagree on a few
+        such arguments and old logs must keep their meaning.
         """
         rng, boundary_share = self._rng, self._generator.boundary_share
         upgrade_at = commands // 4 if rng.random() < 0.1 else 0
@@ -97,7 +101,9 @@ class CaseGenerator:
         return steps
 
     def _with_failures(self, step: Step, previous: Step) -> Step:
-        """Randomly mark a step as forwarded or resent, or as having an aborted command."""
+        """Return the step, randomly marked as a batch that a follower forwarded, as a duplicate of the ``previous``
+        forwarded batch, or as an entry whose first command the cluster aborted.
+        """
         rng = self._rng
         groups = [quarantine.clear_group(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
         forwarded = 0
@@ -195,7 +201,9 @@ class CaseGenerator:
         return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
-        """Occasionally simulate full memory or a full disk, from a point in this entry to a point in the next."""
+        """Occasionally insert into ``groups``, the requests of one log entry, a record that declares memory or a disk
+        full. The next call inserts the record that lifts this limit.
+        """
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
         if self._end_of_limit is not None:
             groups.insert(len(groups) if self._end_of_limit.kind == batch.ALARM else at, self._end_of_limit)
@@ -220,7 +228,9 @@ def _is_divisible(group: Group) -> bool:
 
 
 def size_of(steps: Sequence[Step]) -> int:
-    """Count the items that :func:`select` can keep or drop: commands, indivisible groups, reads and faults."""
+    """Count the items of a test case that shrinking can keep or drop with :func:`select`: single commands, requests
+    that cannot be split, reads and faults.
+    """
     groups = sum(group.commands if _is_divisible(group) else 1 for step in steps for group in step.groups)
     return groups + sum(len(step.reads) + step.fault for step in steps)
 

@@ -53,8 +53,8 @@ def state_of(machine: StateMachine) -> tuple[object, ...]:
 
 
 def check_same_full_state(kind: str, one: StateMachine, other: StateMachine) -> None:
-    """Check that both machines have the same full digest, which running nodes compare, and that every value can be
-    digested.
+    """Check that two state machines have the same full digest, and that no value fails to be hashed. The full digest is
+    the hash that running nodes compare to detect divergence.
     """
     check_equal(kind, (full_digest(one)[0], []), full_digest(other))
 

@@ -24,7 +24,9 @@ def _text(result: Any) -> str:
 
 
 def outcomes(log: Iterable[tuple[int, bytes]]) -> Iterator[list[str]]:
-    """Apply the log and yield, for each entry, the digest after it and the result of each group."""
+    """Apply the log to a new state machine. For each entry, yield the state's digest after the entry, followed by the
+    result of each request in the entry.
+    """
     machine = StateMachine()
     for index, entry in log:
         results = machine.apply(index, entry)
@@ -32,7 +34,11 @@ def outcomes(log: Iterable[tuple[int, bytes]]) -> Iterator[list[str]]:
 
 
 def main() -> None:
-    """Print the outcomes, and the entries that raised. Such an entry is removed and the log is applied again."""
+    """Apply the log on standard input, and print as JSON the digest and results of each entry, and the entries that
+    raised an exception.
+
+    An entry that raises is removed, and the remaining log is applied again from the start.
+    """
     logging.disable()
     log = [(index, bytes.fromhex(entry)) for index, entry in json.load(sys.stdin)]
     halts: list[tuple[int, str]] = []

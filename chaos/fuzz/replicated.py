@@ -57,7 +57,9 @@ def _encoded(group: Group, result: Any, proto: int) -> bytes:
 
 
 def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = False) -> list[tuple[Group, Any]]:
-    """Apply an entry and return each group with its result. A duplicate forwarded batch has no results."""
+    """Apply a log entry and return each of its requests (:class:`raftkv.machine.batch.Group`) with its result. Return
+    an empty list if the entry is skipped as a duplicate of a forwarded batch.
+    """
     aborted = [Position(1 if step.forwarded else 0, 0)] if step.abort else []  # the batch itself is group 0
     results: Any = machine.apply(step.position, entry, aborted, (lambda _position: None) if stepwise else None)
     if step.forwarded:

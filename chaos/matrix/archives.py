@@ -28,7 +28,9 @@ def entry(index: int) -> ArchivedEntry:
 
 
 class _StubObserver:
-    """A stub observer that supplies the trailer values of a base backup."""
+    """Stands in for the object that inspects a snapshot while it is archived as a base backup. Reports a fixed
+    timestamp and key count without parsing the snapshot.
+    """
 
     def __init__(self, index: int) -> None:
         self._index = index
@@ -41,7 +43,9 @@ class _StubObserver:
 
 
 def base(index: int) -> tuple[BackupHeader, Callable[[int, int], bytes], _StubObserver]:
-    """Return the (header, read, observer) arguments for a base backup at ``index``."""
+    """Build a small snapshot at log ``index``, and return what the archive needs to store it as a base backup: the
+    backup header, a function that reads the snapshot's bytes, and a :class:`_StubObserver`.
+    """
     other_disk = Disk()
     other_disk.make_dir("leader")
     store = SnapshotStore("leader/snapshots", other_disk)

@@ -1,4 +1,6 @@
-"""Runs one cell of the crash matrix: run a scenario to a failpoint, inject the fault, recover and verify."""
+"""Runs one cell of the crash matrix, which is one fault at one file operation: runs a scenario up to that operation,
+injects the fault, recovers and verifies the data.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +44,8 @@ class Scenario(Protocol):
     def verify(self, disk: CellDisk, *, damaged: bool) -> Verdict:
         """Recover, check the data, and check that new writes work. Raises DataLossError.
 
-        ``damaged`` means that a bit was flipped. The code may then refuse to start, or lose its last sync round if the
-        log was not closed.
+        ``damaged`` means that a bit was flipped on disk. The node may then refuse to start or, if the log was not
+        closed cleanly, lose the records of its last group commit.
         """
         ...
 
@@ -99,7 +101,9 @@ def find_failpoints(name: str, make: Callable[[], Scenario]) -> list[Failpoint]:
 
 
 def cells(name: str, points: Sequence[Failpoint], faults: Sequence[Fault], *, full: bool) -> Iterator[Cell]:
-    """Yield the cells to run: every call with ``full``, otherwise a sample of calls and faults."""
+    """Yield the combinations of failpoint and fault to run for the scenario ``name``: all that apply if ``full``,
+    otherwise a sample.
+    """
     for point in points if full else _sample(points):
         for fault in faults:
             if fault.applies(point.call.operation) and (full or fault.sampled):
@@ -108,7 +112,7 @@ def cells(name: str, points: Sequence[Failpoint], faults: Sequence[Fault], *, fu
 
 
 def _sample(points: Sequence[Failpoint]) -> list[Failpoint]:
-    """Return the middle call of each failpoint name."""
+    """Return one failpoint for each distinct failpoint name: the middle one of the disk calls that share the name."""
     by_name: dict[str, list[Failpoint]] = {}
     for point in points:
         by_name.setdefault(point.name, []).append(point)
@@ -156,7 +160,9 @@ def _verify(cell: Cell, disk: CellDisk, scenario: Scenario) -> None:
 
 
 def _run_with_recovery_faults(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None:
-    """Cut the power at each call of the recovery in turn, one per run, until a recovery finishes first."""
+    """Rerun the cell with a second power cut during recovery: at the first disk call of the recovery, then at the
+    second, and so on, until a recovery finishes before the cut.
+    """
     number = 0
     while number < (RECOVERY_FAULTS_MAX if full else SAMPLED_RECOVERY_FAULTS):
         number += 1

@@ -39,7 +39,9 @@ def open_as(disk: CellDisk, cluster: str) -> DataDirectory:
 
 
 def begin_log(directory: DataDirectory, disk: CellDisk) -> Log:
-    """Open the log and record its salt, as a node does at startup."""
+    """Open the log and record its salt in the data directory's identity file, as a node does at startup. The salt
+    identifies the log, so that a later start can detect that the log was lost.
+    """
     log = Log.open(directory.log_path, OPTIONS, disk)
     directory.begin_log(log.salt)
     return log
@@ -214,9 +216,11 @@ class MoveScenario:
 
     @staticmethod
     def _check(disk: CellDisk, *, damaged: bool) -> None:
-        """Check that the snapshot and all entries are present, followed by the single-member configuration.
+        """Check that the snapshot and all log entries are present, followed by the configuration of the new
+        single-member cluster.
 
-        After a bit flip the last sync round may be missing, because the log was not closed.
+        If a bit was flipped (``damaged``), the entries of the last group commit may be missing, because the log was not
+        closed cleanly.
         """
         with open_as(disk, NEW) as directory:
             entries, _ = state_of(Log.open(directory.log_path, OPTIONS, disk))

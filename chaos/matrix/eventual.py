@@ -117,7 +117,9 @@ class EventualScenario:
 
     @staticmethod
     def _count(saved: EventualStorage) -> int:
-        """Return the number of writes present, checking that the counter and the set agree."""
+        """Return how many of the scenario's writes survived in ``saved``. Each write increments a counter and adds a
+        set element, so raise DataLossError if the counter differs from the set's size.
+        """
         view = saved.store.views[DATABASE]
         counted, added = int(view.get(b"n") or 0), len(view.get(b"s") or ())
         if counted != added:

@@ -19,7 +19,9 @@ RECOVERY_FAULTS_MAX: Final = 40
 
 
 class CellDisk(Disk):
-    """A simulated disk with one injected fault and the cell's power cut survival mode."""
+    """The simulated disk for one run of the crash matrix. It has one injected fault, and ``survival`` selects which
+    unsynced changes survive a power cut (:data:`chaos.disk.Survival`).
+    """
 
     def __init__(self, label: str) -> None:
         super().__init__(Random(label))  # noqa: S311 -- seeded on purpose
@@ -35,7 +37,9 @@ class CellDisk(Disk):
         self.on_call = self._flip_before
 
     def power_cut(self, seed: int | None = None, survival: Survival | None = None) -> None:
-        """Cut the power, by default with the cell's survival mode and a seed independent of earlier random draws."""
+        """Simulate a power cut. ``survival`` selects which unsynced changes remain, and defaults to ``self.survival``.
+        The default ``seed`` is independent of earlier random draws.
+        """
         self.cuts += 1
         super().power_cut(self._seed + self.cuts if seed is None else seed, survival or self.survival)
 

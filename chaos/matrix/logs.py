@@ -186,7 +186,9 @@ class LogScenario:
         return "survived"
 
     def _reported_durable(self) -> int:
-        """Return the position in ``states`` that the log itself reported as durable."""
+        """Return the index in ``states``, the list of all states that the log has been in, of the newest state that the
+        log reports as durable.
+        """
         return self._opened_at + (self._log.durable_sequence if self._log else 0)
 
     @staticmethod
@@ -208,7 +210,9 @@ class LogScenario:
 
 
 class FullDiskScenario(LogScenario):
-    """Fills the disk during a write, a rollover and a preallocation, releasing and reallocating the reserve."""
+    """Fills the disk during a log write, a segment rollover and a segment preallocation. The disk space that a node
+    reserves for such emergencies is released and allocated again.
+    """
 
     def prepare(self, disk: CellDisk) -> None:
         self._open(disk)

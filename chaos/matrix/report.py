@@ -69,7 +69,9 @@ def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = N
 
 
 def run_one(work: tuple[Cell, bool]) -> Cell:
-    """Run one cell. This is the entry point for pool workers."""
+    """Run one combination of failpoint and fault, and return it with its outcome. This is the entry point for pool
+    workers.
+    """
     cell, full = work
     return run_cell(cell, SCENARIOS[cell.scenario], full=full)
 

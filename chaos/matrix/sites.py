@@ -152,7 +152,12 @@ def reached(site: Site, call_sites: set[tuple[str, int, str]]) -> bool:
 
 
 def location_of(frame: FrameType | None) -> CallLocation:
-    """Return the innermost production line on the stack, with the phase of the innermost function that has one."""
+    """Return the file and line of the innermost production code on the stack of ``frame``, and the phase (such as
+    ``roll``) that labels the failpoint.
+
+    The phase is that of the innermost function listed in :data:`PHASES`, or else the name of the innermost production
+    function.
+    """
     where: tuple[str, int] | None = None
     phase = own = ""
     while frame is not None:

@@ -127,7 +127,11 @@ class SnapshotStoreScenario:
 
 
 class StateRepairScenario:
-    """Runs a state repair that replaces more snapshots than are kept, one of them under the same name."""
+    """Replaces all snapshots of a diverged replica with a snapshot received from another node.
+
+    The received snapshot has the same name as one of the old ones, and there are more old snapshots than the store
+    keeps in ``replaced/``.
+    """
 
     OLD: Final = range(10, 11 + REPLACED_MAX)
 

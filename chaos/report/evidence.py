@@ -17,8 +17,8 @@ CHOSEN_MAX: Final = 7
 
 
 def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]) -> tuple[Violation, ...]:
-    """Add to each violation the writes of the values that its witnesses returned, which may be much earlier in the
-    history.
+    """Add context to each violation: the writes of the values that the offending operations returned. These writes may
+    be much earlier in the history.
     """
     missing: dict[tuple[str, str], Operation | None] = {}
     for violation in violations:
@@ -39,8 +39,8 @@ def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]
 
 
 def choose(violation: Violation) -> list[OperationRecord]:
-    """Return the witnesses, the writes of the values that they returned, and the nearest operations, in invocation
-    order.
+    """Return the operations to draw for a violation, in invocation order: the operations that demonstrate it, the
+    writes of the values that those returned, and the operations closest in time.
     """
     witnesses = violation.witnesses
     values = observed_values(witnesses)
@@ -58,9 +58,9 @@ def choose(violation: Violation) -> list[OperationRecord]:
 
 
 def observed_values(witnesses: Sequence[OperationRecord]) -> set[str]:
-    """Return the relevant values in the witnesses' replies.
+    """Return the ``repr`` of each value returned by ``witnesses``, the operations that demonstrate a violation.
 
-    For a list, that is the element where it first differs from another list, or else its last element.
+    Of a list reply, only one element counts: the element at which the lists first differ, or else the last element.
     """
     at = first_difference(witnesses)
     values = set()

@@ -100,7 +100,9 @@ def _svg(*shapes: Element | None) -> Element:
 
 # ----------------------------------------------------------------- faults
 def faults(axis: Axis, results: Results) -> Element:
-    """Plot the faults, with a lane per kind and extra lanes where they would overlap."""
+    """Plot the faults as bars on the time axis, with one row per kind of fault and extra rows where bars
+    would overlap.
+    """
     lanes = []
     for name in dict.fromkeys(fault.name for fault in results.faults):
         alike = [fault for fault in results.faults if fault.name == name]
@@ -177,7 +179,9 @@ class _LatencyScale:
         return element("path", class_=name, d=steps)
 
     def points(self, name: str, cells: Iterable[tuple[int, int]]) -> Element:
-        """Draw a point in each cell, as a zero-length line of which only the round or square cap is visible."""
+        """Draw a point at each (time column, latency row) of the plot's grid in ``cells``. A point is a zero-length SVG
+        line, of which only the round or square cap is visible.
+        """
         steps, x, y = "M0 0", 0, 0.0
         for column, row in sorted(cells):
             height = self.height(row)
@@ -231,7 +235,9 @@ def _legend(samples: dict[str, Element]) -> Element:
 
 
 def _by_shade(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
-    """Group the cells into shades, from the fewest operations to the most."""
+    """Group the grid cells of the latency plot by the shade in which they are drawn. The more operations a cell holds,
+    the darker its shade.
+    """
     most = math.log(max(points.values(), default=1) + 1)
     shades: list[list[tuple[int, int]]] = [[] for _ in range(SHADES)]
     for cell, count in points.items():
@@ -274,8 +280,8 @@ def role_legend() -> Element:
 
 
 def roles(axis: Axis, results: Results) -> Element:
-    """Plot a lane per node: a full bar with the term for a leader, thinner bars for other roles, and a dotted line
-    while down.
+    """Plot each node's Raft role over time in a row of its own: a full bar with the term for a leader, thinner bars for
+    other roles, and a dotted line while the node is down.
     """
     lanes = []
     for node, changes in results.roles.items():

@@ -1,7 +1,8 @@
-"""Draws the operations around a violation as a timeline, with a lane per process and a bar per operation.
+"""Draws the operations around a violation as a timeline, with a row per client process and a bar per operation.
 
 The columns are the invocations and completions in order, each as wide as its text needs. What matters is which
-operation completed before another was invoked, and this layout shows that whether they took microseconds or minutes.
+operation completed before another was invoked, and this layout shows that order whether the operations took
+microseconds or minutes.
 """
 
 from __future__ import annotations

@@ -82,7 +82,9 @@ def detect(name: str, runs: Path) -> Detection:
 
 
 def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") -> dict[str, Any]:
-    """Run a bug's scenario once and return the results. Without ``patch``, the run should be valid."""
+    """Run the workload and nemeses that expose ``bug`` once, and return the results. ``patch`` is the code that injects
+    the bug; without it, the history should be valid.
+    """
     nemeses, timeout_s = select_nemeses(bug.nemesis), BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
     target = LocalCluster(

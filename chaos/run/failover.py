@@ -16,7 +16,9 @@ NODES_MIN: Final = 3
 
 
 def applies(nemeses: Sequence[Nemesis], nodes: int) -> bool:
-    """Return whether the check applies, which requires that a majority keeps running under these nemeses."""
+    """Return whether a run can check that clients do not notice failovers. That needs at least three nodes and only
+    nemeses that kill a single node, so that a majority keeps running.
+    """
     return nodes >= NODES_MIN and KILLS.issuperset(nemesis.name for nemesis in nemeses)
 
 

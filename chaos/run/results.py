@@ -42,7 +42,9 @@ class Fault(NamedTuple):
 
 
 def checks_of(check_results: Iterable[CheckResult]) -> list[dict[str, Any]]:
-    """Return the ``checks`` rows, one per model."""
+    """Return the ``checks`` list of ``results.json``: the checker's verdict for each model, such as register
+    or queue.
+    """
     return [
         {
             "name": result.model,
@@ -72,7 +74,9 @@ def violations_of(check_results: Iterable[CheckResult], operations: Sequence[Ope
 
 
 def context_of(violation: Violation, operations: Sequence[Operation]) -> list[Operation]:
-    """Return the witnesses of a violation and the operations on the same key that overlap them."""
+    """Return the operations that demonstrate a violation, and the operations on the same key that overlap
+    them in time.
+    """
     same = [operation for operation in operations if operation.key == violation.key]
     if not violation.operations:
         return same[:CONTEXT_MAX]
@@ -129,8 +133,8 @@ def availability_of(faults: Sequence[Fault], operations: Sequence[Operation]) ->
 
 
 def served_writes(operations: Sequence[Operation]) -> list[float]:
-    """Return the times of acknowledged writes. Eventual writes need no quorum, so they count only if there are no
-    others.
+    """Return the times at which writes were acknowledged, for measuring downtime. Writes to eventual databases need no
+    quorum, so they count only if the history has no other writes.
     """
     return acknowledgements(
         [operation for operation in operations if not FINAL_READS[operation.model].eventual] or operations

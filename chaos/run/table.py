@@ -35,7 +35,9 @@ HEAD: Final = (
 
 
 def run(groups: Sequence[str], seconds: float, times: int, runs: Path) -> tuple[Validity, str]:
-    """Run the groups and return the worst verdict and the table. Raise ConfigError for an unknown group."""
+    """Run all workloads ``times`` times under each selection of nemeses in ``groups``, such as ``partition``. Return
+    the worst verdict and a Markdown table of the results. Raise ConfigError for an unknown nemesis.
+    """
     for group in groups:
         select_nemeses(group)
     found: list[dict[str, Any]] = []

@@ -231,8 +231,10 @@ class LocalCluster:
 
     # ------------------------------------------------------------ membership
     def add(self, node: int | None = None, replaces: int | None = None) -> int:
-        """Add a node with an empty data directory, wait until it is a voter, and return its index. By default a spare
-        is used.
+        """Add a node with an empty data directory to the cluster, wait until it is a voter, and return its index.
+
+        ``node`` defaults to a random node that is not a member. ``replaces`` is the member that the new node replaces,
+        if any.
         """
         cluster = self.cluster
         if node is None:
@@ -276,7 +278,9 @@ class LocalCluster:
 
     # ------------------------------------------------------------ versions and power
     def restart(self, node: int, *, other: bool) -> None:
-        """Stop a node gracefully and restart it with the other version, or with this version if ``other`` is false."""
+        """Stop a node gracefully and restart it. With ``other``, it runs the second raftkv version given for this run;
+        otherwise it runs the version under test.
+        """
         self.cluster.stop(node)
         self.cluster.extra_env.setdefault(node, {}).update(search_path(Path(self._other) if other else None))
         self.cluster.start(node)

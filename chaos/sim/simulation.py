@@ -295,7 +295,11 @@ class Simulation(SimCluster):
 
 @contextmanager
 def pinned(chunk_bytes: int = CHUNK_BYTES, log_slice: int = LOG_SLICES[0]) -> Iterator[None]:
-    """Patch the engine's and the modules' globals for a simulation, and restore them afterwards."""
+    """Patch globals for the duration of a simulation: pysyncobj's node hash becomes deterministic, chunk sizes are
+    scaled down, and the SIM.BUG command exists.
+
+    On exit, restore these globals, and pysyncobj's clock and random generator, which simulated nodes replace.
+    """
     globals_of_engine = vars(seams)["syncobj"]
     with ExitStack() as stack:
         for owner, name, value in (
@@ -345,7 +349,7 @@ def simulate(
     *,
     lines: int = 0,
 ) -> Result:
-    """Run and check one simulation. ``only_faults`` is as for :attr:`chaos.sim.explore.plan.Plan.faults`.
+    """Run and check one simulation. ``only_faults`` holds the numbers of the faults to inject, or is None for all.
 
     ``lines`` is the number of trace lines to return even without a violation.
     """
@@ -358,7 +362,9 @@ def simulate(
 def run_checked(
     make: Callable[[], Simulation], lines: int, limits: AbstractContextManager[None] | None = None
 ) -> Result:
-    """Create a simulation and run it. ``limits`` replaces the default :func:`pinned` context."""
+    """Run the simulation that ``make`` creates and return its result, with ``lines`` lines of the trace. ``limits`` is
+    the context manager that patches globals during the run; the default is :func:`pinned`.
+    """
     # Order matters: the simulation is not garbage while the engine's clock is still bound to one of its nodes.
     with without_collection(), limits or pinned():
         return _simulate(make(), lines)

@@ -12,7 +12,7 @@ from chaos.workloads.base import Session, Workload, ignore_reply, texts
 ELEMENTS: Final = 150
 """The number of elements after which a client moves to its next set."""
 GENERATION_S: Final = 2.0
-"""Keys are retired as time passes, so that later writes cannot hide the damage of a fault."""
+"""The interval at which clients move on to new keys, so that later writes cannot hide the damage of a fault."""
 MOVE_SHARE: Final = 0.02
 """The fraction of steps in which a client moves to the next node, so that new and removed members also get writes."""
 MISSING: Final = -2
@@ -93,7 +93,11 @@ class _Contended(Workload):
         self.work(f"{self.prefix}{self.name}:{generation}:{slot}", slot)
 
     def work(self, key: str, slot: int) -> None:
-        """Run one operation. Rare and destructive commands are confined to some slots, to keep the others strict."""
+        """Run one operation on ``key``. ``slot`` is the key's number among the keys in use.
+
+        Destructive commands such as DEL run only on some of these numbers, so that the checker can detect lost writes
+        more precisely on the other keys.
+        """
         raise NotImplementedError
 
     def transact(

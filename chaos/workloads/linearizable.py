@@ -59,7 +59,9 @@ class Register(Workload):
         return f"{self.prefix}register:{self.session.number // WRITERS_PER_REGISTER}:{generation}"
 
     def _read_newest(self) -> None:
-        """Read the newest register that has been written."""
+        """Read the newest register that has been written. Writers move to a new register from time to time, so first
+        probe whether the next one exists.
+        """
         if self._read(self._key(self._generation + 1)) is not None:
             self._generation += 1
         self._read(self._key(self._generation))

@@ -89,7 +89,11 @@ def _check_field(key: str, field: str, register: Register, read: Operation) -> I
 def _check_counter(
     key: str, field: str, increments: Sequence[Operation], clears: Sequence[Operation], read: Operation
 ) -> Iterator[Violation]:
-    """Check the bounds of a counter field. Each DEL subtracts the increments that it saw, and two DELs may overlap."""
+    """Yield a violation if the final value of a counter field is outside the bounds that its increments allow.
+
+    Each DEL of the hash (``clears``) subtracts the increments that it saw, and two DELs may have seen the same
+    increments.
+    """
     deleted = [int(operation.result.get(field, 0)) for operation in clears if operation.outcome == "ok"]
     acknowledged = sum(operation.argument[1] for operation in increments if operation.outcome == "ok")
     low = max(acknowledged - sum(deleted), 0) if len(deleted) == len(clears) else 0

@@ -60,8 +60,8 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 def _check_missing(
     key: str, missing: dict[str, Operation], history: Sequence[Operation], read: Operation
 ) -> Iterator[Violation]:
-    """Report missing elements that no indeterminate removal explains. A pop can explain one element, a DEL
-    all of them.
+    """Report the elements missing from the final read that no indeterminate removal explains. An indeterminate pop can
+    explain one missing element, and an indeterminate DEL can explain all of them.
     """
     unknown = [operation for operation in history if operation.outcome == "info"]
     if any(operation.action == "clear" for operation in unknown):
@@ -102,8 +102,8 @@ def _observed(one: Operation) -> Sequence[str]:
 
 
 def _order(one: Operation) -> Sequence[str]:
-    """Return elements in the order that the operation proves. Elements never move, so that order holds on every
-    replica.
+    """Return the list elements whose relative order this operation reveals, from head to tail. Elements never move, so
+    that order must hold on every replica.
     """
     reply = one.result if one.outcome == "ok" else None
     if one.action in {"read", "observe", "clear"}:

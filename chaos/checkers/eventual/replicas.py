@@ -21,8 +21,10 @@ def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:
 def unwritten(
     key: str, shown: Iterable[tuple[Operation, Hashable]], written: Iterable[tuple[Operation, Hashable]]
 ) -> Iterator[Violation]:
-    """Report the first reply that contains a value before any write of it was invoked. Even a stale replica cannot do
-    that.
+    """Yield a violation for the first reply that contains a value although no write of that value had been invoked yet.
+    Even a stale replica cannot return such a value.
+
+    ``shown`` pairs operations with the values that they returned, and ``written`` with the values that they wrote.
     """
     since: dict[Hashable, float] = {}
     for operation, value in written:
@@ -44,7 +46,9 @@ class Write(NamedTuple):
 
 
 class Register:
-    """The writes to one register. Only values that were written once identify their write."""
+    """The writes to one multi-value register, such as a hash field. A value can be traced to its write only if it was
+    written once.
+    """
 
     def __init__(self, writes: Sequence[Write]) -> None:
         self.writes = writes
@@ -78,8 +82,8 @@ class Register:
                 yield write
 
     def _ancestors(self, write: Write) -> set[Hashable]:
-        """Return the values that ``write`` overwrote, transitively. A node that shows one of them has not received
-        ``write``.
+        """Return the values that ``write`` overwrote, directly or through earlier writes. A node that still returns one
+        of these values has not received ``write``.
         """
         found: set[Hashable] = set()
         while write.previous in self._unique and write.previous not in found:

@@ -105,7 +105,9 @@ class InvariantChecker:
             )
 
     def on_apply(self, member: Node, index: int, entry: bytes) -> None:
-        """Check an entry that is about to be applied."""
+        """Check that the entry that ``member`` is about to apply is next in index order, and that no node has applied a
+        different entry at that index.
+        """
         term = member.log.term_at(index) or 0
         value = (term, zlib.crc32(entry))
         known = self._committed.setdefault(index, value)
@@ -120,7 +122,9 @@ class InvariantChecker:
         self.highest = max(self.highest, index)
 
     def on_boot(self, member: Node) -> None:
-        """Reset the volatile state of a restarted node, whose commit index is not durable."""
+        """Forget what the checker has recorded about a restarted node's volatile state. A commit index is not durable,
+        so it may decrease across a restart.
+        """
         self._progress[member.key] = (0, 0)
         self._leading.pop(member.key, None)
         self._voters.pop(member.key, None)
@@ -197,9 +201,10 @@ class InvariantChecker:
 
     @staticmethod
     def _lacking(leader: Node, voters: tuple[str, ...], index: int, term: int) -> list[str]:
-        """Return the voters that lack the entry if the rest are not a majority, otherwise an empty list.
+        """Return an empty list if a majority of ``voters`` hold the entry at ``index`` and ``term``, and otherwise the
+        voters that lack it.
 
-        A voter that is down, or whose disk has changed since it acknowledged, is assumed to hold the entry.
+        A voter that is down, or whose disk has changed since it acknowledged the entry, is assumed to hold the entry.
         """
         # A voter that was readmitted as a learner in this step acknowledged with a different disk.
         known = {member.node_id: member.disk for member in leader.replica.membership.latest.members if member.voter}

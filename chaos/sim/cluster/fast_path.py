@@ -13,8 +13,8 @@ REPLY_BYTES_MAX: Final = 1 << 30
 
 
 class FastPathMachine(StateMachine):
-    """Runs plain groups from their bytes, through :mod:`raftkv.fast` where possible. Other groups use the
-    base class.
+    """A state machine that runs ordinary pipelined commands directly from their RESP bytes, through :mod:`raftkv.fast`
+    where possible. Other requests, such as transactions, use the base class.
     """
 
     def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:

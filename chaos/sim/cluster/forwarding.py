@@ -27,7 +27,7 @@ class Forwarding:
     commands_forwarded = 0
 
     def __init__(self, member: Node, both_ways: Callable[[str], bool], send: Callable[[str, bytes], bool]) -> None:
-        """The member's replica must exist."""
+        """Create the proposer and the forwarder of ``member``, whose replica must already exist."""
         self._send = send
         self.both_ways = both_ways
         self.links = self

@@ -155,13 +155,13 @@ class SimMember:
 
     @property
     def former(self) -> tuple[str, ...]:
-        """The disk ids that this node had before disk corruption."""
+        """The ids of the disks whose data this node has lost to corruption."""
         return self.replica.core.former_disks
 
     @property
     def key(self) -> str:
-        """Identifies the node and its disk. With a new disk it counts as a new node, with no votes or
-        acknowledgements.
+        """Identifies the node together with its current disk. After a disk is replaced, the node counts as a new one
+        that has cast no votes and acknowledged no entries.
         """
         return f"{self.id}/{self.generation}"
 
@@ -346,11 +346,15 @@ class SimMember:
             self.scheduler.after(0.001 + 0.02 * self.rng.random(), done, None, error)
 
     def durable_index(self) -> int:
-        """Return the last index that would survive a power cut now, even if a disabled guard reports otherwise."""
+        """Return the last log index that would really survive a power cut now. Unlike the log's own report, this stays
+        correct when :mod:`chaos.sim.faults.guards` disables a safety mechanism.
+        """
         return int(_durable_index(self.log))
 
     def durable_sequence(self) -> int:
-        """Return the number of records that would survive a power cut now, as in :meth:`durable_index`."""
+        """Return the number of log records that would really survive a power cut now, even if an injected bug makes the
+        log report more.
+        """
         return int(_durable_sequence(self.log))
 
     # -- time
@@ -452,7 +456,9 @@ class SimMember:
         self.call(work, *args)
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """Deliver a message, unless the target process or the connection has ended since it was sent."""
+        """Deliver a message to this node, unless the node has crashed or the connection has lost the message since it
+        was sent. ``incarnation`` and ``epoch`` identify the process and the connection at the time of sending.
+        """
         world = self.world
         if incarnation != self.incarnation or not self.up or epoch < link.lost_before:
             return
@@ -505,7 +511,9 @@ class SimMember:
         return self.serving.time.is_known
 
     def keep_time(self) -> None:
-        """Run the server's periodic timekeeping."""
+        """Run the server's periodic work for key expiry: a follower syncs its time with the leader, and the leader
+        proposes an entry that advances time when a key is due.
+        """
         self.serving.keep_time()
 
     def link(self, peer: str, *, up: bool) -> None:
@@ -536,7 +544,9 @@ class SimMember:
         return reply
 
     def propose(self, group: bytes, done: Done) -> None:
-        """Propose an entry with one group. ``done`` later gets the group's result or an error."""
+        """Propose a log entry that holds the single request ``group``. ``done`` is later called with the request's
+        result or an error.
+        """
         reply = self._track_request(done)
 
         def applied(result: Any, error: RaftKVError | None) -> None:
@@ -552,7 +562,9 @@ class SimMember:
         self.call(self.serving.read, command, self._track_request(done), consistency)
 
     def token(self, done: Done) -> None:
-        """Simulate RAFT.TOKEN."""
+        """Simulate RAFT.TOKEN: after a read barrier, call ``done`` with the applied index, which later reads can pass
+        as a lower bound.
+        """
         reply = self._track_request(done)
         self.call(self.read_barrier, lambda _, error: reply(self.replica.core.applied, error))
 

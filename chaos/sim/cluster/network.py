@@ -76,7 +76,9 @@ class Endpoint(Node, Protocol):
         ...
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """Deliver a message that was sent to this incarnation in this epoch of the link."""
+        """Deliver a message to this node. ``incarnation`` identifies the node's process, and ``epoch`` the connection
+        on ``link``, at the time of sending.
+        """
         ...
 
 
@@ -157,7 +159,9 @@ class Network:
 
     @staticmethod
     def _urgent(message: Message) -> bool:
-        """Return whether ``message`` travels in the urgent lane."""
+        """Return whether ``message`` may overtake queued bulk data, which it may if it carries no log or snapshot
+        bytes.
+        """
         return not payload_bytes(message)
 
     # -- connections
@@ -185,7 +189,9 @@ class Network:
         source.link(link.target, up=True)
 
     def break_link(self, link: Link, epoch: int | None = None) -> None:
-        """Break the connection and redial. With ``epoch``, do so only if the connection is still in that epoch."""
+        """Break the link's connection and reconnect. ``link.epoch`` counts the breaks; if ``epoch`` is given, do
+        nothing unless it is still current.
+        """
         if epoch is not None and epoch != link.epoch:
             return
         was_up = link.up
@@ -280,8 +286,8 @@ class Network:
 
 
 def not_admitted(source: Endpoint, target: Endpoint) -> bool:
-    """Run the handshake in both directions and return whether it failed. The acceptor reports its refusal to the
-    dialler.
+    """Run the handshake between two nodes and return whether either refuses the other. If ``target``, which accepts the
+    connection, refuses, ``source`` is notified.
     """
     verdict = target.handshake(source)
     if verdict:
@@ -290,7 +296,7 @@ def not_admitted(source: Endpoint, target: Endpoint) -> bool:
 
 
 def payload_bytes(message: Message) -> int:
-    """Return the log or snapshot bytes in ``message``, which is 0 for urgent messages."""
+    """Return the number of log or snapshot bytes that ``message`` carries, or 0 if it carries none."""
     if type(message) is AppendEntries:
         return sum(len(payload) for payload, _, _ in message.entries)
     return len(message.data) if type(message) is SnapshotChunk else 0

@@ -35,7 +35,9 @@ class Node(Protocol):
     connected_origins: dict[bytes, int]
     """Maps each peer incarnation that this node has connected to, to this node's own incarnation at the time."""
     unwitnessed: list[bytes]
-    """Replies for blocked clients whose origin node this node declared dead when no node connected to it was left."""
+    """Replies for blocked clients that may legitimately be lost: this node declared the clients' node dead, and no
+    surviving node was connected to that node to know whether it had delivered them.
+    """
     rng: Random
     profile: Profile
     timing: Timing

@@ -1,4 +1,6 @@
-"""The ``apply-progress`` file of a simulated node."""
+"""Simulates a node's ``apply-progress`` file, in which a replica records the entry that it is applying, so that it can
+tell after a restart whether it was killed inside that entry.
+"""
 
 from __future__ import annotations
 

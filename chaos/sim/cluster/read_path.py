@@ -49,7 +49,9 @@ class _NullAccounting:
 
 
 class ReadPath:
-    """The readers and leader time of one node incarnation. They use the node's clock, with the profile's skew."""
+    """Serves client reads, and keeps the time that a leader stamps on entries, for one simulated node from its start to
+    its crash. Uses the node's own skewed clock.
+    """
 
     def __init__(self, member: Node) -> None:
         self._member = member
@@ -72,7 +74,9 @@ class ReadPath:
             self._deferred.pop()()
 
     def keep_time(self) -> None:
-        """Run the server's periodic expiry work: followers sync their time, and the leader proposes ticks."""
+        """Run the server's periodic work for key expiry: a follower syncs its time with the leader, and the leader
+        proposes an entry that only advances time when a key is due.
+        """
         member = self._member
         due_ms = member.machine.next_expiry_ms
         if not member.replica.core.is_leader:

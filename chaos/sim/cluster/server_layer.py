@@ -25,7 +25,9 @@ STEP_S: Final = 0.1
 
 
 class ServerLayer:
-    """The server layer of one node incarnation. Implements LeadershipView, and the links that pub/sub uses."""
+    """Runs the production code for write forwarding, blocking commands and pub/sub on one simulated node, from its
+    start to its crash. Implements the ``LeadershipView`` protocol and the peer links that pub/sub uses.
+    """
 
     def __init__(self, member: Node, network: Network, send: Callable[[str, Message], bool]) -> None:
         self._member = member
@@ -53,7 +55,9 @@ class ServerLayer:
         member.replica.apply_recovery.on_failure = events.apply_failed.emit
 
     def start(self) -> None:
-        """Start the periodic step. The replica must already exist."""
+        """Start the timer that periodically drives write forwarding and blocked clients. The node's replica must
+        already exist.
+        """
         self._member.later(STEP_S, self._step)
 
     def _step(self) -> None:

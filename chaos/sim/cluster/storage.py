@@ -53,7 +53,9 @@ class TimedLog(Log):
 
 
 class DelayedWriter:
-    """Replaces the forked child: captures the state at the start, and writes it a little later."""
+    """Stands in for the child process that a real node forks to write a snapshot. Captures the state when the snapshot
+    starts, and writes it a little later in virtual time.
+    """
 
     def __init__(self, member: Node, store: SnapshotStore) -> None:
         self._member = member

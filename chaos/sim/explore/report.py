@@ -112,7 +112,9 @@ def violations(found: Sequence[PlanResult]) -> str:
 
 
 def format_events(result: Result, lines: int = TAIL_LINES) -> str:
-    """Format a run's events: all of them without messages, followed by the last steps with messages."""
+    """Format the trace of a run: first every event except message deliveries, then the last ``lines`` lines of the full
+    trace.
+    """
     return "\n".join([*result.notes, "the end of the trace, with messages:", *result.tail[-lines:]])
 
 

@@ -201,7 +201,9 @@ def disk_full(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def _steady_voter(world: SimCluster, rng: Random) -> SimMember | None:
-    """Return a voter that can safely lose its data, or None unless the cluster is healthy and no disk is corrupt."""
+    """Return a random voter that can safely lose its data. Return None if the cluster is unhealthy or changing, or if
+    any node's disk is already corrupt.
+    """
     if any(member.corrupted or not member.registers for member in world.members.values()):
         return None
     voters = world.operator.steady_voters()
@@ -298,7 +300,9 @@ def lose_log(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def _put_back(world: SimCluster, member: SimMember, log: LostDirectory) -> None:
-    """Restore the log from the node's previous disk id, once the cluster is healthy again."""
+    """Restart ``member`` with the outdated ``log`` directory that :func:`lose_log` removed, as if a missing mount had
+    come back. Do nothing unless the cluster is healthy.
+    """
     if member.id in world.operator.steady_voters() and not any(member.corrupted for member in world.members.values()):
         world.crash(member, power=False)
         world.plan_restart(member, 0.3)

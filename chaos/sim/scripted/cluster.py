@@ -1,10 +1,11 @@
 """The cluster that golden scripts drive: its network, disks and clocks advance only on command.
 
-The nodes are the simulation's (:class:`chaos.sim.cluster.member.SimMember`), with the production replica, state machine, log and
-snapshot store, but nothing around them is random. A sent message stays in :attr:`ManualNetwork.flights` until it is
-delivered or dropped. Each node has its own clock. A sync completes immediately unless the disk is stalled, and a power
-cut loses everything unsynced. The invariant checks record violations instead of ending the run, so a script with a
-guard disabled can show the consequences.
+The nodes are the simulation's (:class:`chaos.sim.cluster.member.SimMember`), with the production replica, state
+machine, log and snapshot store, but nothing around them is random. A sent message stays in
+:attr:`ManualNetwork.flights` until it is delivered or dropped. Each node has its own clock. A sync completes
+immediately unless the disk is stalled, and a power cut loses everything unsynced. The invariant checks record
+violations instead of ending the run, so a script can show the consequences of disabling a safety mechanism
+(:mod:`chaos.sim.faults.guards`).
 """
 
 from __future__ import annotations
@@ -73,8 +74,8 @@ class ManualClock:
         heapq.heappush(self._queue, (self.now + delay_s, self._order, work, args))
 
     def settle(self) -> None:
-        """Run the work that is due within an instant, including a bounded amount of follow-up work, without advancing
-        time.
+        """Run the timers that are due within ``INSTANT_S``, including new ones that they schedule, without advancing
+        the clock. At most ``INSTANT_CALLS_MAX`` timers run.
         """
         for _ in range(INSTANT_CALLS_MAX):
             if not self._queue or self._queue[0][0] > self.now + INSTANT_S:
@@ -308,7 +309,9 @@ class RecordingChecker(InvariantChecker):
 
 @dataclass(slots=True)
 class ScriptedCluster:
-    """The scripted cluster, and the events since the last :meth:`report`. Use it inside ``pinned()``."""
+    """The cluster that a golden script drives, with the events since the last :meth:`report`. Use it inside
+    :func:`chaos.sim.simulation.pinned`, which patches globals for determinism.
+    """
 
     nodes: int
     disks: bool = False

@@ -154,9 +154,10 @@ class Walker:
 
 
 def walk(seed: int, steps: int, off: str = "", *, disks: bool = False) -> Walk:
-    """Run ``steps`` random commands with the guard ``off`` disabled, stopping at the first violation.
+    """Run ``steps`` random script commands on a simulated cluster, stopping at the first invariant violation.
 
-    With ``disks``, nodes register their disk ids and disks get corrupted.
+    ``off`` names a safety mechanism to disable (:mod:`chaos.sim.faults.guards`). With ``disks``, nodes register their
+    disk ids and disks get corrupted.
     """
     rng = Random(f"walk/{'disks/' * disks}{seed}")  # noqa: S311 -- seeded on purpose
     nodes, batch, chunk = rng.choice((1, 3, 3, 4, 5)), rng.choice((1, 64)), rng.choice((150, 1500))

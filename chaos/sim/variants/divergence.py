@@ -20,7 +20,9 @@ REPAIRED_WITHIN_S: Final = 30.0
 
 
 class DelayedDigester:
-    """Replaces the forked child: digests the state at the start, and delivers the result a little later."""
+    """Stands in for the child process that a real node forks to compute a digest. Hashes the state when asked, and
+    delivers the result a little later in virtual time.
+    """
 
     cpu_s = 0.0
 
@@ -94,8 +96,10 @@ class DivergenceSimulation(Simulation):
         return [item for item in self.ids if self.members[item].machine.keyspace[0].raw(STRAY_KEY)]
 
     def _drain(self) -> None:
-        """Wait for all repairs. A diverged leader's snapshot may spread the key to all nodes, or force a
-        manual repair.
+        """Wait until every diverged replica is repaired, and raise Violation if that takes too long.
+
+        The snapshot of a diverged leader may spread the stray key to all nodes, which also ends the wait. If the nodes
+        cannot resolve a divergence themselves, start the repair as an operator would.
         """
         deadline = self.scheduler.now + REPAIRED_WITHIN_S
         while diverged := self._diverged():

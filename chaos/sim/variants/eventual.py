@@ -81,7 +81,9 @@ class Node:
         return self.transaction([args])[0]
 
     def transaction(self, commands: Iterable[Sequence[Any]]) -> list[Reply]:
-        """Run commands whose changes are captured together."""
+        """Run the commands and return their replies. Their changes are captured for replication together, after the
+        last command.
+        """
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
         self.commands += 1

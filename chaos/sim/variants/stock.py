@@ -1,13 +1,16 @@
-"""Runs unmodified pysyncobj in the same simulation, as evidence that the guards are needed.
+"""Runs unmodified pysyncobj in the same simulation, as evidence that the safety mechanisms that raftkv adds to it are
+needed.
 
-The engine uses its own journal, full dump, queue, request forwarding and election timer, with default settings. The
-simulation supplies only what the engine has interfaces or globals for: the transport, the clock, the random generator,
-and our state machine as a consumer. A killed process finds its files as it wrote them. A power cut reverts them by up
-to :data:`WRITE_BACK_S`, which is generous: the engine never syncs, and Linux may take 30 s to write a page back.
+The engine (pysyncobj) uses its own log, snapshots, queue, request forwarding and election timer, with default settings.
+The simulation supplies only what the engine has interfaces or globals for: the transport, the clock, the random
+generator, and our state machine as a consumer. A killed process finds its files as it wrote them. A power cut reverts
+them by up to :data:`WRITE_BACK_S`, which is generous: the engine never syncs, and Linux may take 30 s to write a page
+back.
 
-The run checks the client guarantees (:mod:`chaos.sim.workloads.clients`), one leader per term, one entry per index, progress, and
-equal final states. It omits low-level disk faults and anything worse than TCP (lost, duplicated or reordered messages),
-which the engine does not claim to tolerate. Reads go through the log, the engine's only linearizable option.
+The run checks the client guarantees (:mod:`chaos.sim.workloads.clients`), one leader per term, one entry per index,
+progress, and equal final states. It omits low-level disk faults and anything worse than TCP (lost, duplicated or
+reordered messages), which the engine does not claim to tolerate. Reads go through the log, the engine's only
+linearizable option.
 """
 
 from __future__ import annotations
@@ -239,7 +242,9 @@ class StockMember(SimMember):
         self._order(group, lambda result, error: done(None if error is not None else result[0][0], error))
 
     def _order(self, group: bytes, done: Done) -> None:
-        """Replicate a group. If the engine does not reply within the request timeout, the outcome is unknown."""
+        """Replicate the request ``group`` through pysyncobj and pass its result to ``done``. If pysyncobj does not
+        reply within the request timeout, the outcome is unknown.
+        """
         reply = self._track_request(done)
 
         def on_result(result: object, reason: int) -> None:
@@ -257,7 +262,9 @@ class StockMember(SimMember):
     knows_time = False
 
     def keep_time(self) -> None:
-        """Do nothing, because a stock node has no server layer."""
+        """Do nothing, because a node with unmodified pysyncobj does not run the server's periodic work for
+        key expiry.
+        """
 
     def transfer_leadership(self, target: str) -> None:
         self.later(0.0, self.view.engine_.transferLeadership, self.nodes[target])

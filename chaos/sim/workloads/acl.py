@@ -29,7 +29,9 @@ SCRIPT: Final = b"return {redis.pcall('INCR', ARGV[1]), redis.pcall('INCR', ARGV
 
 
 def _grants(roster: UserTable) -> dict[bytes, int]:
-    """Return the number in each administrator's pattern."""
+    """Return, for each administrator, the number in the key pattern ``~<name>:<number>`` that it has granted to the
+    test user.
+    """
     patterns = [pattern.partition(b":") for pattern, _ in roster.users.get(USER, User()).selectors[0].keys]
     return {name: int(number) for name, _, number in patterns}
 
@@ -42,11 +44,15 @@ class Administrators:
         self.clients: list[SequentialClient] = [Administrator(world, name.decode(), self) for name in self.known]
 
     def floors(self) -> dict[bytes, int]:
-        """Return the minimum pattern numbers that a read starting now must see."""
+        """Return, for each administrator, the lowest number that a read starting now may see in its key pattern
+        ``~<name>:<number>``.
+        """
         return {name: known.floor for name, known in self.known.items()}
 
     def check(self, member: SimMember, floors: dict[bytes, int]) -> None:
-        """Raise Violation unless the node's user has these patterns or later ones."""
+        """Check the test user's key patterns ``~<name>:<number>`` on ``member``. Raise Violation if an administrator's
+        number is below its minimum in ``floors``, or higher than any that it has requested.
+        """
         grants = _grants(member.machine.users.table)
         for name, floor in floors.items():
             if not floor <= grants.get(name, 0) <= self.known[name].ceiling:

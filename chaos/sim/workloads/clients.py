@@ -316,7 +316,9 @@ class Client:
 
 
 def _integer(result: Any) -> int:
-    """Parse an integer reply: ``[int]`` from a plain group, or RESP2 bytes from a session."""
+    """Parse an integer reply, which is ``[int]`` for a request without a client session, and RESP2 bytes for a request
+    in a session.
+    """
     if isinstance(result, tuple):
         return int(result[0][1:-2])
     return int(result[0])

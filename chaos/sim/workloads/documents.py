@@ -39,7 +39,10 @@ def _search(path: bytes, floor: int) -> list[bytes]:
 
 
 def _number_found(member: SimMember, key: bytes, floor: int, known: KeyBounds, reply: Any) -> int:
-    """Return the document's number from a query reply. Raises Violation if it is missing, stale or inconsistent."""
+    """Return the number stored in the document ``key``, taken from the reply to an index query. Raises Violation if the
+    reply lacks the document, if the document's two copies of the number differ, or if no client has sent so high a
+    number.
+    """
     text = None if isinstance(reply, RaftKVError) else dict(reply).get(key)
     if text is None:
         raise Violation("document not found", f"{member.id} does not find {key.decode()}, which had reached {floor}")

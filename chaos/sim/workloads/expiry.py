@@ -26,7 +26,9 @@ EARLY_S: Final = 0.1
 LATE_S: Final = 1.5
 """How late a key may expire, because cluster time stands still while there is no leader."""
 TTL_MAX_S: Final = max(PROLONGED_MS, *TTLS_MS) / 1000
-"""Keys that were set before a leader fell back to its own wall clock may expire early. This is the longest TTL."""
+"""The longest TTL that a writer sets. For this long after a leader falls back to its own wall clock, keys may expire
+early.
+"""
 READERS_PER_WRITER: Final = 2
 
 
@@ -220,8 +222,10 @@ class ExpiryWriter(SequentialClient):
         self._write([b"SET", key.name, b"%d" % (generation + 1), b"XX"], done)
 
     def _check_write(self, generation: int, known: int, *, was_there: bool) -> None:
-        """Check and record whether a write found the key. ``known`` is the key's known state when the write
-        was sent.
+        """Check and record whether a write found the key as set by its ``generation``-th SET. Raise Violation if it did
+        although the key had already been seen as expired.
+
+        ``known`` is the value of :attr:`ExpiringKey.known` when the write was sent.
         """
         if was_there and known > 2 * generation:
             raise Violation(
@@ -232,7 +236,9 @@ class ExpiryWriter(SequentialClient):
             self.key.learn(2 * generation + 1)
 
     def _write(self, argv: list[bytes], done: Callable[[Any, int], None]) -> None:
-        """Retry until the write succeeds. ``done`` gets the reply and the key's known state when the write was sent."""
+        """Send a write, retrying until it succeeds. ``done`` gets the reply, and the value of :attr:`ExpiringKey.known`
+        when the write was sent.
+        """
         asked = self.member()
         member = asked and self.world.members.get(asked.replica.core.engine.leader_id)
         if self.world.draining or member is None or not member.up:

@@ -63,7 +63,9 @@ class MemoryChecks:
         return [CacheClient(self.world, f"cache-{number}", self) for number in range(count)]
 
     def budget_of(self, member: SimMember) -> MemoryBudget:
-        """Return the budget of the node's current incarnation. The first call starts checking its entries."""
+        """Return the memory budget, which enforces ``maxmemory``, of the node's current process. The first call after
+        each start creates the budget and begins checking every entry that the node applies.
+        """
         machine, known = member.machine, self._budgets.get(member.id)
         if known is not None and known[0] is machine:
             return known[1]
@@ -111,7 +113,9 @@ class MemoryChecks:
 
 
 class CacheClient(SequentialClient):
-    """Proposes each request on the leader as one entry, preceded by the budget's orders, as the real proposer does."""
+    """A client that fills a cache under ``maxmemory``. Like the production proposer, it proposes each request on the
+    leader as one log entry, preceded by the leader's eviction decisions.
+    """
 
     def __init__(self, world: SimCluster, name: str, checks: MemoryChecks) -> None:
         super().__init__(world, name)
@@ -159,8 +163,8 @@ class CacheClient(SequentialClient):
         return PLAIN, [[b"SET", self._key(), b"kept"]]
 
     def _wide(self) -> tuple[int, list[list[bytes]]]:
-        """Build a pipeline of wide values. Copies inherit the TTL, so all of them expire whichever writes are
-        refused.
+        """Build a pipeline that creates one large value with a TTL and copies it many times. Copies inherit the TTL, so
+        all these keys expire even if some of the writes are refused.
         """
         source = self._key()
         copies = [[b"COPY", source, self._key()] for _ in range(WIDE_WRITES)]

@@ -85,7 +85,9 @@ class PubSubWorkload:
         ]
 
     def expect(self, message: bytes, source: str, audience: list[Subscription], since: float) -> None:
-        """Check that ``audience`` got the message, excusing closed subscriptions and partitions after ``since``."""
+        """Raise Violation if a subscription in ``audience`` did not receive ``message``. A subscription is exempt if it
+        has closed, or if its node has not been connected to ``source`` continuously since the time ``since``.
+        """
         for subscription in audience:
             misses = (
                 message not in subscription.received
