@@ -59,7 +59,9 @@ class Node(Protocol):
     saves: SaveTracker
     """Snapshots of this node."""
     integrity: Integrity
-    """Digest comparisons, state repair and bad values."""
+    """Compares state digests between replicas, replaces a diverged state, and lists values that cannot be
+    serialized.
+    """
     forwarder: Forwarder
     """Forwards writes to the leader."""
     calls: PeerCalls
@@ -90,7 +92,7 @@ class Node(Protocol):
     tracking: Tracking
     """Invalidation for client-side caching."""
     member_drain: MemberDrain
-    """Drains members before they are removed."""
+    """Waits for a member to replicate its writes to eventual databases before that member is removed."""
     eventual: EventualDatabases | None
     """None if no eventual database exists or is configured."""
     tls: NodeTls
@@ -103,7 +105,9 @@ class Node(Protocol):
         ...
 
     def propose_alarm(self, args: Argv, done: Applied) -> None:
-        """Commit an ALARM group (:mod:`raftkv.machine.alarms`) from any node. ``done`` receives what it changed."""
+        """Commit a command that raises or clears an alarm (:mod:`raftkv.machine.alarms`). Works on any node. ``done``
+        receives what the command changed.
+        """
         ...
 
     def pause_clients(self, until: float, *, writes_only: bool) -> None:

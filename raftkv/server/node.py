@@ -62,7 +62,9 @@ class ServerNode:
         bootstrap_users: BootstrapUsers,
         tls: NodeTls,
     ) -> None:
-        """The node takes ownership of ``disk``. ``recovery`` is in its last phase, which the node completes."""
+        """The node takes ownership of ``disk``. ``recovery`` tracks startup progress; the node completes its last
+        phase, log replay.
+        """
         self.settings, self.clock, self.metrics = settings, clock, metrics
         self.clients, self.access, self.tls = clients, access, tls
         self.recovery, self.started, self.now = recovery, recovery.began, clock.monotonic()
@@ -96,7 +98,10 @@ class ServerNode:
         self._housekeeper = Housekeeper(asyncio.get_running_loop(), self._step)
 
     def _expose(self, group: RaftGroup) -> None:
-        """Make ``group`` the one that commands and connections use. Plain attributes keep their hot paths fast."""
+        """Make commands and connections use the components of this Raft group.
+
+        The components are copied to plain attributes of the node, which keeps hot paths fast.
+        """
         self.replicator = group.raft
         self.machine = group.machine
         self.forwarder = group.forwarder

@@ -61,7 +61,9 @@ class AccessControl(Component):
         self.proposed: dict[int, Mapping[str, User]] = {}
         """The users that each in-flight ACL change proposes, keyed by the id of the client making the change."""
         self.up_to_date = False
-        """Whether this node has caught up with a leader since it started and since it last lost its leader."""
+        """Whether this node's copy of the ACL users is current: the node has caught up with a leader since it started
+        and since it last lost its leader.
+        """
         self.catch_up: Callable[[], Awaitable[object]] = _do_nothing
         """A callback that tries to catch up with the leader, which sets ``up_to_date``."""
 
@@ -92,8 +94,9 @@ class AccessControl(Component):
             client.authenticated = default.enabled and default.nopass
 
     def log_in(self, client: Client, word: bytes, password: bytes) -> bool:
-        """Try to log in without blocking. Return False if :meth:`log_in_async` is needed. Raises AuthError
-        (WRONGPASS).
+        """Try to log the client in as the user named ``word``, without blocking.
+
+        Return False if :meth:`log_in_async` has to decide. Raises AuthError (WRONGPASS).
         """
         name = word.decode("utf-8", "surrogateescape")
         if self._password_matches(name, password):
@@ -104,8 +107,10 @@ class AccessControl(Component):
         return False
 
     async def log_in_async(self, client: Client, word: bytes, password: bytes) -> None:
-        """Log in when that needs a slow hash, or a user that this node has not yet applied. Raises AuthError
-        (WRONGPASS).
+        """Log the client in as the user named ``word``, when that has to wait: for a slow password hash, or for this
+        node to apply the ACL change that creates the user.
+
+        Raises AuthError (WRONGPASS).
         """
         name = word.decode("utf-8", "surrogateescape")
         verified: tuple[bytes, ...] | None = None
@@ -139,9 +144,10 @@ class AccessControl(Component):
 
     # ------------------------------------------------------------ changes
     def replace_users(self, users: Mapping[str, User], *, same: Collection[str] = ()) -> None:
-        """Replace the users and re-check every client.
+        """Replace this node's ACL users, and disconnect the clients that may no longer stay logged in.
 
-        Users named in ``same`` keep their identity even though another node created them.
+        Re-creating a user normally disconnects that user's clients. The users named in ``same`` count as unchanged,
+        even though another node created their new records.
         """
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:
@@ -168,7 +174,11 @@ class AccessControl(Component):
         return _apply_user(client, user) and (own_change or not locked_out)
 
     def set_up_to_date(self, up_to_date: bool) -> None:
-        """Record whether the users are up to date. Clients still logged in at that point are no longer provisional."""
+        """Record whether this node's copy of the ACL users is current.
+
+        When that changes, the ``provisional`` flag (logged in against a possibly stale copy) is cleared on every
+        client.
+        """
         if up_to_date != self.up_to_date:
             self.up_to_date = up_to_date
             for client in self._clients:
@@ -185,8 +195,9 @@ class AccessControl(Component):
             raise DeniedError(refusal, "toplevel" if client.transaction is None else "multi")
 
     def record_denial(self, client: Client, error: RaftKVError) -> None:
-        """Record a denial when its error is sent. :meth:`check` cannot, because it may run several times per
-        command.
+        """Record an ACL denial when its error is sent to the client.
+
+        :meth:`check` does not record denials, because it may run several times for one command.
         """
         if isinstance(error, DeniedError):
             self._refused(client, error.context, *error.refusal)
@@ -217,7 +228,11 @@ class AccessControl(Component):
 
 
 def session_signature(client: Client, session: bytes) -> bytes:
-    """Return the HMAC appended to a restricted user's session id. Ids are guessable, and sessions store replies."""
+    """Return the HMAC that ties a session id to the client's ACL user, or empty bytes if the user is unrestricted.
+
+    Session ids are guessable and sessions store replies, so without the HMAC one user could read another user's
+    replies.
+    """
     return b"" if client.rights is None else hmac.digest(client.account.secret, session, "sha256")[:16].hex().encode()
 
 

@@ -93,7 +93,11 @@ class AclReplicator(Component):
         self._catching_up = False
 
     def _on_leader_change(self, _leader: str) -> None:
-        """Mark the users as possibly stale. A cluster that has never had users skips this cost at elections."""
+        """Mark this node's copy of the ACL users as possibly stale after a leader change.
+
+        This is skipped if the cluster has never stored users, so that such a cluster need not catch up after each
+        election.
+        """
         if self._known.revision:
             self._access.set_up_to_date(False)
 
@@ -193,9 +197,10 @@ class AclReplicator(Component):
             )
 
     async def _commit(self, actor: str, edit: Edit | None) -> int:
-        """Commit a change and return its log index.
+        """Commit the ACL change that ``edit`` computes, and return its log index, or 0 if there was nothing to commit.
 
-        Without ``edit``, commit only the initial users, and return 0 if another node has already done so.
+        Without ``edit``, commit only the initial users from this node's settings, unless another node has already done
+        so.
         """
         async with self._change_lock:
             while True:
@@ -225,7 +230,9 @@ class AclReplicator(Component):
         await _await_callback(lambda done: self._calls.call(peer, "users", index, lambda _, error: done(error)))
 
     async def _enforced(self, index: int) -> None:
-        """Wait until the entry is applied on this node and saved, so that it also holds after a crash."""
+        """Wait until the ACL change at ``index`` is applied on this node and saved to disk, so that it also holds after
+        a crash.
+        """
         await _await_callback(lambda done: self._raft.await_applied(index, done))
         await self._save()
 

@@ -85,8 +85,9 @@ class AuditLog:
 
     # ------------------------------------------------------------ changes
     def run(self, client: Client, command: Command, argv: Argv, work: Callable[[], Any]) -> Any:
-        """Call ``work`` and return its result or awaitable. Record an audited command's outcome, even if the client
-        left.
+        """Execute a command by calling ``work``, and return its result, which may be an awaitable.
+
+        If the command is audited, its outcome is written to the audit log, even if the client has disconnected by then.
         """
         if command.full_name not in AUDITED:
             return work()

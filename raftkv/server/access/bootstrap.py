@@ -16,7 +16,9 @@ from raftkv.server.telemetry import logs
 
 ADMIN: Final = "admin"
 _DENY_ALL: Final = UserTable(1 << 63, {DEFAULT_NAME: User()})
-"""Denies all logins. Its revision outranks any real one, so it applies until the node catches up with a leader."""
+"""A user table that denies all logins. Its revision is higher than any real table's, so it stays in force until the
+node catches up with a leader.
+"""
 
 
 @dataclass(frozen=True, slots=True)

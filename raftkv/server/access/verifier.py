@@ -33,8 +33,9 @@ class PasswordVerifier:
         self._thread = ThreadPoolExecutor(1, "passwords")
 
     def matches_fast(self, password: bytes, stored: Sequence[bytes]) -> bool:
-        """Return whether the password matches a fast hash or a cached slow one. Definitive only after
-        :meth:`verify_slow`.
+        """Return whether the password matches one of the ``stored`` hashes, without computing a slow hash.
+
+        Slow hashes are checked only against the cache, so False is final only after :meth:`verify_slow` has run.
         """
         mark = self._fast_hash(password)
         if any(hmac.compare_digest(self._cache.get(item, b""), mark) for item in stored):

@@ -64,7 +64,9 @@ def anomalies(windows: Windows, database: int, now: float) -> list[Anomaly]:
 
 
 def _rises(window: Window, earlier: Sequence[Window], database: int) -> Iterator[tuple[str, bytes | None, int, int]]:
-    """Yield the candidates for a spike: kind, key, count, and the highest earlier count."""
+    """Yield the access counts of ``window`` that should be tested for a spike, each as (anomaly kind, key or None,
+    count, highest count in the ``earlier`` windows).
+    """
     total, totals = window.databases.get(database, _NONE), [window.databases.get(database, _NONE) for window in earlier]
     yield "read-spike", None, total.reads, max(estimate.reads for estimate in totals)
     yield "write-spike", None, total.writes, max(estimate.writes for estimate in totals)

@@ -46,8 +46,8 @@ class Sampler:
         self.now = now
         self.enabled = True
         self.skip = 0
-        """The number of commands to skip before the next sample. A caller with no more than this may just subtract
-        them.
+        """The number of commands to skip before the next sample. If a batch has no more commands than this, the caller
+        may subtract its size here instead of offering the batch.
         """
         self.reset()
 
@@ -65,7 +65,7 @@ class Sampler:
             self.reset()
 
     def step(self, now: float) -> None:
-        """Advance the clock and refill the credit. Called several times per second."""
+        """Advance the sampler's clock and refill its sampling budget. Called several times per second."""
         self._credit = min(CREDIT_MAX, self._credit + (now - self.now) * CREDIT_PER_S)
         self.now = now
         self.windows.step(now)
@@ -86,7 +86,10 @@ class Sampler:
             self.histories.weight = max(self.histories.weight, weight)
 
     def picks(self, count: int) -> Iterator[int]:
-        """Yield which of the next ``count`` commands to sample. Pass each to :meth:`record` before taking the next."""
+        """Yield the positions of the commands to sample among the next ``count`` commands.
+
+        Pass each chosen command to :meth:`record` before taking the next position.
+        """
         at = self.skip
         while at < count:
             yield at
@@ -103,7 +106,7 @@ class Sampler:
             self.record(database, commands[at])
 
     def charge_parsing(self, size_bytes: int) -> None:
-        """Charge credit for the bytes that had to be parsed to reach a sampled command."""
+        """Deduct from the sampling budget the cost of the bytes that had to be parsed to reach a sampled command."""
         self._credit -= size_bytes / PARSED_BYTES_PER_CREDIT
 
     def record(self, database: int, argv: Argv) -> None:

@@ -13,7 +13,9 @@ from raftkv.server.analytics.estimates import Estimate, unseen
 WINDOW_S: Final = 10
 WINDOWS: Final = 30
 KEPT_MAX: Final = 256
-"""The number of keys that a closed window keeps. The open window is bounded by the sampler's credit."""
+"""The number of keys that a finished window keeps. The current window needs no limit, because the sampling rate is
+bounded.
+"""
 RANKED_MAX: Final = 1000
 
 DbKey: TypeAlias = tuple[int, bytes]
@@ -29,8 +31,10 @@ class Ranking(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, parts: Iterable[Ranking]) -> Ranking:
-        """Merge rankings, hottest key first. A key missing from a part may have had up to that part's
-        ``others`` uses.
+        """Merge several rankings into one, hottest key first.
+
+        A key that one input ranking does not list may still have had up to ``others`` accesses there, which widens its
+        error bound.
         """
         sums: dict[bytes, Estimate] = defaultdict(Estimate)
         others = 0

@@ -54,7 +54,9 @@ class BlockedRequest:
 
 @dataclass(slots=True, eq=False)
 class ClientSlot:
-    """A client's identity in the replicated wait queues, reused for its successive blocking commands."""
+    """A client's identity in the state machine's queues of blocked clients. It is reused for the client's successive
+    blocking commands.
+    """
 
     number: int
     client: int
@@ -84,8 +86,8 @@ class BlockedClients:
         *,
         request_s: float,
     ) -> None:
-        """``origin`` names this incarnation. ``submit`` commits a group through the leader, and ``tick`` advances the
-        log's time.
+        """``origin`` identifies this run of the node's process. ``submit`` commits commands to the Raft log through the
+        leader. ``tick`` proposes an empty entry, whose timestamp advances the state machine's time.
         """
         self.origin = origin
         self._submit_group = submit
@@ -113,13 +115,16 @@ class BlockedClients:
         self._submit(slot)
 
     def release(self, client: int) -> None:
-        """Release a client's slot. Any element that it has not received is put back."""
+        """Remove a client's record (its :class:`ClientSlot`) from the state machine.
+
+        An element that was popped for the client but not delivered is put back into its key.
+        """
         slot = self._clients.pop(client, None)
         if slot is not None:
             self._release_slot(slot)
 
     def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:
-        """Unblock a client now. ``done`` receives 1 if the client was blocked."""
+        """Unblock a client now. ``done`` receives 1 if the client was blocked, and otherwise 0."""
         slot = self._clients.get(client)
         if slot is None or slot.request is None:
             done(0, None)
@@ -177,7 +182,11 @@ class BlockedClients:
             self._handle_outcome(slot, request, error)
 
     def _handle_outcome(self, slot: ClientSlot, request: BlockedRequest, error: RaftKVError | None) -> None:
-        """Handle a submission's outcome. The client gets an error only if every submission definitely failed."""
+        """Handle the outcome of submitting a blocking command to the leader.
+
+        The command may have been submitted several times. The client gets an error only if every attempt definitely
+        failed.
+        """
         if error is None or not error.definite:
             slot.maybe_logged = True
             request.on_blocked()
@@ -202,7 +211,10 @@ class BlockedClients:
             )
 
     def _time_out_locally(self, slot: ClientSlot, request: BlockedRequest) -> None:
-        """Reply nil because no leader has confirmed the timeout. Any element popped for the client is put back."""
+        """Reply nil to a blocked client whose timeout has passed, although no leader has confirmed the timeout.
+
+        An element that is popped for the client in the meantime is put back into its key.
+        """
         if slot.request is request:
             self._release_slot(slot)
             self._new_slot(slot.client)
@@ -210,7 +222,9 @@ class BlockedClients:
 
     # ------------------------------------------------------------ replies
     def awaits(self, number: int, sequence: int) -> bool:
-        """Return whether the client is still waiting for this reply."""
+        """Return whether the client with slot ``number`` is still waiting for the reply to its blocking command
+        ``sequence``.
+        """
         slot = self._slots.get(number)
         return slot is not None and slot.sequence == sequence and slot.request is not None
 
@@ -234,8 +248,9 @@ class BlockedClients:
             self.release(slot.client)
 
     def step(self, term: int) -> None:
-        """Resubmit after a term change, since the old leader's replies are lost, and release idle slots. Called
-        periodically.
+        """Resubmit the blocked commands if the Raft term has changed, because the old leader's replies are lost.
+
+        Also remove the records of clients that have not blocked recently. Called periodically.
         """
         if term != self._term:
             self._term = term

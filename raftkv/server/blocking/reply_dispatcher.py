@@ -30,7 +30,9 @@ BLOCKING_MARK: Final = b"W"
 MAX_REPLY_BYTES: Final = 1 << 20
 """A larger reply is not sent: the origin takes it from its own log instead."""
 MAX_ORIGINS: Final = 100
-"""Maximum origins whose announcements are tracked. For an older origin, every reply counts as delivered."""
+"""The maximum number of origins (the nodes of blocked clients) whose delivery announcements are tracked. For an origin
+that has been dropped, every reply counts as delivered.
+"""
 
 OriginState: TypeAlias = Literal["reachable", "silent", "ended"]
 _RequestId: TypeAlias = tuple[int, int]
@@ -49,8 +51,10 @@ class BlockedReply(msgspec.Struct, array_like=True):
 
 
 class Message(msgspec.Struct, array_like=True):
-    """Replies from the leader to an origin, an origin's delivery announcement, or such an announcement relayed to a
-    reconnected node.
+    """A peer message about replies to blocked clients. The *origin* is the node that those clients are connected to.
+
+    The message carries one of three things: replies from the leader to the origin, the origin's announcement that it is
+    delivering replies, or a copy of such announcements for a node that has reconnected.
     """
 
     origin: bytes
@@ -99,7 +103,7 @@ class LeadershipView(Protocol):
 
 
 class ReplyDispatcher:
-    """Routes replies from the state machine to blocked clients, and cleans up after dead origins.
+    """Routes replies from the state machine to blocked clients, and cancels the blocked commands of dead nodes.
 
     It runs on every node, as a :class:`raftkv.machine.blocked_clients.BlockedClientListener`.
     """
@@ -112,8 +116,8 @@ class ReplyDispatcher:
         propose: Callable[[Group, Applied], None],
         call_soon: Callable[[Callable[[], None]], object],
     ) -> None:
-        """``propose`` proposes a group as the leader, without retry. ``call_soon`` runs a function after the current
-        apply.
+        """``propose`` appends commands to the Raft log if this node is the leader, and does not retry. ``call_soon``
+        runs a function after the current entry has been applied.
         """
         self._clients = clients
         self._machine = machine
@@ -241,7 +245,9 @@ class ReplyDispatcher:
             self._deliver(message.replies)
 
     def resend_deliveries(self, node: str) -> None:
-        """Resend the known deliveries to a reconnected node, which may have lost messages or restarted."""
+        """Tell a reconnected node which replies are known to have been delivered to blocked clients, because it may
+        have lost messages or restarted.
+        """
         if self._last_delivered:
             self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
         for origin in [item for item in self._machine.blocked.by_origin if item in self._known_since]:
@@ -252,14 +258,19 @@ class ReplyDispatcher:
             self._leadership.send(node, _encode_message(message))
 
     def track_origin(self, origin: bytes) -> None:
-        """Start tracking the announcements of an origin that has just connected."""
+        """Start recording which replies a newly connected node (``origin``) announces as delivered to its blocked
+        clients.
+        """
         self._known_since[origin] = self._known_since.pop(origin, 0)
         if len(self._known_since) > MAX_ORIGINS:
             del self._known_since[next(iter(self._known_since))]
 
     # ------------------------------------------------------------ unreachable origins
     def step(self) -> None:
-        """Cancel the blocked requests of unreachable origins. Called periodically, and when a reply cannot be sent."""
+        """On the leader, cancel the blocking commands of clients whose node has exited or is unreachable.
+
+        Called periodically, and when a reply cannot be sent.
+        """
         for origin in list(self._delivered):
             self._prune_delivered(origin)
         origins = self._machine.blocked.by_origin
@@ -287,7 +298,10 @@ class ReplyDispatcher:
         self._propose(group, partial(self._cleanup_done, origin))
 
     def _cleanup_done(self, origin: bytes, _result: object, error: RaftKVError | None) -> None:
-        """Allow a retry only after a definite failure. Success is reported by the state machine."""
+        """Handle the outcome of proposing the entry that cancels the blocking commands of the node ``origin``.
+
+        The entry may be proposed again only if it definitely failed. Success is reported by the state machine instead.
+        """
         if error is not None and error.definite:
             self._cleaning_up.discard(origin)
 
@@ -307,7 +321,7 @@ class ReplyDispatcher:
 
 
 def node_of(origin: bytes) -> str:
-    """Return the node id in an origin name."""
+    """Return the node id from an origin name, which identifies one run of a node's process."""
     return origin.decode().rpartition("/")[0]
 
 

@@ -20,7 +20,9 @@ from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import LeaderTime, Ticker
 
 INCARNATION_DIGITS: Final = 16
-"""The boot id digits in an origin name: enough to distinguish the incarnations of one node."""
+"""The number of boot id digits in the name that identifies one run of a node's process: enough to tell its
+runs apart.
+"""
 
 
 class BlockingService(Component):

@@ -24,7 +24,9 @@ from raftkv.store.keyspace import DATABASES
 from raftkv.util.clock import Clock
 
 MAX_SLOWLOG_RECORDS: Final = 8
-"""Maximum slow log records per log entry or read round. Its requests all share one latency, so more add nothing."""
+"""The maximum number of slow log records for one log entry or one batch of reads. The requests in it all have the same
+latency, so more records would add nothing.
+"""
 _DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
 
 
@@ -69,7 +71,10 @@ class Accounting:
 
     @contain("listener")
     def record_requests(self, requests: Sequence[PendingRequest], started: float) -> None:
-        """Record finished requests that started together. Forwarded requests are counted on their origin node."""
+        """Record the statistics of finished requests that started together.
+
+        A request that another node forwarded is skipped, because that node counts it.
+        """
         seconds = self.monotonic() - started
         counts: dict[bytes, int] = {}
         samples: dict[bytes, PendingRequest] = {}

@@ -164,7 +164,8 @@ class Client:
     def on_close(self, feature: Hashable, cleanup: Cleanup, *, on_reset: bool = False) -> None:
         """Run ``cleanup`` when the connection closes, or at the next RESET if ``on_reset`` is set.
 
-        A feature calls this whenever it attaches state to the client. Only its latest clean-up is kept.
+        A feature such as pub/sub or tracking calls this whenever it attaches state to the client. A later call with the
+        same ``feature`` replaces the earlier clean-up.
         """
         self._cleanups[feature] = cleanup, on_reset
 

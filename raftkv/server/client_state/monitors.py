@@ -35,12 +35,17 @@ class Monitors:
             self._show(client.db if database is None else database, client.address, unwrap_script(argv))
 
     def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
-        """Show commands before they run if they include a script, so that the script precedes the commands it calls."""
+        """Show ``commands`` to MONITOR clients before they run, but only if one of them is a script.
+
+        The script then appears before the commands that it calls.
+        """
         if _has_script(commands):
             self.broadcast(client, commands, database)
 
     def finished(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
-        """Show the commands that :meth:`submitted` left out."""
+        """Show finished commands to MONITOR clients, unless :meth:`submitted` already showed them because they include
+        a script.
+        """
         if not _has_script(commands):
             self.broadcast(client, commands, database)
 

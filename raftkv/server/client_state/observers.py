@@ -1,4 +1,6 @@
-"""Shields apply from the observers that report changes to clients."""
+"""Keeps an exception in an observer, which reports data changes to clients, from failing the log entry being
+applied.
+"""
 
 from __future__ import annotations
 

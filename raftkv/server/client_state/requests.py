@@ -30,7 +30,9 @@ class PendingRequest:
     __slots__ = ("count", "database", "parsed", "raw")
 
     group: Group | None = None
-    """Set for anything other than independent commands: a transaction, a session request or a WATCH."""
+    """The :class:`raftkv.machine.batch.Group` (commands that are applied as a unit) of a transaction, a session request
+    or a WATCH. None for independent commands.
+    """
     client: Client | None = None
     """The local client that sent the request, for command statistics."""
     counts: dict[bytes, int] | None = None
@@ -64,7 +66,9 @@ class PendingRequest:
         return True
 
     def complete(self, replies: Sequence[Reply]) -> None:
-        """Deliver the replies as values: one per command, or a single one for a group."""
+        """Deliver the replies as values: one per command, or a single reply if :attr:`group` is set, as for a
+        transaction.
+        """
         raise NotImplementedError
 
     def complete_encoded(self, result: EncodedReplies) -> None:
@@ -91,7 +95,9 @@ class PendingRequest:
 
 
 class PendingGroup(PendingRequest):
-    """A request for one group, whose result is passed to a callback."""
+    """A request for commands that are applied as a unit (a :class:`raftkv.machine.batch.Group`). The result is passed
+    to a callback.
+    """
 
     __slots__ = ("_done", "_proto", "group")
 
@@ -126,7 +132,11 @@ def complete_each(requests: Iterable[PendingRequest], results: PerRequestResults
 
 
 def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
-    """Split requests into the groups of a log entry. Adjacent plain requests on the same database share one group."""
+    """Partition requests by the :class:`raftkv.machine.batch.Group` that will carry them in a log entry.
+
+    Adjacent requests of independent commands on the same database share a group. Any other request, such as a
+    transaction, has its own.
+    """
     owners: list[list[PendingRequest]] = []
     run: list[PendingRequest] = []
     for request in requests:
@@ -142,7 +152,7 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
 
 
 def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
-    """Encode the result of :func:`by_group`, as buffers to be joined."""
+    """Encode requests for a log entry, as buffers to be joined. ``owners`` is the result of :func:`by_group`."""
     parts: list[bytes] = []
     for requests in owners:
         first = requests[0]
@@ -158,7 +168,9 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
 
 
 def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
-    """Complete the requests of one group with the result of applying it."""
+    """Complete requests that were applied together, as one :class:`raftkv.machine.batch.Group` of a log entry, with the
+    result of applying them.
+    """
     try:
         if type(result) is AbortedError:
             for request in requests:

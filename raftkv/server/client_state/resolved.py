@@ -20,7 +20,9 @@ class ResolvedCommand:
     command: Command
     argv: Argv
     wrapped: ResolvedCommand | CommandError | None = None
-    """For RAFT.SESSION RUN, the command that it wraps. An error is kept for later, because other errors precede it."""
+    """For RAFT.SESSION RUN, the command that it wraps, or the error from looking that command up. The error is raised
+    later, so that other errors take precedence.
+    """
 
     def unwrap(self) -> ResolvedCommand:
         """Return the command that this RAFT.SESSION RUN wraps. Raises CommandError if that could not be resolved."""

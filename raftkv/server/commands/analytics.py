@@ -22,7 +22,9 @@ _HOTKEYS_DEFAULT: Final = 10
 async def _query_members(
     context: ServerContext, question: AnalyticsQuery
 ) -> tuple[dict[str, Report], dict[bytes, Reply]]:
-    """Query all members. Return their reports, and the coverage fields that end every reply."""
+    """Send an analytics query to all members. Return their reports, and the reply fields that give the sampling rate
+    and list which nodes did and did not answer.
+    """
     answers = sorted((await context.node.analytics.collect(question)).items())
     reports = {node: report for node, report in answers if report is not None}
     if not reports:

@@ -21,7 +21,9 @@ from raftkv.versions import V4
 
 _SINCE = "raftkv 0.1.0"
 _ATTEMPTS: Final = 3
-"""Allows for one snapshot in progress that started too early, and one that fails to start."""
+"""The number of attempts to get a snapshot that is recent enough. One may be spent on an older snapshot that is still
+being written, and one on a snapshot that fails to start.
+"""
 
 declare_help("RAFT.BACKUP", "raft", _SINCE)
 

@@ -99,7 +99,7 @@ def _key_range(use: list[str], first: int, last: int, step: int) -> Reply:
 
 
 def _counted_keys(use: list[str], at: int) -> Reply:
-    """Return the spec for keys that follow their count, as in ``2 a b``."""
+    """Return the COMMAND key spec for keys that are preceded by their number, as in ``numkeys key [key ...]``."""
     return _key_spec(use, at, b"keynum", {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1})
 
 

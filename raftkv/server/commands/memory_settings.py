@@ -13,7 +13,9 @@ from raftkv.server.client_state import PendingGroup, completed
 from raftkv.server.context import Node
 
 RESET_VALUE: Final = "default"
-"""The value that resets each node to the setting it was started with."""
+"""The CONFIG SET value that removes a cluster-wide setting, so that each node returns to the value it was
+started with.
+"""
 
 
 def _normalize(name: str) -> str:
@@ -41,9 +43,10 @@ def shared_values(node: Node, pairs: Sequence[tuple[str, str]]) -> dict[str, str
 
 
 def changes_nothing(node: Node, values: dict[str, str]) -> bool:
-    """Return whether the values are a no-op, as when a tool confirms that there is no limit.
+    """Return whether a CONFIG SET of these memory settings would change nothing, as when a tool sets ``maxmemory 0`` on
+    a node without a limit.
 
-    A no-op needs no log entry. This matters because members on an older version could not read the entry.
+    Such a command needs no log entry. This matters because members on an older version could not read the entry.
     """
     untouched = not (node.memory.accounting_enabled or node.machine.memory.settings)
     return untouched and all(value in {"", str(getattr(node.settings, name))} for name, value in values.items())

@@ -117,7 +117,10 @@ async def migrate(context: ServerContext, argv: Argv) -> Reply:
 
 
 async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None:
-    """Delete the migrated keys. The target already has them, so no error may claim that nothing happened."""
+    """Delete the migrated keys here, unless one was modified after log index ``since``.
+
+    The target already has the keys, so no error raised here may claim that the migration had no effect.
+    """
     watches = tuple(WatchedKey(context.client.db, key, since) for key in keys)
     try:
         if await _commit(context, TXN, [[b"DEL", *keys]], watches) is not None:
@@ -131,7 +134,10 @@ async def _remove(context: ServerContext, keys: list[bytes], since: int) -> None
 
 
 async def _commit(context: ServerContext, kind: int, commands: list[Argv], watches: tuple[WatchedKey, ...] = ()) -> Any:
-    """Commit a group and return its result as plain values, whether it was computed here or forwarded by the leader."""
+    """Commit ``commands`` to the Raft log as one unit of the given ``kind``, such as a transaction.
+
+    Return the result as plain Python values, whether this node computed it or received it from the leader in RESP.
+    """
     group = Group(kind, context.client.db, len(commands), encode_commands(commands), watches)
     result: Reply = await completed(lambda done: context.node.forwarder.submit(PendingGroup(group, commands, 2, done)))
     (value,) = ReplyParser().feed(encode(result, 2))

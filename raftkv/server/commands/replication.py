@@ -85,7 +85,8 @@ def followers_holding(status: ReplicationStatus, index: int) -> int:
     summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).",
 )
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
-    """Wait only for followers beyond the majority that already holds every acknowledged write.
+    """Return how many followers have every acknowledged write. A majority already does, so this waits only if the
+    client asks for more followers than that.
 
     Unlike in Redis, requesting more followers than exist does not block forever. It returns the number that exist.
     """
@@ -186,7 +187,10 @@ async def _retry_sync_peer(node: Node, peer: str, index: int, progress: _SyncPro
 
 
 async def _sync_until(node: Node, wants_local: bool, wanted: int, progress: _SyncProgress) -> None:
-    """Wait until this node (if ``wants_local``) and ``wanted`` other voters, or all of them if fewer, have fsynced."""
+    """Wait until all acknowledged writes are fsynced on ``wanted`` other voters, and on this node if ``wants_local``.
+
+    If there are fewer than ``wanted`` other voters, wait for all of them.
+    """
     index = await acknowledged_index(node)
     status = node.replicator.status()
     tasks: dict[str, asyncio.Task[None]] = {}

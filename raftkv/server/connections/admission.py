@@ -59,7 +59,10 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
 
 
 def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
-    """Return whether a data command is permitted and can be batched unchanged (a script cannot)."""
+    """Return whether ``rights`` permit a data command and the command can join a batch as it is.
+
+    A script cannot, because it must first be wrapped with the user's permissions.
+    """
     try:
         command.check_arity(argv)
         return argv[0].upper() not in SCRIPTS and rights.refusal(command, argv) is None
@@ -68,14 +71,17 @@ def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
 
 
 def ends_transaction(resolved: ResolvedCommand) -> bool:
-    """Return whether the command is EXEC, whether plain, in a session, or as RAFT.ONCE."""
+    """Return whether the command executes a MULTI queue: EXEC, an EXEC wrapped in RAFT.SESSION RUN, or RAFT.ONCE."""
     if resolved.wrapped is not None:
         return resolved.argv[SESSION_RUN_WORDS].upper() == b"EXEC"
     return resolved.command.name in {"EXEC", ONCE}
 
 
 def needs_leader(client: Client, resolved: ResolvedCommand) -> bool:
-    """Return whether the command needs a leader anyway, so that waiting for the latest ACL costs no availability."""
+    """Return whether the command cannot complete without a leader.
+
+    Such a command can wait for this node to fetch the latest ACL from the leader, at no cost in availability.
+    """
     if not client.authenticated:
         return False
     if client.transaction is None:

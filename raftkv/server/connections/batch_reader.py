@@ -94,7 +94,9 @@ class BatchReader:
 
 
 def _close(socket_states: list[ClientSocket], error: Exception) -> None:
-    """Close the connections of a step that failed for all of them together."""
+    """Report an unexpected exception raised while several sockets were handled together, and close all their
+    connections.
+    """
     containment.handle("connection", error)
     for socket_state in socket_states:
         if socket_state.owner is not None:

@@ -176,8 +176,9 @@ class Connection(Dispatcher):
 
     # ------------------------------------------------------------ pipelines
     def _start_scanned(self, data: bytes, count: int, kind: int, counts: dict[bytes, int], last: bytes) -> bool:
-        """Start the commands that :func:`raftkv.fast.scan` found. Return False if they must wait for pending
-        requests.
+        """Start a pipeline that :func:`raftkv.fast.scan` has classified without parsing it.
+
+        Return False if it must wait, because requests of another kind (read or write) are in flight.
         """
         if self._requests and kind != self._kind:
             return False

@@ -52,7 +52,7 @@ _SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] =
     SESSION_RUN: session_run,
     ONCE: exec_once,
 }
-"""Commands that the connection runs itself, because they replicate something."""
+"""Commands that the connection runs with a handler of its own, because they go through the Raft log."""
 
 
 class Dispatcher(ReplySequencer):
@@ -181,7 +181,9 @@ class Dispatcher(ReplySequencer):
         return len(batch)
 
     def _end_of_batch(self, kind: int, commands: list[Argv], end: int) -> int:
-        """Return the index of the first command from ``end`` on that cannot join a request of this kind."""
+        """Return the index of the first command, from ``end`` on, that cannot be batched with the preceding commands of
+        this ``kind`` (READ or WRITE).
+        """
         routing, rights = self._routing, self.client.rights
         if self.fast_path and not routing.slow_path_only:
             while end < len(commands) and routing.kinds.get(name := commands[end][0]) == kind:
@@ -244,7 +246,11 @@ class Dispatcher(ReplySequencer):
         return 1
 
     def _start_session_request(self, resolved: ResolvedCommand, session_request: SessionRequest) -> None:
-        """Start a session request. These can be pipelined: the log orders them, and the request queue their replies."""
+        """Start a RAFT.SESSION RUN without suspending the connection.
+
+        These commands can be pipelined: the Raft log orders their execution, and the connection's request queue orders
+        their replies.
+        """
         self._kind = WRITE
         request = PendingSessionRequest(self, resolved, session_request, mute=self._muted())
         self._requests.append(request)

@@ -32,11 +32,13 @@ class ReadPath(Protocol):
         ...
 
     def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
-        """Queue a batch of unpipelined commands that share one :meth:`lane`."""
+        """Queue a batch of unpipelined reads from clients that use the same database and protocol version."""
         ...
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Return the batching key for unpipelined commands with this database and protocol version."""
+        """Return the key under which single commands from different clients are batched, for clients that use this
+        database and protocol version.
+        """
         ...
 
 

@@ -74,7 +74,11 @@ class ClientListener:
         )
 
     def open(self, serve: Callable[[Client | None], asyncio.Protocol]) -> None:
-        """Start serving. ``serve`` creates each connection's protocol, given the handshake state of an early client."""
+        """Start serving, once recovery has finished.
+
+        ``serve`` creates the protocol object of each connection. For a client that connected during recovery, it
+        receives that client's handshake state.
+        """
         self._serve = serve
         waiting, self.loading_clients = self.loading_clients, set()
         for connection in waiting:
@@ -88,7 +92,9 @@ class ClientListener:
             connection.transport.close()
 
     def register(self, client: LoadingConnection) -> None:
-        """Register a connection accepted during recovery. The event loop may report it only after :meth:`open`."""
+        """Register a connection that was accepted during recovery. The event loop may announce such a connection late,
+        after :meth:`open` has been called.
+        """
         if self._serve is not None:
             client.hand_over(self._serve)
         elif len(self.loading_clients) >= MAX_LOADING_CLIENTS:

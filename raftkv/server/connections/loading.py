@@ -35,9 +35,9 @@ HANDSHAKE_COMMANDS: Final = frozenset(
 STATEFUL: Final = frozenset({"connection", "transactions"})
 """Command groups that change the meaning of a connection's later commands."""
 STATELESS: Final = frozenset({"PING", "ECHO", "WAIT", "WAITAOF"})
-"""Commands in those groups that do not."""
+"""The commands in the :data:`STATEFUL` groups that do not change the meaning of later commands."""
 CLUSTER_STATE: Final = frozenset({"READONLY", "READWRITE", "ASKING"})
-"""Commands in other groups that also change the meaning of later commands."""
+"""Commands outside the :data:`STATEFUL` groups that also change the meaning of a connection's later commands."""
 
 
 class LoadingError(RaftKVError):
@@ -167,7 +167,9 @@ class LoadingConnection(asyncio.Protocol):
             self.transport.close()
 
     def _parse(self, data: bytes) -> list[Argv]:
-        """Parse ``data``, along with any input that was over the limits before authentication."""
+        """Parse ``data``, together with any earlier input that exceeded the stricter size limits for unauthenticated
+        clients.
+        """
         if self.client.authenticated and self._parser.limits.unauthenticated:
             self._parser.authenticated()
             return self._parser.feed(data)
@@ -210,8 +212,10 @@ class LoadingConnection(asyncio.Protocol):
         self.transport.abort()
 
     def hand_over(self, serve: Callable[[Client | None], Any]) -> None:
-        """Hand the connection over to the node. Close it instead if it is mid-command or had a stateful command
-        rejected.
+        """Hand the connection over to the node, which has finished recovering.
+
+        Close the connection instead if it is in the middle of a command, or if ``-LOADING`` rejected a command that
+        later ones may depend on, such as MULTI.
         """
         if self._login is not None:
             self._serve = serve

@@ -18,7 +18,9 @@ ONCE: Final = "RAFT.ONCE"
 
 
 def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
-    """RAFT.ONCE name fingerprint."""
+    """Handle ``RAFT.ONCE name fingerprint``: execute the MULTI queue as EXEC does, but at most once for the idempotency
+    key ``name``. A retry gets the cached replies.
+    """
     client, node = connection.client, connection.node
     queue, failed, watches = client.transaction, client.transaction_failed, bool(client.watches)
     if queue is None:

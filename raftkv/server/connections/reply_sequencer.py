@@ -89,18 +89,21 @@ class ReplySequencer(ReplyWriter):
         """The write path for the selected database."""
 
     def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        """Execute ``commands`` (at least one), which are next in order.
+        """Execute ``commands`` (at least one), which are the connection's next commands.
 
-        ``raw`` is their encoding, if available. ``first`` is set if the first one was resolved and then had to wait.
+        ``raw`` is their RESP encoding, if available. ``first`` is the result of looking up the first command, if it was
+        looked up earlier and then had to wait.
         """
         raise NotImplementedError
 
     def _on_backlog_empty(self) -> None:
-        """Choose the next state, now that every command received so far has started."""
+        """Choose the connection's next state, now that every command received so far has started."""
         raise NotImplementedError
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
-        """Start a request for data commands, of the same ``kind`` as any others in flight."""
+        """Start a request for data commands. Its ``kind`` (READ or WRITE) must match that of the connection's other
+        requests in flight.
+        """
         self._kind = kind
         self._requests.append(request)
         if self.node.account.monitors.clients:
@@ -111,7 +114,9 @@ class ReplySequencer(ReplyWriter):
             self.writer.submit(request)
 
     def _enable_batching(self) -> None:
-        """Let the client's next command join an unpipelined batch, if nothing is in flight."""
+        """Let the client's next command be batched with single commands of other clients, if this client has nothing in
+        flight.
+        """
         if self.state is FAST and not self._requests:
             client = self.client
             if self._lane is None:
@@ -140,8 +145,9 @@ class ReplySequencer(ReplyWriter):
         self._lane = client.socket_state.lane = None
 
     def refresh_dispatch(self) -> None:
-        """Call :meth:`_select_paths` without raising, for callers that must continue, such as an ACL change
-        in apply.
+        """Recompute how this connection's commands are routed (:meth:`_select_paths`), without ever raising.
+
+        This is for callers that must not be interrupted, such as the state machine while it applies an ACL change.
         """
         try:
             self._select_paths()
@@ -225,12 +231,14 @@ class ReplySequencer(ReplyWriter):
             self.state = state
 
     def _wait_for_batch(self) -> None:
-        """Hold back input until the client's command in an unpipelined batch has been replied to."""
+        """Hold back further input until the client has the reply to its current command, which was batched with
+        commands of other clients.
+        """
         self.client.socket_state.input_pending = True
         self._enter(BATCHED)
 
     def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        """Put back ``commands``, which cannot start yet, and wait."""
+        """Return ``commands``, which cannot start yet, to the backlog, and wait until they are retried."""
         self._backlog.appendleft((commands, raw, first))
         self._enter(WAITING)
 

@@ -72,7 +72,11 @@ class Routing(Component):
         self.release_paused(self._clock.monotonic())
 
     def classify(self, names: AbstractSet[bytes]) -> int:
-        """Return READ if all commands are reads, WRITE if all are data commands, or 0 if each needs its own check."""
+        """Classify a pipeline by its command names.
+
+        Return READ if all are reads, WRITE if all are data commands and not all are reads, or 0 if the commands must be
+        dispatched one at a time.
+        """
         if names <= self._read_names:
             return READ
         return WRITE if names <= self._data_names else 0
@@ -85,7 +89,9 @@ class Routing(Component):
         self.slow_path_only = redirects or bool(self._paused_until) or self._machine.refusal is not None
 
     def refusal(self, *commands: Command) -> RaftKVError | None:
-        """Return an error if any of the commands may use more space while a member is out of space."""
+        """Return the NOSPACE error if a member is out of disk space and any of the commands may add data, otherwise
+        None.
+        """
         if self._machine.refusal is None or not any(map(takes_space, commands)):
             return None
         return self._machine.alarms.refusal()  # a fresh exception, because the caller raises it

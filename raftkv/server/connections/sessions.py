@@ -22,7 +22,9 @@ from raftkv.server.connections.transactions import exec_, is_completed_retry, ru
 
 @dataclass(frozen=True, slots=True)
 class SessionRequest:
-    """Returned in place of a reply. The connection turns it into a pending request, which allows pipelining."""
+    """What the RAFT.SESSION RUN handler returns instead of a reply. The connection submits it as a pending request, so
+    that several such commands can be in flight at once.
+    """
 
     inner: Argv
     group: Group

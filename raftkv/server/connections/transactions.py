@@ -122,9 +122,11 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
 
 
 def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -> bool:
-    """Whether the transaction has messages that every node delivers as it applies them, and so in commit order.
+    """Return whether a transaction's PUBLISH commands go into its log entry, so that every node delivers the messages
+    when it applies the entry, in commit order.
 
-    Subscriptions change after the entry, so a transaction that changes its own keeps its messages with them.
+    They do not if the transaction also subscribes or unsubscribes. Those commands run locally after the entry is
+    applied, so the PUBLISH commands run there too, to keep their order.
     """
     names = {command.name for command in commands}
     return (
@@ -147,7 +149,11 @@ def _spans_eventual_database(connection: ReplySequencer, queue: list[ResolvedCom
 def _merge(
     connection: ReplySequencer, queue: list[ResolvedCommand], replicated: list[bool], results: Iterator[Reply]
 ) -> Reply:
-    """Return the replies in queue order, running the server commands (which are not replicated) now."""
+    """Build the reply to EXEC, in queue order.
+
+    ``results`` holds the replies of the commands marked in ``replicated``. The others are server commands, which are
+    not replicated and are run now.
+    """
     replies: list[Reply] = []
     for item, is_data in zip(queue, replicated, strict=True):
         command, argv = item.command, item.argv
@@ -183,10 +189,16 @@ def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Re
 
 # ---------------------------------------------------------------- sessions
 def is_completed_retry(connection: ReplySequencer, run: SessionRequest | None) -> bool:
-    """Return whether this is a retry of a completed request, which only fetches the cached reply and uses no space."""
+    """Return whether ``run`` retries a session request that has already completed. Such a retry only fetches the cached
+    reply, so it uses no disk space.
+    """
     return run is not None and connection.node.machine.sessions.has_reply(run)
 
 
 def run_reply(connection: ReplySequencer, result: Any) -> Reply:
-    """Return a session request's reply. The leader has both RESP2 and RESP3 forms; a follower only the one needed."""
+    """Return the reply to a RAFT.SESSION RUN in the connection's protocol version.
+
+    On the leader, ``result`` is a pair of RESP2 and RESP3 encodings. A follower receives only the encoding that it
+    needs.
+    """
     return Raw(result[connection.client.proto - 2]) if isinstance(result, tuple) else result

@@ -35,7 +35,9 @@ from raftkv.server.runtime import Component
 from raftkv.util.clock import Clock
 
 SLICE_BYTES: Final = 4 * 1024 * 1024
-"""The size of one slice handed to the thread. The next slice waits until this one is compressed."""
+"""The size of the log entries handed to the writer thread at once. The next batch waits until this one is
+compressed.
+"""
 SLICE_ENTRIES: Final = 64
 """The number of entries read from the log at a time. Large entries are read singly."""
 RETRY_S: Final = 1.0
@@ -147,7 +149,9 @@ class Archiver(Component):
         self._retain_from = 0
         """The first entry to retain for a base backup that is being written, or 0."""
         self._newest = 0
-        """The highest index that this process has seen archived. Reset to 0 once the gap after it is reported."""
+        """The highest log index that this process has seen in the archive. It is reset to 0 once a gap in the archive
+        after that index has been reported.
+        """
         self._stopped: asyncio.Event | None = None
         self.state = ArchiveState()
         self._thread = threading.Thread(target=self._work, name="archiver", daemon=True)
@@ -188,7 +192,9 @@ class Archiver(Component):
             self._submit(lambda: self._add(entries))
 
     def _gap_reason(self, view: _WriterView) -> str:
-        """Return why the current run cannot continue, or empty if it can."""
+        """Return why the next log entries cannot be appended to the archive, which then needs a new base backup. Return
+        an empty string if they can.
+        """
         at, log = view.added, self._source.log
         if not view.run and self._newest:
             return "the archive is empty, and was not before: is its file system mounted?"
@@ -242,8 +248,11 @@ class Archiver(Component):
         self._submit(lambda: self._begin(snapshot))
 
     def _due_base(self, view: _WriterView) -> OpenSnapshot | None:
-        """Return the snapshot to archive as a base backup if one is due. The first base waits for a regular
-        snapshot.
+        """Return the snapshot to archive as a base backup, or None if no base backup is due or no suitable snapshot
+        exists yet.
+
+        A missing snapshot is requested, except that the first base backup waits for the node to take a snapshot of its
+        own accord.
         """
         if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
             return None
@@ -413,7 +422,9 @@ def make_archiver(
     report: Report,
     call_soon_threadsafe: Callable[[Callable[[], None]], object],
 ) -> Archiver | None:
-    """Create the node's archiver and register its log retention hold. Return None if archiving is disabled."""
+    """Create the node's archiver, and make the Raft log retain entries until they are archived, up to
+    ``archive_retain_bytes``. Return None if archiving is disabled.
+    """
     if settings.archive_dir is None:
         return None
     options = ArchiverOptions(

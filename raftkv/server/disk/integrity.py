@@ -31,7 +31,9 @@ class Integrity(Component):
     """Connects the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
 
     def __init__(self, replica: Replica, machine: StateMachine, takes_part: Callable[[str], bool], log: Report) -> None:
-        """``takes_part`` says whether a member is connected and runs a release that compares and repairs."""
+        """``takes_part`` returns whether a member is connected and runs a release that can compare state digests and
+        replace a diverged state.
+        """
         self._replica = replica
         self._machine = machine
         self._takes_part = takes_part
@@ -63,7 +65,9 @@ class Integrity(Component):
         self._log.warning("the digest could not be computed and will be retried", reason=reason)
 
     def on_snapshot(self, _index: int, size_bytes: int, _seconds: float) -> None:
-        """Update the bad values after a snapshot was written or failed (size 0)."""
+        """Update the list of values that cannot be serialized, after a snapshot was written or has failed
+        (``size_bytes`` is 0).
+        """
         error = self._replica.snapshots.error
         if size_bytes:
             self._record_bad_values("snapshot", [])
@@ -79,7 +83,9 @@ class Integrity(Component):
     # ------------------------------------------------------------ status
     @property
     def bad_values(self) -> list[str]:
-        """The keys that were found bad and still exist, each with its database and the error."""
+        """The existing keys whose values could not be digested or written to a snapshot, each with its database and the
+        error.
+        """
         databases = self._machine.keyspace.databases
         found = {(value.database, value.key): value for values in self._bad.values() for value in values}
         return [
@@ -90,7 +96,9 @@ class Integrity(Component):
 
     @property
     def unresolved(self) -> str:
-        """A description of the voters that disagree without a majority, or empty."""
+        """A description of the voters whose state digests differ while no digest has a majority. Empty if there is no
+        such disagreement.
+        """
         return self._replica.verifier.unresolved
 
     @property
@@ -100,18 +108,19 @@ class Integrity(Component):
 
     @property
     def verified_age_s(self) -> float:
-        """Seconds since this replica last agreed with a majority, or since its start."""
+        """Seconds since this replica's state digest last matched that of a majority, or since the replica started."""
         return self._replica.core.monotonic() - self._replica.verifier.verified_at
 
     @property
     def digest_cpu_s(self) -> float:
-        """Processor time of the last digest."""
+        """The CPU seconds spent computing the last state digest."""
         return self._digester.cpu_s
 
     # ------------------------------------------------------------ operator commands
     def verify(self) -> None:
-        """Compare the replicas now. Raises CommandError if this node is not the leader or is still computing
-        a digest.
+        """Start comparing the state digests of all replicas now.
+
+        Raises CommandError if this node is not the leader or is still computing a digest.
         """
         if not self._replica.core.is_leader:
             raise CommandError("only the leader starts a comparison; nothing was done, ask the leader")

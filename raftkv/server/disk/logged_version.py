@@ -13,7 +13,11 @@ from raftkv.versions import V3
 
 
 def version_at(snapshot: SnapshotMeta, implied: int, log: Log) -> int:
-    """Return the cluster version as of ``snapshot``, whose content implies version ``implied``."""
+    """Return the cluster version as of ``snapshot``, for a snapshot that does not record it.
+
+    ``implied`` is the version inferred from the snapshot's content. It is raised if an entry that the snapshot covers
+    is still in ``log`` and has a higher version.
+    """
     if implied >= V3 or log.term_at(snapshot.index) != snapshot.term:  # a different term means a different history
         return implied
     version = implied

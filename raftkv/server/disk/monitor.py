@@ -97,7 +97,7 @@ class DiskMonitor(Component):
         self.propose_alarm(argv, _ignore_result)
 
     def propose_alarm(self, argv: Argv, done: Applied) -> None:
-        """Propose an ALARM group through the leader."""
+        """Propose, through the leader, a command that raises or clears an alarm."""
         self._submit(PendingGroup(alarm_group(argv), [argv], 2, done))
 
     def _on_alarms(self) -> None:

@@ -20,7 +20,9 @@ class ReplayTracker(Component):
         self._start = raft.replica.snapshots.index
         self._barrier_pending = False
         self.caught_up = False
-        """Whether all entries committed before startup are applied. Recovery ends sooner if the node cannot serve."""
+        """Whether all entries committed before startup are applied. A node that has halted or is not a member ends its
+        recovery without this becoming true.
+        """
 
     def step(self) -> None:
         """Report progress and request a read barrier if none is pending. Called periodically."""

@@ -26,7 +26,7 @@ PROPOSE_RETRY_S: Final = 2.0
 
 
 def alarm_group(argv: Argv) -> Group:
-    """Build the command group that raises or clears an alarm."""
+    """Wrap a command that raises or clears an alarm for inclusion in a log entry."""
     return Group(ALARM, 0, 1, encode_commands([argv]))
 
 
@@ -68,7 +68,11 @@ class SpacePoller:
             self._stopped.wait(POLL_INTERVAL_S)
 
     def poll(self) -> DiskSpace:
-        """Reallocate the reserve if it is missing or incomplete and there is room, then return the disk space."""
+        """Measure and return the disk space.
+
+        Before that, reallocate the space set aside for a full disk (:class:`persistence.reserve.Reserve`), if it is
+        missing or incomplete and there is room.
+        """
         reserve, space = self._reserve, self._files.space(self._path)
         held = 0 if reserve.shortage else reserve.held_bytes  # after a shortage allocate() needs extra room
         lacking = reserve.size_bytes - held
@@ -89,7 +93,9 @@ class SpaceAlarmPolicy:
         propose: Callable[[Argv], object],
         shortage: Callable[[], str] = str,
     ) -> None:
-        """``shortage`` describes any other operation that lacks space, or returns an empty string."""
+        """``shortage`` returns a description of an operation that currently lacks disk space, or an empty string if
+        there is none.
+        """
         self._node_id = node_id
         self._reserve = reserve
         self._shortage = shortage
@@ -98,8 +104,8 @@ class SpaceAlarmPolicy:
         self._proposed_at = -PROPOSE_RETRY_S
 
     def update(self, now: float, free: int, low: int, high: int) -> None:
-        """Raise the alarm if ``free`` is below ``low`` or there is a shortage. Clear it once ``free`` exceeds
-        ``high``.
+        """Raise the NOSPACE alarm if ``free`` bytes are below ``low``, or if an operation lacks disk space. Clear the
+        alarm once ``free`` exceeds ``high``.
         """
         own = self._alarms().nospace_alarm(self._node_id)
         reason = self.alarm_reason(free, low)

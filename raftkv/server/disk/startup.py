@@ -76,7 +76,10 @@ def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) 
 
 
 def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:
-    """Record a new log's salt in the identity, releasing ``reserve`` if the disk is full."""
+    """Record the salt of a new log in the data directory's identity file.
+
+    If the disk is full, free the space set aside for that case (``reserve``) and try again.
+    """
     try:
         directory.begin_log(salt)
     except OSError as error:

@@ -12,7 +12,9 @@ class DiskStatus:
     free_bytes: int = 0
     total_bytes: int = 0
     reserve_bytes: int = 0
-    """The current size of the reserve; 0 if it was released or could not be allocated."""
+    """The disk space currently set aside for use when the disk is full; 0 if it was released or could not be
+    allocated.
+    """
     slow_syncs: int = 0
     """Syncs of the log since the start that took longer than ``disk_slow_ms``."""
     waits_s: float = 0.0

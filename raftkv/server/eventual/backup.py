@@ -30,10 +30,12 @@ REMEDY: Final = "see the node's log; ask another node, or back up with --no-even
 
 
 async def catch_up(exchange: EventualReplicator, calls: PeerCalls) -> list[str]:
-    """Wait until this node has every write that its peers had at this call. Return the peers it did not catch up with.
+    """Wait until this node has every write to eventual databases that its peers had when this was called. Return the
+    peers that it did not catch up with.
 
-    A member puts its clock into a message only when it has sent everything. Links are ordered, so a clock value that
-    arrives after the reply to a request was read after that request. The clocks of two nodes are never compared.
+    A peer includes its clock in a message only when it has sent all its writes. This function sends each peer a
+    request, and after the reply waits for a new clock value from that peer. Links are ordered, so the peer read that
+    value after it received the request. The clocks of two nodes are never compared.
     """
 
     async def received(name: str) -> bool:
@@ -55,9 +57,11 @@ async def catch_up(exchange: EventualReplicator, calls: PeerCalls) -> list[str]:
 
 
 async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapshot:
-    """Write a snapshot of the store in a forked child. The returned file is unlinked, so closing it frees its space.
+    """Write a snapshot of the eventual databases in a forked child. The returned file is unlinked, so closing it frees
+    its space.
 
-    Quarantined keys are left out. Calls must not overlap. Raises CommandError on failure.
+    Keys that were quarantined after an internal error are left out. Calls must not overlap. Raises CommandError on
+    failure.
     """
     directory = data_dir / DIRECTORY
     try:

@@ -26,9 +26,13 @@ from raftkv.machine.forced_eviction import in_common_order
 from raftkv.server.memory import EvictionSelector, MemoryBudget
 
 KEYS_PER_STEP: Final = 500
-"""A step evicts at most this many keys, plus two for each operation that led to it, so that it keeps up with writes."""
+"""One eviction step evicts at most this many keys, plus two for each write operation since the previous step, so that
+eviction keeps up with writes.
+"""
 TAKEOVER_S: Final = 1.0
-"""How long a member waits, for each connected member with a lower name, for the excess to fall."""
+"""How long a member waits for memory usage to fall before it evicts in place of the others. The wait is multiplied by
+the number of connected members with a lower name.
+"""
 SYNC_S: Final = 5.0
 """How long a member waits for its peers to send their pending operations, which may include deletes."""
 ORDER_MS: Final = 600_000
@@ -63,9 +67,13 @@ class Evictor:
         """The memory used by the eventual databases at the last measurement, or None if unknown."""
         self._head = exchange.backlog.head
         self._own = self._received = self._rest = 0
-        """The bytes that this node has yet to free, in the three categories of the module docstring."""
+        """The bytes that this node has yet to free: those added by its own clients, those received from peers, and the
+        remaining excess over ``maxmemory``.
+        """
         self._barrier: int | None = None
-        """The backlog position at which the present excess was first seen."""
+        """The position in this node's replication backlog at which the current excess over ``maxmemory`` was first
+        seen.
+        """
         self._lowest = 0
         self._progress_s = self._syncing_s = 0.0
         exchange.on_received = self._after_receiving
@@ -77,7 +85,7 @@ class Evictor:
 
     @property
     def behind(self) -> bool:
-        """Whether commands must wait, because they add data faster than bounded steps free it."""
+        """Whether commands must wait, because they add data faster than eviction frees it."""
         return self._own > 0 and 2 * self._own > self._budget.slack
 
     # ------------------------------------------------------------ events
@@ -99,12 +107,18 @@ class Evictor:
             self._evict()
 
     def _after_receiving(self) -> None:
-        """Free the memory that remote changes have added beyond the slack."""
+        """Evict keys if writes received from peers have pushed memory usage further above ``maxmemory`` than
+        :attr:`MemoryBudget.slack` allows.
+        """
         self._received = max(self._received + self._growth(), 0)
         self._evict()
 
     def step(self) -> None:
-        """Free the excess that no write accounts for, if it is this node's turn. Called ten times a second."""
+        """Evict keys when usage exceeds ``maxmemory`` for a reason other than writes to eventual databases, such as a
+        lowered limit.
+
+        Members take turns in name order, so that they do not all free the same excess. Called ten times a second.
+        """
         self._growth()  # large values are measured late on every node; that is not a local write
         now, excess = self._monotonic(), self._budget.eventual_excess
         if not (excess and self._current()):
@@ -129,7 +143,7 @@ class Evictor:
         self._budget.refresh(int(1000 * self._monotonic()))
 
     def _growth(self) -> int:
-        """Return the number of bytes added since the last call."""
+        """Return by how many bytes the eventual databases have grown since the last call."""
         budget, before = self._budget, self._level
         self._level = None
         if budget.limit and budget.evicts:
@@ -191,5 +205,7 @@ class Evictor:
 
 
 def _remaining(owed: int, freed: int) -> int:
-    """Return the bytes left for later steps, or 0 if no key could be evicted."""
+    """Return how many of the ``owed`` bytes remain to be evicted after ``freed`` bytes were. If nothing could be freed,
+    give up and return 0.
+    """
     return max(owed - freed, 0) if freed else 0

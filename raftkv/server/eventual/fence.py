@@ -48,7 +48,9 @@ class WriteFence:
 
     @property
     def undecided(self) -> bool:
-        """Whether commands should wait, because the node has just started and no member has admitted it yet."""
+        """Whether commands should wait, because the node has just started and does not yet know whether it was removed
+        from the cluster while it was down.
+        """
         if self._contact_until is None:
             return False
         peers = self._raft.status().peers
@@ -59,7 +61,7 @@ class WriteFence:
 
     @property
     def removal_pending(self) -> bool:
-        """Whether the leader has announced a removal within the last few seconds."""
+        """Whether the leader has announced, within the last few seconds, that it is about to remove this node."""
         return self._monotonic() < self._removal_until
 
     def refusal(self) -> RaftKVError | None:
@@ -72,12 +74,15 @@ class WriteFence:
         return NodeStoppedError(replica.core.halted) if replica.core.halted else None
 
     def announce_removal(self) -> None:
-        """Fence the node because the leader is about to remove it."""
+        """Stop accepting writes to eventual databases, because the leader is about to remove this node."""
         self._removal_until = self._monotonic() + DRAIN_HOLD_S
         self._fence()
 
     def step(self, now: float) -> None:
-        """Fence the node if it was removed, or check with a read barrier whether an announced removal was abandoned."""
+        """Stop accepting writes to eventual databases if this node was removed from the cluster.
+
+        If its removal was announced but has not happened, check with a read barrier whether the node is still a member.
+        """
         if self._raft.replica.membership.removed:
             self._fence()
         elif self._fenced and now >= max(self._removal_until, self._confirm_at):
@@ -95,7 +100,9 @@ class WriteFence:
             self._log.error("the write fence will not survive a restart", file=str(self._path), reason=str(error))
 
     def _confirmed(self, removal_until: float, _index: int, error: RaftKVError | None) -> None:
-        """Lift the fence if the node is still a member after the read barrier has completed."""
+        """Accept writes to eventual databases again if a read barrier has confirmed that this node is still a member,
+        and no new removal was announced meanwhile.
+        """
         announced_again = removal_until != self._removal_until
         if self._fenced and error is None and not announced_again and self._raft.status().is_member:
             self._fenced = False

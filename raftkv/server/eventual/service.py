@@ -180,9 +180,10 @@ class EventualDatabases:
     def _defer_until_eventual(
         self, database: int, again: Callable[[], None], fail: Callable[[RaftKVError], None]
     ) -> bool:
-        """Defer a request if its database is not eventual yet, and return whether it was deferred.
+        """Defer a request if its database is configured as eventual but the cluster has not committed that mode yet.
+        Return whether the request was deferred.
 
-        ``again`` is called once the cluster has committed the mode, or ``fail`` if it does not.
+        ``again`` is called once the mode is committed. ``fail`` is called if that does not happen in time.
         """
         if database in self.store.views:
             return False
@@ -217,7 +218,9 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ lifecycle
     def start(self) -> None:
-        """Start the log's committer thread and the write fence."""
+        """Start the thread that syncs the log of the eventual databases, and the check that refuses writes on a removed
+        node (:class:`WriteFence`).
+        """
 
         def failed(error: Exception) -> None:
             self._loop.call_soon_threadsafe(self._on_failed, error)
@@ -263,7 +266,7 @@ class EventualDatabases:
         write(STAGES[stage], member=member, stage=stage, held_bytes=self.replicator.retention.held_bytes)
 
     def _allow_eviction(self) -> None:
-        """Enable eviction only if the cluster is upgraded and this node accepts writes.
+        """Enable eviction from eventual databases only if the cluster version supports it and this node accepts writes.
 
         Earlier releases never evict from eventual databases. Eviction is also off while the node replays the Raft log,
         because its memory settings may be outdated.
@@ -397,7 +400,11 @@ class EventualDatabases:
         )
 
     def _execute(self, database: int, run: Callable[[Context], _Result], *, writes: bool) -> _Result:
-        """Run commands and capture their changes. Raises RaftKVError when their replies must not be sent."""
+        """Run commands by calling ``run``, and record their changes for the local log and for replication.
+
+        Raises RaftKVError if the commands must get that error instead of their replies, for example because a change
+        could not be recorded.
+        """
         failed = self.store.failed_captures
         try:
             try:

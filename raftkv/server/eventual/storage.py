@@ -69,7 +69,11 @@ class EventualStorage:
 
 
 def report(error: Exception, database: int, key: bytes | None) -> None:
-    """Count and log an unexpected exception, and log the key that it caused to be quarantined."""
+    """Count and log an unexpected exception in an eventual database.
+
+    If ``key`` is given, also log that the key is quarantined, which pauses snapshots until a peer restores the key or
+    it is deleted.
+    """
     internal_errors.report("eventual", error, database=database)
     if key is not None:
         _log.error(

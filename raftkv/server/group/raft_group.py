@@ -216,7 +216,11 @@ class RaftGroup(Component):
         return self.eventual.views()
 
     def _on_applied(self, seconds: float) -> None:
-        """Called for every log entry, which is too often for an event with a call per listener."""
+        """Record an entry's apply time and deliver the pub/sub messages that it published.
+
+        This is a direct callback rather than an event, because a call per listener for every log entry would cost too
+        much.
+        """
         self._apply_seconds.observe(seconds)
         if self.pubsub.entry_messages:
             self.pubsub.deliver_entry()

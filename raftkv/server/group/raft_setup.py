@@ -88,7 +88,10 @@ def make_replica(
 
 
 def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:
-    """A full disk must not keep a node from starting, so the progress is then kept in memory."""
+    """Open the file that remembers across restarts which log entries failed to apply.
+
+    If it cannot be written, keep that record in memory, because a full disk must not keep a node from starting.
+    """
     try:
         return ApplyProgress.open(directory.path)
     except OSError as error:

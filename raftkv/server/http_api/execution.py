@@ -36,7 +36,8 @@ async def log_in(connection: LocalConnection, credentials: tuple[bytes, bytes] |
 async def run(
     connection: LocalConnection, plan: Plan[Any], params: QueryParams, name: bytes | None, headers: dict[str, str]
 ) -> Any:
-    """Run a plan and return its response. ``name`` is the idempotency key. Raises ProblemError.
+    """Run the commands of an HTTP request (``plan``) and return the response. ``name`` is the idempotency key. Raises
+    ProblemError.
 
     Response headers are added to ``headers`` on both success and failure.
     """
@@ -133,7 +134,8 @@ async def _transact(connection: LocalConnection, commands: list[Argv], end: Argv
 def _last_reply(replies: list[Any]) -> Any:
     """Return a transaction's last reply, or raise its first error.
 
-    Plans are designed never to apply partially. If one does anyway, the error is not marked definite.
+    Each route chooses its commands so that nothing has changed if one of them fails. If something may have changed
+    anyway, the error is not marked ``definite`` (certain to have had no effect).
     """
     for reply in replies:
         if isinstance(reply, RaftKVError):

@@ -29,19 +29,25 @@ from raftkv.versions import LATEST, V4
 KEYS_PER_STEP: Final = 8192
 """The number of existing keys measured per step when accounting starts."""
 BYTES_PER_STEP: Final = 512 * 1024
-"""After the limit is lowered, each entry frees this many bytes more than were added."""
+"""After ``maxmemory`` is lowered, each log entry evicts this many bytes more than were added, until usage is within the
+limit.
+"""
 AHEAD_SHARE: Final = 256
 AHEAD_BYTES_MAX: Final = 64 * 1024
 """An eviction frees at least min(limit / AHEAD_SHARE, AHEAD_BYTES_MAX), to spread its fixed cost over small entries."""
 BYTES_PER_ELEMENT: Final = 16
-"""One element of the modified large values is measured for every this many bytes of commands."""
+"""Large values are re-measured gradually after they change: one of their elements for every this many bytes of
+commands.
+"""
 SLACK_SHARE: Final = 64
 SLACK_SHARE_EVICTING: Final = 8
 SLACK_BYTES_MIN: Final = 256 * 1024
-"""The ceiling is limit / SLACK_SHARE above the limit, and at least SLACK_BYTES_MIN.
+"""The minimum slack: how far usage may exceed ``maxmemory`` while an entry is applied. Otherwise the slack is limit /
+SLACK_SHARE.
 
-It is renewed only when it is off by half that slack, so most entries carry no directive. Evicting policies get more
-slack, because the next entry can choose better victims.
+The leader writes the resulting ceiling (:mod:`raftkv.machine.growth`) to the log only when the logged one is off by
+half the slack, so most entries carry no update. Evicting policies get more slack, because the next entry can choose
+better victims.
 """
 MAX_HEADROOM_BYTES: Final = 1 << 60
 MINUTE_MS: Final = 60_000
@@ -159,7 +165,9 @@ class MemoryBudget:
     # ------------------------------------------------------------ sharing the limit
     @property
     def slack(self) -> int:
-        """How far above the limit the data may be before keys are evicted, or writes refused, at once."""
+        """The number of bytes by which usage may exceed ``maxmemory`` before keys are evicted, or writes refused,
+        immediately.
+        """
         return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
 
     @property
@@ -172,8 +180,10 @@ class MemoryBudget:
         return self.used - self._freeing - self.limit
 
     def _evictable(self, *, eventual: bool) -> int:
-        """Return the bytes that one kind of database could free, assuming that keys with a TTL have the
-        average size.
+        """Return the bytes that eviction could free in the eventual databases if ``eventual``, and otherwise in the
+        linearizable ones.
+
+        Under a ``volatile-*`` policy, keys with a TTL are assumed to have the average size.
         """
         if not (self.limit and self.evicts) or (eventual and not (self.eventual_evicts and self.complete)):
             return 0
@@ -185,7 +195,11 @@ class MemoryBudget:
         return total if eventual else max(total - self._freeing, 0)
 
     def _above_share(self, *, eventual: bool) -> int:
-        """Return the evictable bytes that one kind of database holds beyond its half."""
+        """Return how many evictable bytes the eventual databases (if ``eventual``) or the linearizable ones hold beyond
+        their share.
+
+        Each of the two kinds is entitled to half of the memory available for evictable keys.
+        """
         own, other = self._evictable(eventual=eventual), self._evictable(eventual=not eventual)
         return max(own - max(own + other - self._above, 0) // 2, 0)
 
@@ -222,7 +236,9 @@ class MemoryBudget:
     # ------------------------------------------------------------ the leader
     @property
     def is_due(self) -> bool:
-        """Whether the leader has directives to propose."""
+        """Whether the leader should propose a log entry that evicts keys, or that sets or clears the out-of-memory
+        flag.
+        """
         if not self.complete:
             return False
         if not self._machine.memory.full:
@@ -232,9 +248,11 @@ class MemoryBudget:
     def directives(
         self, now_ms: int, entry_bytes: int, version: int = LATEST
     ) -> tuple[list[Group], Callable[[], None]] | None:
-        """Return the groups to put first in the next entry, and a callback for when it has been applied or has failed.
+        """Return the memory control commands (:mod:`raftkv.machine.memory`), such as evictions, to put first in the
+        next log entry, or None if there are none.
 
-        ``version`` is the cluster version of that entry. Return None if there are no directives.
+        They are returned with a callback to call once the entry has been applied or has failed. ``version`` is the
+        cluster version of that entry.
         """
         self.refresh(now_ms, entry_bytes // BYTES_PER_ELEMENT)
         groups, victims = self._plan_evictions() if self.complete else ([], None)
@@ -258,9 +276,10 @@ class MemoryBudget:
         return groups, victims
 
     def _renew_ceiling(self, version: int) -> list[Group]:
-        """Return a directive for a new ceiling, unless the current one is close enough.
+        """Return a control command that updates how much the data may grow while entries are applied (the ceiling of
+        :mod:`raftkv.machine.growth`). Return an empty list if the current ceiling is close enough.
 
-        The ceiling is too high while some keys have not been measured yet.
+        The ceiling is too high while the sizes of some keys have not been measured yet.
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom
@@ -274,7 +293,9 @@ class MemoryBudget:
         return [ceiling_group(memory.revision, self._machine.runner.growth.grown + room, evictable)]
 
     def victims(self, *, eventual: bool = False) -> EvictionSelector:
-        """Start a new selection of eviction victims in one kind of database."""
+        """Start a new selection of keys to evict: from the eventual databases if ``eventual``, and otherwise from the
+        linearizable ones.
+        """
         usages = {number: usage for number, usage in self.usages.items() if usage.database.eventual == eventual}
         return EvictionSelector(usages, self.settings.maxmemory_policy, self.settings.maxmemory_samples, self._rng)
 

@@ -16,7 +16,7 @@ from raftkv.store.usage import MemoryUsage
 
 T = TypeVar("T")
 Row: TypeAlias = tuple[int, int, bytes]
-"""(coldness, size, key)."""
+"""An eviction candidate, as (coldness, size, key). The coldest candidates are evicted first."""
 
 SAMPLES_MAX: Final = 64
 POOL: Final = 8
@@ -24,8 +24,9 @@ POOL: Final = 8
 
 
 class EvictionSelector:
-    """One selection of victims from the databases in ``usages``. They stay in :attr:`MemoryUsage.evicting` until
-    :meth:`release`.
+    """Selects the keys for one round of eviction from the databases in ``usages``.
+
+    The selected keys stay marked in :attr:`MemoryUsage.evicting` until :meth:`release`.
     """
 
     def __init__(self, usages: Mapping[int, MemoryUsage], policy: str, samples: int, rng: Random) -> None:
@@ -95,7 +96,9 @@ class EvictionSelector:
         return rows
 
     def _draw(self, usage: MemoryUsage, share: float, most: int) -> list[Row]:
-        """Sample the fraction ``share`` of a database's candidates, and return at least the ``most`` coldest."""
+        """Sample the fraction ``share`` of a database's evictable keys. The result includes the ``most`` best victims
+        of the sample, and may include more.
+        """
         database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())
         if self._order == "ttl":

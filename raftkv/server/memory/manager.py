@@ -45,7 +45,11 @@ _decode = msgspec.msgpack.Decoder(_Report).decode
 
 
 class MemoryManager(Component):
-    """Implements :class:`raftkv.server.writes.Governor`."""
+    """Enforces ``maxmemory`` on a node, and exchanges key access reports and limits with its peers.
+
+    As the proposer's :class:`raftkv.server.writes.Governor`, it adds evictions to the leader's log entries and limits
+    the entries in flight.
+    """
 
     def __init__(
         self,
@@ -130,9 +134,11 @@ class MemoryManager(Component):
         return self._budget.directives(self._now_ms, entry_bytes, self._proposer.version) if self._leads else None
 
     def allows(self, in_flight_bytes: int) -> bool:
-        """Return whether another entry may be proposed with ``in_flight_bytes`` still unapplied.
+        """Return whether there is enough free memory to propose another entry while ``in_flight_bytes`` of commands are
+        proposed but not applied.
 
-        Entries in flight are not counted yet, and small keys use several times the bytes of their commands.
+        Measured usage does not include those commands yet, and small keys take several times the size of the commands
+        that create them.
         """
         budget = self._budget
         return not budget.limit or 8 * in_flight_bytes < max(budget.limit - budget.used, budget.limit // 16)

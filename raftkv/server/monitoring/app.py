@@ -153,7 +153,10 @@ async def _health(request: web.Request) -> web.StreamResponse:
 
 
 def _alarms(node: Node) -> dict[str, Any]:
-    """Report alarms without changing the status: reads and deletes still work, and a restart would free no space."""
+    """Return the active alarms as an extra field for a probe's response.
+
+    Alarms do not change the HTTP status: reads and deletes still work, and a restart would free no space.
+    """
     texts = alarm_texts(node)
     return {"alarms": texts} if texts else {}
 

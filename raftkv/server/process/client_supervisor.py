@@ -62,9 +62,10 @@ class ClientSupervisor(Component):
             client.close()
 
     def on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Handle an exception that escaped every boundary.
+        """Handle an exception that no other handler caught and that reached the event loop.
 
-        The callback that raised it may have owed any client a reply, so all waiting clients are closed.
+        The callback that raised it may have owed any client a reply, so all clients that are waiting for a reply are
+        closed.
         """
         error = context.get("exception")
         if isinstance(error, OSError | None):  # an unusual connection failure

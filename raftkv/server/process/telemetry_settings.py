@@ -9,7 +9,11 @@ from raftkv.server.telemetry import Slowlog, logs
 
 
 class TelemetrySettings(Component):
-    """Applies the settings to telemetry, which cannot be a component itself because the runtime depends on it."""
+    """Applies the settings to the logs, the slow log and key sampling.
+
+    The telemetry package cannot define a :class:`Component` for this itself, because the runtime package, which defines
+    that class, imports telemetry.
+    """
 
     def __init__(self, slowlog: Slowlog, sampler: Sampler) -> None:
         self._slowlog = slowlog

@@ -23,7 +23,9 @@ _OVERHEAD_BYTES: Final = 200
 
 
 class HeldMessages:
-    """Direct messages that wait for a log entry to be applied at this node."""
+    """Pub/sub messages that arrived directly from a peer, and are held until this node has applied the publisher's
+    earlier transaction.
+    """
 
     def __init__(
         self, applied: Callable[[], int], deliver: Callable[[SubscriptionType, bytes, bytes], object], later: CallLater
@@ -47,8 +49,10 @@ class HeldMessages:
         self._start_timer()
 
     def before_logged_message(self) -> None:
-        """Order held messages around the entry being applied: those waiting for earlier entries first, the rest after
-        it.
+        """Keep publish order before a message from the log entry being applied is delivered.
+
+        Held messages that wait for an earlier entry are delivered now. Those that wait for this entry are delivered
+        after it.
         """
         if self._heap:
             self._release(self._applied() - 1)

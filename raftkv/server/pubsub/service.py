@@ -142,7 +142,11 @@ class PubSub(Component):
 
     # ------------------------------------------------------------ messages
     def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
-        """Send to the subscribers of all nodes, and count them. ``after`` is the publisher's last entry with a message."""
+        """Send a message to the subscribers on all nodes, and return their number.
+
+        ``after`` is the log index of the publisher's last transaction that published a message. Nodes apply that entry
+        before they deliver this message.
+        """
         return self._deliver_after(kind, channel, message, after) + self.peers.publish(kind, channel, message, after)
 
     def receivers(self, kind: SubscriptionType, channel: bytes) -> int:

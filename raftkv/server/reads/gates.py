@@ -37,10 +37,15 @@ class Replica(Protocol):
 
 
 class Gates:
-    """Creates the gate of each consistency level, and tracks how fresh this node's state is."""
+    """Makes reads wait as long as their consistency level requires, and tracks how fresh this node's state is.
+
+    Each level has a *gate*: a function that calls back once the local state may be read.
+    """
 
     def __init__(self, replicator: Replica, monotonic: Callable[[], float], tick: Callable[[Applied], object]) -> None:
-        """``tick`` commits an entry that only advances time, from any node, and reports its index."""
+        """``tick`` commits an empty log entry, whose timestamp advances the state machine's time, and reports its
+        index. It works on any node.
+        """
         self._replicator = replicator
         self._monotonic = monotonic
         self._tick = tick
@@ -50,7 +55,7 @@ class Gates:
         """The latest time that a leader supplied with a barrier."""
 
     def gate(self, consistency: Consistency) -> Gate:
-        """Return the gate that reads at this consistency level must pass."""
+        """Return a function that calls back once the local state may be read at this consistency level."""
         match consistency.mode:
             case "local":
                 return self._local

@@ -1,4 +1,5 @@
-"""Batches reads: requests at one consistency level that arrive in the same event loop iteration share one gate.
+"""Batches reads: requests at one consistency level that arrive in the same event loop iteration wait together, for
+example for one read barrier.
 
 A read changes nothing, so one that raises unexpectedly gets a definite error, and the rest of its batch continues.
 """
@@ -75,8 +76,8 @@ class Reader:
         self._batches: list[UnpipelinedBatch] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._ahead: set[PendingRequest] = set()
-        """Requests whose replies would have revealed a time that the log has not reached. They are rerun once
-        it has.
+        """Reads that saw a key as expired before any applied log entry had a timestamp that late. They are rerun once
+        the log's time has advanced.
         """
 
     def add(self, request: PendingRequest) -> None:
@@ -135,7 +136,10 @@ class Reader:
                 self._account.record_unpipelined(batch, started)
 
     def _run_later(self, requests: list[PendingRequest], batches: list[UnpipelinedBatch], started: float) -> None:
-        """Rerun reads that were ahead of the log, at the state machine's own time, once the log's time has advanced."""
+        """Rerun reads that saw a key as expired before any applied log entry had a timestamp that late.
+
+        They wait until a new entry is applied, and then evaluate expiry at the timestamp of the last applied entry.
+        """
 
         def passed(error: RaftKVError | None) -> None:
             self._ahead.difference_update(requests)
@@ -149,7 +153,11 @@ class Reader:
             _abandon(requests, batches, error)
 
     def _run(self, context: Context, requests: list[PendingRequest], ahead: list[PendingRequest]) -> None:
-        """Complete the requests, except those ahead of the log and their successors, which are added to ``ahead``."""
+        """Execute read requests and complete them, except for those that must be rerun, which are added to ``ahead``.
+
+        A read must be rerun if it saw a key as expired before any applied log entry had a timestamp that late. So must
+        the later reads of the same client, to keep their order.
+        """
         machine, keyspace = self._machine, context.keyspace
         behind = {later for request in self._ahead for later in request.successors()} if self._ahead else set()
         total = missed = 0
@@ -216,7 +224,11 @@ def _fail(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error
 
 
 def _abandon(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: Exception) -> None:
-    """Fail reads with an internal error. The lists are emptied, because a gate may still call back with them."""
+    """Fail reads with an internal error.
+
+    The lists are emptied, because a pending read barrier may still call back with them and must then find nothing to
+    run.
+    """
     containment.handle("read", error)
     _fail(requests, batches, InternalError())
     requests.clear()

@@ -49,7 +49,8 @@ class RedisReplicas(Component):
     ) -> None:
         """``eventual`` returns the eventual databases, which are outside the state machine.
 
-        They are included only in RDB-only dumps, because their changes are not streamed to replicas.
+        Those databases are sent only to clients that want just an RDB file, because their changes are not streamed to
+        replicas.
         """
         self._eventual = eventual
         self._modules = json_as == "module"

@@ -34,7 +34,11 @@ STALL_TIMEOUT_S: Final = 60.0
 
 
 class ReplicaStream:
-    """The change stream of one Redis replica. ``keyspace`` is a getter, because installing a snapshot replaces it."""
+    """The change stream of one Redis replica.
+
+    ``keyspace`` is a function that returns the current keyspace, because installing a snapshot replaces the keyspace
+    object.
+    """
 
     def __init__(
         self, client: Client, keyspace: Callable[[], Keyspace], monotonic: Callable[[], float], *, modules: bool

@@ -16,7 +16,9 @@ class Event(Generic[P]):
     """Calls its listeners synchronously, in the order in which they subscribed."""
 
     def __init__(self, boundary: Where | None = None) -> None:
-        """With a ``boundary``, each listener's exceptions are contained. Without one, they reach the emitter."""
+        """If ``boundary`` is given, a listener's exception is caught and reported under that label
+        (:mod:`raftkv.server.telemetry.containment`). Otherwise it propagates to the code that emits the event.
+        """
         self._boundary = boundary
         self._listeners: list[Callable[P, object]] = []
 

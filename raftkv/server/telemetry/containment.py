@@ -28,13 +28,21 @@ _halt: Callable[[str], None] | None = None
 
 
 def enable(halt: Callable[[str], None]) -> None:
-    """Contain exceptions from now on. ``halt`` stops the replica, with a reason."""
+    """From now on, catch and report unexpected exceptions instead of propagating them.
+
+    ``halt`` is called with a reason to stop the replica if such an exception came through the consensus layer.
+    """
     global _halt  # noqa: PLW0603 -- a process runs one node
     _halt = halt
 
 
 def handle(where: Where, error: BaseException) -> None:
-    """Deal with an exception that a boundary caught. Hot paths call this from their own ``except``, which is free."""
+    """Report an unexpected exception, and halt the node if it came through the consensus layer. Before :func:`enable`,
+    re-raise it.
+
+    Hot paths call this from their own ``except`` clause, which unlike :class:`contain` costs nothing when there is no
+    exception.
+    """
     if _halt is None:
         raise error
     report(where, error)
@@ -44,7 +52,10 @@ def handle(where: Where, error: BaseException) -> None:
 
 
 class contain:  # noqa: N801 -- used like contextlib.suppress
-    """A boundary, as a context manager or as a decorator. ``recover`` runs after an exception, and is contained too."""
+    """A context manager or decorator that catches an unexpected exception and passes it to :func:`handle`.
+
+    ``recover`` then runs, and an exception that it raises is handled in the same way.
+    """
 
     __slots__ = ("_recover", "_where")
 

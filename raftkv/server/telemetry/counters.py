@@ -213,7 +213,9 @@ class Metrics:
         self.snapshot_bytes_last = 0
         self.snapshots_failed = 0
         self.raft_events: Mapping[str, int] = {}
-        """The replica's own guard counters, set by its Raft group. Never reset."""
+        """How often the Raft core has seen each notable event, such as a pre-vote or a triggered safety check. The
+        node's Raft group sets this mapping, and it is never reset.
+        """
         self._fsync = Histogram(LATENCY_BOUNDS_S)
         self._fsync_lock = Lock()
         self.slow_syncs = SlowSyncs()

@@ -41,7 +41,10 @@ counts: Final[dict[str, int]] = dict.fromkeys(get_args(Where), 0)
 
 @dataclass(slots=True)
 class _Site:
-    """The rate limit state of one failure site (raising line and its caller). The source size bounds their number."""
+    """The log rate limit state of one failure site: a line that raised, together with its caller.
+
+    The number of sites is bounded by the size of the source code.
+    """
 
     quiet_until: float = float("-inf")
     suppressed: int = 0

@@ -1,8 +1,8 @@
 """The log file and its rotation.
 
-Every decision is based on the file's state just before each line is written. No state is lost on restart, and logrotate
-may move or truncate the file without notifying the process, which the standard library's rotating handlers do not
-allow.
+Whether to rotate or reopen the file is decided from its state on disk just before each line is written. A restart
+therefore loses no rotation state, and logrotate may move or truncate the file without notifying the process, which the
+standard library's rotating handlers do not allow.
 """
 
 from __future__ import annotations

@@ -39,7 +39,9 @@ LEVELS: Final = {
 }
 """The values of the setting ``loglevel``."""
 MASKED_LENGTH_MIN: Final = 4
-"""A shorter secret is not searched for in text: it would mask parts of ordinary words (a Secret still hides itself)."""
+"""Secrets shorter than this are not masked in log text, because that would mask parts of ordinary words. A field that
+is a ``Secret`` object still shows as ``***``.
+"""
 
 _LEVEL_NAMES: Final = {number: name for name, number in LEVELS.items()} | {logging.CRITICAL: "error"}
 _RESERVED: Final = frozenset({"time", "level", "logger", "message", "error", "traceback"})

@@ -56,8 +56,8 @@ class TooOldError(RaftKVError):
 
 @dataclass(frozen=True, order=True)
 class ReplayBase:
-    """The source of the state after entry ``index``, where a replay starts: a snapshot, the archive, or an
-    empty state.
+    """Where a replay gets its starting state, which is the state after entry ``index``: from a snapshot, from the
+    archive, or from an empty state machine.
     """
 
     index: int = 0
@@ -133,7 +133,10 @@ class LogReplayer:
                     await asyncio.to_thread(os.waitpid, child, 0)
 
     async def _aborts(self, first: int) -> Aborts:
-        """The committed abort records in the log from entry ``first`` on."""
+        """Collect the committed abort records from entry ``first`` on.
+
+        Each record makes replicas skip one command of an earlier log entry.
+        """
         core, aborts = self._replica.core, Aborts()
         last = core.committed
         while core.log.first_index <= first <= last:
@@ -202,7 +205,9 @@ def _replay(
 
 
 def _load_base(base: ReplayBase, first: int, aborts: Aborts) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
-    """Return a state before entry ``first``, and the archived entries between that state and the log."""
+    """Load a starting state from before entry ``first``. Return it with the archived entries that are needed to get
+    from that state to the start of the log.
+    """
     if base.archive:
         point = from_archive(
             base.archive, RestoreTarget(index=max(1, first - 1)), aborts=aborts

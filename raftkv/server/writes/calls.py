@@ -83,7 +83,11 @@ class PeerCalls(Component):
         self.request_s = settings.request_timeout_ms / 1000
 
     def call(self, peer: str, task: Task, index: int, done: CallDone) -> None:
-        """Request ``task`` from ``peer``. ``index`` is the entry to sync or enforce, and 0 for the other tasks."""
+        """Request ``task`` from ``peer``.
+
+        ``index`` is the log entry that the peer must fsync (task ``sync``) or whose ACL change it must have in effect
+        (task ``users``). It is 0 for the other tasks.
+        """
         if len(self._pending) >= CALLS_MAX:
             done(None, BusyError(f"{CALLS_MAX} calls to other nodes are outstanding; try again"))
             return

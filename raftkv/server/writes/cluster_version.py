@@ -32,7 +32,7 @@ Held: TypeAlias = deque[tuple[PendingRequest, float]]
 
 
 class MemberVersion(NamedTuple):
-    """What one member announced."""
+    """The cluster versions that one member announced in its link handshake."""
 
     node_id: str
     supported: int
@@ -42,10 +42,12 @@ class MemberVersion(NamedTuple):
 
     @property
     def accepted(self) -> int:
-        """The version that the cluster may rise to as far as this member is concerned.
+        """The highest cluster version that this member allows the cluster to rise to. A disconnected member allows no
+        rise.
 
-        A member last seen with release 412f4ba counts while it is down, too: a leader of that release never raises the
-        version, and its successor must not refuse the commands that worked a moment before.
+        The exception is a member last seen running release 412f4ba (version 3), whose limit counts while it is down
+        too. A leader of that release never raises the cluster version, and the next leader must not refuse commands
+        that worked a moment before.
         """
         return self.limit if self.connected or self.supported == V3 else V1
 
@@ -96,7 +98,10 @@ class ClusterVersion:
         return max(self._machine.cluster_version, stamped if term == self._term else V1)
 
     def stamp(self) -> int:
-        """The version of an entry that is about to be proposed: :attr:`current`, once :attr:`is_settled`."""
+        """Return the cluster version for an entry that is about to be proposed, and remember it.
+
+        This is :attr:`current` if :attr:`is_settled`. Otherwise it is the version already reached.
+        """
         version = self.current if self.is_settled else self._reached
         self._stamped = (self._term, version)
         return version
@@ -107,10 +112,11 @@ class ClusterVersion:
 
     @property
     def is_settled(self) -> bool:
-        """False while entries of earlier terms wait to be applied, or the version would rise while apply is paused.
+        """Whether the leader may stamp new entries with :attr:`current`, which can raise the cluster version.
 
-        Those entries may carry a higher version. And if this release cannot apply one, the way out is a rollback, which
-        a single entry of a new version would prevent.
+        It may not while entries of earlier terms are unapplied, because they may carry a higher version. Nor may it
+        raise the version while apply is paused: if this release cannot apply an entry, the remedy is to roll the
+        release back, and a single entry of a new version would prevent that.
         """
         core = self._raft.replica.core
         if self._machine.cluster_version == LATEST or not core.is_leader:

@@ -49,7 +49,9 @@ class BatchId(msgspec.Struct, array_like=True):
 
 
 class Rejection(msgspec.Struct, array_like=True):
-    """One copy of a batch was definitely not applied. Another copy may have been."""
+    """The leader's notice that one attempt to forward a batch of writes was definitely not applied. Another attempt for
+    the same batch may have been.
+    """
 
     sequence: int
     attempt: int
@@ -62,7 +64,9 @@ class Message(msgspec.Struct, array_like=True):
     numbers: list[int]
     protos: list[int]
     entry: bytes
-    """One group per request, encoded as a log entry whose timestamp and version are ignored."""
+    """The commands of the requests, encoded as a log entry with one :class:`raftkv.machine.batch.Group` per request.
+    The entry's timestamp and version are ignored.
+    """
     responses: list[Response]
     term: int = 0
     """The leader's term as known to the sender. Requests delayed into another term must not be run."""

@@ -96,7 +96,7 @@ class ForwardReceiver:
                 self.reply(peer, _failed(number, error))
 
     def reject(self, peer: str, batch: BatchId, error: RaftKVError) -> None:
-        """Tell an origin that this copy of its batch was definitely not applied."""
+        """Tell ``peer`` that this attempt to forward its batch of writes was definitely not applied."""
         rejection = Rejection(batch.sequence, batch.attempt, wire_error(error))
         self._send(peer, Message([], [], b"", [], rejections=[rejection]))
 
@@ -188,7 +188,9 @@ class _RemoteGroup(PendingGroup):
 
 
 class _RemoteBatch(PendingRequest):
-    """One copy of a batch, proposed as one FORWARDED group. Implements :class:`raftkv.machine.origins.Batch`."""
+    """One attempt of another node to forward a batch of writes, proposed as a single FORWARDED unit of a log entry.
+    Implements :class:`raftkv.machine.origins.Batch`.
+    """
 
     __slots__ = ("_batch", "_peer", "_receiver", "group", "owners")
 

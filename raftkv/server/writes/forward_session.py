@@ -42,7 +42,9 @@ class _Batch:
     """The number of requests that have not completed."""
     attempts: int = 0
     rejections: int = 0
-    """If equal to ``attempts``, the batch has definitely not been applied."""
+    """The number of attempts that the leader rejected. If it equals ``attempts``, the batch has definitely not been
+    applied.
+    """
 
     @property
     def owners(self) -> list[list[PendingRequest]]:
@@ -73,7 +75,11 @@ class _Placeholder(PendingRequest):
 
 
 class ForwardSession:
-    """Implements :class:`raftkv.machine.origins.LocalOrigin`."""
+    """Sends this node's writes to the leader in numbered batches, and resends each batch until it completes.
+
+    Implements :class:`raftkv.machine.origins.LocalOrigin`, so that this node can also produce the replies when it
+    applies its own batch.
+    """
 
     def __init__(
         self,
@@ -84,7 +90,9 @@ class ForwardSession:
         account: Accounting,
         on_finished: Callable[[], None],
     ) -> None:
-        """``origin`` identifies this incarnation. ``on_finished`` is called after each completed batch."""
+        """``origin`` identifies this run of the node's process. ``on_finished`` is called after each
+        completed batch.
+        """
         self.origin = origin
         self._origins = origins
         self._send = send
@@ -107,12 +115,17 @@ class ForwardSession:
 
     @property
     def has_unapplied(self) -> bool:
-        """Whether a write that bypassed the session could overtake a pending one."""
+        """Whether a pending batch has not been applied on this node yet. If so, a write sent outside this session could
+        overtake it.
+        """
         return bool(self.pending) and next(reversed(self.pending)) > self._origins.last.get(self.origin, 0)
 
     # ------------------------------------------------------------ sending
     def add(self, first: int, requests: list[PendingRequest], now: float, deadline: float) -> None:
-        """Send the requests as one batch, numbered from ``first``. Requires :meth:`route` and :attr:`has_room`."""
+        """Send the requests to the leader as one batch, numbered from ``first``.
+
+        The caller must have set the leader with :meth:`route`, and :attr:`has_room` must be true.
+        """
         batch = _Batch(first, requests, now, deadline, len(requests))
         if not self._transmit(batch, next(reversed(self.pending), 0)):
             self._unsent.append(batch)
@@ -163,7 +176,10 @@ class ForwardSession:
         return fits
 
     def on_rejection(self, rejection: Rejection) -> None:
-        """Resend the batch, or fail it if the error is final and no other copy can be applied."""
+        """Handle the leader's rejection of a batch by resending it.
+
+        Fail the batch instead if a retry cannot help and every attempt to send it has been rejected.
+        """
         batch = self.pending.get(rejection.sequence)
         if batch is None:
             return

@@ -46,14 +46,20 @@ from raftkv.versions import V4
 HELD_MAX: Final = 100_000
 """Maximum requests waiting for a leader at one node. Further requests fail as busy."""
 NUMBER_DIGITS: Final = 15
-"""Hex digits of the boot id that make the session's id and the first request's number: 60 of 64 bits."""
+"""The number of hex digits of the boot id from which the forwarding session's id and the first request's number are
+derived. They fill 60 of 64 bits.
+"""
 BATCH_BYTES: Final = 64 * 1024
-"""The leader cannot split a batch, so it is no larger than the lowest ``max_batch_bytes``. A larger request goes alone."""
+"""The maximum size of a forwarded batch. The leader cannot split a batch, so this is no larger than the lowest
+``max_batch_bytes``. A larger request is sent alone.
+"""
 
 
 @dataclass(slots=True)
 class _Sent:
-    """A request that was sent without a session."""
+    """A forwarded request that was sent outside a :class:`ForwardSession`, and so cannot be resent safely unless the
+    leader rejects it.
+    """
 
     request: PendingRequest
     peer: str
@@ -227,8 +233,9 @@ class Forwarder(Component):
             self._metrics.commands_forwarded += commands
 
     def _take(self, *, has_session: bool) -> tuple[list[tuple[PendingRequest, float]], int]:
-        """Take the next batch from the queue and count its commands. A request that a session cannot carry
-        goes alone.
+        """Take the next batch of requests to forward from the queue, and return it with its number of commands.
+
+        If ``has_session``, a request that cannot travel in a :class:`ForwardSession` forms a batch of its own.
         """
         held = self._held
         batch: list[tuple[PendingRequest, float]] = []
@@ -287,8 +294,9 @@ class Forwarder(Component):
         self.retry()
 
     def _expire_sent(self, now: float) -> None:
-        """Fail overdue sessionless requests. A deposed leader is awaited for their outcome only while it is
-        reachable.
+        """Fail, with an unknown outcome, the overdue requests that were forwarded outside a :class:`ForwardSession`.
+
+        A request also fails before its deadline if the leader that it was sent to has been replaced and is unreachable.
         """
         leader = self._raft.leader_id
         gone = {sent.peer for sent in self._sent.values() if leader not in {"", sent.peer}}

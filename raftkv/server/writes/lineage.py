@@ -24,7 +24,12 @@ MARKER: Final = "from-version-1"
 
 
 class Lineage(Component):
-    """Keeps ``StateMachine.native_locks``, the marker file and the link handshake in step."""
+    """Records whether the cluster ever ran a release that supports only cluster version 1, which changes how its old
+    EVALSHA entries are applied.
+
+    It keeps three copies of that flag consistent: ``StateMachine.native_locks``, a marker file, and a field of the link
+    handshake.
+    """
 
     def __init__(self, raft: RaftNode, machine: StateMachine, directory: str, log: Logger) -> None:
         self._raft = raft
@@ -37,7 +42,10 @@ class Lineage(Component):
         events.link_changed.subscribe(self.on_link)
 
     def on_link(self, peer: str, up: bool) -> None:
-        """Runs before any message of a new link is handled."""
+        """Learn from a peer's handshake whether the cluster ever ran a release that supports only cluster version 1.
+
+        This runs before any message of the new link is handled.
+        """
         links, voters = self._raft.links, self._raft.replica.membership.latest.voters
         info = links.info.get(peer)
         if not up or info is None or links.from_version_1:

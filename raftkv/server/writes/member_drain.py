@@ -30,7 +30,9 @@ class PeerCaller(Protocol):
 
 
 class MemberDrain:
-    """The leader's side of draining: requests the drain and tracks its completion."""
+    """Before the leader removes a member, asks that member to replicate its remaining writes to eventual databases (to
+    *drain*), and tracks when it has done so.
+    """
 
     def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCaller, clock: Clock) -> None:
         self._raft = raft
@@ -42,7 +44,11 @@ class MemberDrain:
         raft.replica.membership.may_remove = self.is_drained
 
     def is_drained(self, member: str) -> bool:
-        """Return whether the member may be removed now, starting a drain if needed. Poll until it returns True."""
+        """Return whether the member may be removed now. If needed, first ask it to replicate its remaining writes to
+        eventual databases.
+
+        Poll until this returns True.
+        """
         if not (self._machine.eventual and self._raft.supports(member, V3)):  # nothing to drain, or no way to ask
             return True
         drained_at = self._drained_at.get(member, -math.inf)

@@ -34,14 +34,20 @@ ENTRY_COMMANDS_MAX: Final = 1024
 
 
 Preface: TypeAlias = tuple[list[Group], Callable[[], None]]
-"""Groups to put first in an entry, and a callback for when its outcome is known. They are never forwarded."""
+"""Control commands, such as evictions, to put first in a log entry, and a callback for when the entry's outcome is
+known. The commands are never forwarded to another leader.
+"""
 
 
 class Governor(Protocol):
-    """A hook that can prepend groups to each entry and limit how many entries are in flight."""
+    """A hook that can put control commands, such as evictions, at the start of each log entry, and limit how many
+    entries are in flight.
+    """
 
     def preface(self, entry_bytes: int) -> Preface | None:
-        """Return the groups that must precede ``entry_bytes`` bytes of commands, if any."""
+        """Return the control commands, if any, to put before ``entry_bytes`` bytes of client commands in the next log
+        entry.
+        """
         ...
 
     def allows(self, in_flight_bytes: int) -> bool:
@@ -85,7 +91,9 @@ class Proposer:
         self._scheduled = False
         self.governor: Governor | None = None
         self.versions = versions
-        """Without it, entries carry the latest version and no request is refused."""
+        """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
+        refused as too new.
+        """
 
     def add(self, request: PendingRequest) -> None:
         """Queue a request. It fails with a definite error if it is too large or the queue is full."""
@@ -140,7 +148,9 @@ class Proposer:
         self._call_soon(self._flush)
 
     def _allowed(self, requests: list[PendingRequest]) -> list[PendingRequest]:
-        """Refuse what needs a higher cluster version, and return the rest."""
+        """Reject the commands that need a higher cluster version than the current one, and return the requests that
+        remain.
+        """
         versions = self.versions
         if versions is None or (version := versions.current) == LATEST:
             return requests
@@ -171,11 +181,15 @@ class Proposer:
 
     @property
     def version(self) -> int:
-        """The cluster version of the next entry. A :class:`Governor` must not put groups there that need more."""
+        """The cluster version of the next log entry. A :class:`Governor` must not add commands to that entry that need
+        a higher version.
+        """
         return LATEST if self.versions is None else self.versions.current
 
     def header(self, least: int = V1) -> bytes:
-        """The header of an entry that is proposed now, under the cluster version or under ``least`` if that is higher."""
+        """Return the header for a log entry that is proposed now: its timestamp, and the cluster version or ``least``,
+        whichever is higher.
+        """
         return header(self._clock.wall_ms(), max(least, LATEST if self.versions is None else self.versions.stamp()))
 
     def _propose(self, requests: list[PendingRequest], preface: Preface | None) -> None:
@@ -224,7 +238,9 @@ class Proposer:
 
 
 class _PrefaceRequest(PendingGroup):
-    """A request for one group of a preface."""
+    """A request for control commands, such as an eviction, that a :class:`Governor` puts at the start of a
+    log entry.
+    """
 
     __slots__ = ()
 
@@ -253,10 +269,14 @@ def too_large(size: int) -> RaftKVError:
 
 
 def tick_group() -> Group:
-    """Return a group that only advances the log's time."""
+    """Return the content of a log entry that has no commands, and whose timestamp only advances the state machine's
+    time.
+    """
     return Group(TICK, 0, 0, b"")
 
 
 def digest_group(index: int, digest: int) -> Group:
-    """Return a group with the leader's digest of the state after ``index``, for followers to verify."""
+    """Return the log entry content that carries the leader's digest of the state after ``index``, for followers to
+    verify.
+    """
     return Group(DIGEST, 0, 0, b"", numbers=(index, digest))

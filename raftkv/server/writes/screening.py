@@ -52,7 +52,9 @@ def unscreened(request: PendingRequest) -> PendingRequest:
 
 
 def _names_suffice(request: PendingRequest, version: int) -> bool:
-    """Whether the fast path's count of command names shows that all are allowed, which saves parsing them."""
+    """Return whether the command names alone show that cluster version ``version`` allows every command of the request.
+    If so, the request need not be parsed.
+    """
     if request.parsed is not None or request.raw is None:
         return False
     names = request.counts

@@ -15,7 +15,11 @@ from raftkv.server.writes.proposer import tick_group
 
 
 class Ticker(Component):
-    """Proposes tick entries. ``submit`` sends a write to the leader, from any node."""
+    """Proposes ticks: log entries without commands, whose timestamps advance the state machine's time so that keys
+    expire.
+
+    ``submit`` sends a write to the leader, from any node.
+    """
 
     def __init__(
         self, raft: RaftNode, machine: StateMachine, time: LeaderTime, submit: Callable[[PendingRequest], None]
