@@ -36,7 +36,11 @@ EMPTY: Final = _HEADER.ljust(_PROMISE_AT + _PROMISE.size, b"\0")
 
 
 class Promise(NamedTuple):
-    """This replica reported that ``entry`` of ``term`` fails at (``group``, ``command``) after ``aborts`` aborts."""
+    """A replica's report that it cannot apply log entry ``entry`` of ``term``, and its promise not to try again.
+
+    An entry holds groups of commands; ``group`` and ``command`` are the indexes of the command that failed. ``aborts``
+    is the number of abort records (orders to skip a command of the entry) that the failed attempt obeyed.
+    """
 
     entry: int
     term: int
@@ -76,11 +80,18 @@ class ApplyProgress:
             _INDEX.pack_into(self._buffer, _FINISHED_AT, index)
 
     def step(self, index: int, group: int, command: int) -> None:
-        """Record which command runs next while entry ``index`` is applied one command at a time."""
+        """Record the command that runs next while log entry ``index`` is applied one command at a time.
+
+        An entry holds groups of commands. ``group`` indexes the group, and ``command`` the command within that group.
+        """
         _STEP.pack_into(self._buffer, _STEP_AT, index, group, command)
 
     def interrupted(self) -> tuple[int, tuple[int, int] | None]:
-        """Return the entry whose first application killed the last process (0 if none) and, if known, the command."""
+        """Return the index of the entry during whose first apply the previous process was killed, or 0 if there is
+        none.
+
+        The second result is the position of the command that was running, if :meth:`step` recorded it.
+        """
         (started,) = _INDEX.unpack_from(self._buffer, _STARTED_AT)
         if started <= self.finished:
             return 0, None
@@ -89,10 +100,14 @@ class ApplyProgress:
 
     @property
     def promise(self) -> Promise:
-        """The latest promise; its entry is 0 if there never was one."""
+        """The entry that this replica last reported as failed and promised not to retry. ``entry`` is 0 if it never
+        has.
+        """
         return Promise(*_PROMISE.unpack_from(self._buffer, _PROMISE_AT))
 
     def make_promise(self, promise: Promise) -> None:
-        """Record ``promise`` durably. Raises OSError."""
+        """Durably record that this replica reports an entry as failed and will not try to apply it again. Raises
+        OSError.
+        """
         _PROMISE.pack_into(self._buffer, _PROMISE_AT, *promise)
         self.sync()

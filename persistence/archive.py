@@ -70,7 +70,10 @@ class EntriesFile(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The files of one run, in index order, as described by their names."""
+    """The files of one run (a gapless sequence of archived entries and its base backups), in index order.
+
+    The fields come from the file names alone.
+    """
 
     number: int
     path: str
@@ -91,7 +94,10 @@ class Run:
 
 
 def runs(path: str, files: Files) -> list[Run]:
-    """Return all runs of an archive, oldest first. Raises ArchiveError if the directory does not exist."""
+    """Return an archive's runs (gapless sequences of log entries with their base backups), oldest first.
+
+    Raises ArchiveError if the directory does not exist.
+    """
     if not files.exists(path):
         raise ArchiveError(f"there is no archive {path}")
     return [_run(path, name, files) for name in files.listdir(path) if _RUN.fullmatch(name)]
@@ -176,9 +182,11 @@ class ArchiveWriter:
         self.path = path
         self.cluster_id = cluster_id
         self.run = 0
-        """The number of the current run, or 0 if there is none."""
+        """The number of the run (gapless sequence of archived entries) being written, or 0 if there is none."""
         self.archived = LogPosition(0, 0)
-        """The last flushed entry of the run, or the run's base backup if nothing was flushed."""
+        """The position of the last entry flushed to the archive, or of the starting base backup if no entry follows it
+        yet.
+        """
         self.added = LogPosition(0, 0)
         """The last entry added, flushed or not."""
         self.timestamp_ms = 0
@@ -188,7 +196,7 @@ class ArchiveWriter:
         self.base_taken_ms = 0
         """The time at which the newest base backup was started."""
         self.unusable = ""
-        """The reason why the newest run cannot be continued, or empty if it can."""
+        """The reason why entries cannot be appended to the archive's newest run of entries, or empty if they can."""
         self._chain = NO_CHAIN
         self._files = files
         self._lock = lock
@@ -273,7 +281,11 @@ class ArchiveWriter:
     def begin_run(
         self, origin: BackupHeader | None, read: Callable[[int, int], bytes], observer: ContentObserver
     ) -> None:
-        """Start a new run with a base backup of ``origin`` (see :func:`stream_backup`), or at entry 1 if None."""
+        """Start a new run: a gapless sequence of archived entries in its own directory.
+
+        The run begins with a base backup of ``origin`` (see :func:`stream_backup`), or at entry 1 if ``origin`` is
+        None.
+        """
         self._check_empty()
         empty = self.run and self._is_empty(self.run)
         self.run += 0 if empty else 1
@@ -288,7 +300,10 @@ class ArchiveWriter:
     def add_base(
         self, origin: BackupHeader, read: Callable[[int, int], bytes], observer: ContentObserver
     ) -> BackupInfo:
-        """Add a base backup to the current run. Raises the same errors as :func:`save_backup`."""
+        """Add a base backup (a snapshot that a restore can start from) to the current run of archived entries.
+
+        Raises the same errors as :func:`save_backup`.
+        """
         name = f"{origin.index:020d}-{origin.term:020d}{BASE_SUFFIX}"
         info = save_backup(self._files, self._directory, join(self._directory, name), origin, read, observer)
         self.base_index, self.base_taken_ms = origin.index, origin.taken_ms

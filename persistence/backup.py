@@ -31,7 +31,9 @@ from persistence.snapshots import SnapshotContent, SnapshotMeta
 
 MAGIC = b"RAFTBKUP"
 FORMAT_VERSION = 2
-"""Format 1 is still written when there is no eventual part, so that older releases can read the file."""
+"""The newest backup format. A backup without eventually consistent databases is still written in format 1, so that
+older releases can read it.
+"""
 SUFFIX = ".backup"
 PART_SUFFIX = ".part"
 JSON_BYTES_MAX = 64 << 10
@@ -48,7 +50,9 @@ T = TypeVar("T", bound="BackupHeader | BackupTrailer | EventualPart")
 
 @dataclass(frozen=True, slots=True)
 class EventualPart:
-    """Describes the snapshot of eventual databases. Lists are comma-separated."""
+    """Describes a backup's second snapshot, which holds the eventually consistent databases. Lists are
+    comma-separated.
+    """
 
     databases: str
     keys: int
@@ -56,7 +60,7 @@ class EventualPart:
     missing: str
     """The members whose latest writes may be missing from the snapshot."""
     quarantined: int = 0
-    """The number of keys left out because they were quarantined on the node."""
+    """The number of keys left out of the backup because the node had quarantined them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +82,9 @@ class BackupHeader:
 
     @property
     def total_bytes(self) -> int:
-        """The size of both snapshots."""
+        """The combined size of the Raft snapshot and, if there is one, the snapshot of the eventually consistent
+        databases.
+        """
         return self.snapshot_bytes + (self.eventual.snapshot_bytes if self.eventual else 0)
 
 
@@ -98,7 +104,9 @@ class ContentObserver(Protocol):
 
     def feed(self, piece: bytes) -> None: ...
     def finish(self) -> tuple[int, int]:
-        """Return (stamp_ms, keys). May raise any exception if the content is invalid."""
+        """Return the timestamp (ms) of the snapshot's last entry and its number of keys. May raise any exception if the
+        content is invalid.
+        """
         ...
 
 
@@ -223,7 +231,10 @@ class Backup:
             raise self._corruption(end, "the snapshot size does not match the trailer")
 
     def eventual_content(self) -> Iterator[bytes]:
-        """Yield the content of the eventual part, if any. Verification is complete only when the iteration ends."""
+        """Yield the content of the snapshot of the eventually consistent databases, if the backup has one.
+
+        Verification is complete only when the iteration ends.
+        """
         if self.origin.eventual is not None:
             start = len(self._header) + self.origin.snapshot_bytes
             part = _Slice(self._file, start, self.origin.eventual.snapshot_bytes)

@@ -57,28 +57,30 @@ class Committer:
         self._thread.start()
 
     def request(self) -> None:
-        """Request a round.
+        """Ask the committer thread to run a group commit.
 
-        No wakeup is lost: only the owner sets the flag, and only the committer clears it, after acquiring the
-        semaphore.
+        No wakeup is lost: only the thread that appends to the log sets the ``_requested`` flag, and only the committer
+        clears it, after acquiring the semaphore.
         """
         if not self._requested:
             self._requested = True
             self._wake.release()
 
     def request_fsync(self) -> None:
-        """Request a round that syncs regardless of the fsync setting."""
+        """Request a group commit that syncs regardless of the fsync setting."""
         self._sync_requested = True
         self.request()
 
     def sync_later(self) -> None:
-        """Schedule a sync within a second for data that the owner wrote directly, if the fsync setting requires it."""
+        """Schedule a sync within a second, if the fsync setting requires one, for data that the appending thread wrote
+        itself.
+        """
         if not self._written:
             self._written = True
             self.request()
 
     def stop(self) -> None:
-        """Finish any round in flight and wait for both threads to exit."""
+        """Finish any group commit in progress, and wait for the committer and preallocator threads to exit."""
         self._stopping = True
         self.request()
         if threading.current_thread() is not self._thread:

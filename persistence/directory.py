@@ -44,7 +44,11 @@ _IDENTITY_PART = IDENTITY + ".part"
 DAMAGED = "damaged-"
 REPORT_FILE = "report.json"
 REPAIRS_MAX = 16
-"""The number of former disk ids kept. Peers know the node by one of them until they have readmitted it."""
+"""The number of former disk ids that the identity file keeps.
+
+A directory gets a new disk id when its corrupt data is moved aside. Peers know the node by a former id until they have
+readmitted it.
+"""
 LOG_MISSING = "this node's log is missing: it was removed or its file system is not mounted"
 LOG_REPLACED = (
     "the log does not belong to this disk: it was replaced, perhaps by the log of an earlier disk of this node"
@@ -85,7 +89,9 @@ class Identity(NamedTuple):
     aside: str = ""
     """The directory that the log and snapshots are being moved to. Empty unless that move is in progress."""
     log_id: str = ""
-    """The salt of this directory's log, in hexadecimal. If no log with this salt is present, the log was lost."""
+    """The id of this directory's log: the random salt in its segment headers, in hexadecimal. If no log with this salt
+    is present, the log was lost.
+    """
 
 
 class DataDirectory:
@@ -115,7 +121,9 @@ class DataDirectory:
 
     @property
     def log_salt(self) -> int:
-        """The log salt recorded in the identity, or 0 if none was recorded."""
+        """The random salt that identifies this directory's log, as recorded in the identity file; 0 if none was
+        recorded.
+        """
         return int(self.identity.log_id or "0", 16)
 
     @property
@@ -232,7 +240,9 @@ class DataDirectory:
         self._set_identity(self.identity._replace(disk_id=disk_id, next_cluster_id=cluster_id))
 
     def finish_move(self) -> None:
-        """Make the target of :meth:`begin_move` the directory's cluster."""
+        """Complete the move to another cluster: the cluster id given to :meth:`begin_move` becomes the
+        directory's own.
+        """
         target = self.identity.next_cluster_id
         self._set_identity(self.identity._replace(cluster_id=target, next_cluster_id="", repairs=()))
 
@@ -268,7 +278,9 @@ class DataDirectory:
         return target
 
     def finish_setting_aside(self) -> None:
-        """Complete an interrupted :meth:`set_aside`, if there is one. Raises OSError."""
+        """Finish moving a corrupt log and its snapshots to ``damaged-N``, if :meth:`set_aside` left that incomplete.
+        Raises OSError.
+        """
         if not self.identity.aside:
             return
         target = join(self.path, self.identity.aside)
@@ -386,7 +398,10 @@ def _checksum(fields: dict[str, object]) -> int:
 
 
 def _check_identity(path: str, expected: Identity, files: Files) -> Identity:
-    """Return the stored identity if its node and cluster match ``wanted``. Add a disk id if it predates them."""
+    """Return the stored identity, or raise IdentityError unless its node and cluster match ``expected``.
+
+    An identity file from before disk ids existed is rewritten with the disk id of ``expected``.
+    """
     found = _read_identity(path, files)
     if found.node_id != expected.node_id:
         raise IdentityError(

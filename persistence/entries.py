@@ -67,7 +67,7 @@ class EntriesHeader:
     raw_bytes: int
     body_crc: int
     chain: bytes
-    """The digest of the previous file, or :data:`NO_CHAIN` in the first file of a run."""
+    """The digest of the previous entries file's header, or :data:`NO_CHAIN` if this file starts a sequence."""
 
     def encode(self) -> bytes:
         rest = (
@@ -90,7 +90,9 @@ class EntriesHeader:
 
     @property
     def digest(self) -> bytes:
-        """The value that the next file of the run stores as its ``chain``."""
+        """The digest of this header. The next entries file stores it as its ``chain``, so that a replaced file is
+        detected.
+        """
         return blake2b(self.encode(), digest_size=len(NO_CHAIN)).digest()
 
 

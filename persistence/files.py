@@ -99,7 +99,7 @@ class FileLock(Protocol):
     def release(self) -> None: ...
 
     def forget(self) -> None:
-        """For a forked child: drop this copy of the lock; the parent keeps it."""
+        """In a forked child, drop the inherited copy of the lock. The parent still holds the lock."""
         ...
 
 

@@ -53,7 +53,8 @@ class SnapshotDirectory(Protocol):
 class IncomingSnapshot:
     """A snapshot file being received from another node, verified and decompressed as it arrives.
 
-    ``offset`` is where the next piece must start. It can move backwards, because corrupt data is truncated.
+    ``offset`` is the file offset at which the next write must start. It can move backwards, because corrupt data is
+    truncated.
     """
 
     def __init__(self, store: SnapshotDirectory, name: str, total_bytes: int, seal: bytes) -> None:
@@ -112,7 +113,8 @@ class IncomingSnapshot:
     def write(self, offset: int, data: Buffer) -> None:
         """Write ``data`` at ``offset``. Raises SnapshotError, changing nothing, unless ``offset == self.offset``.
 
-        If the disk is full, release the store's reserve and retry. Raises OSError.
+        If the disk is full, release the disk space held in reserve (:mod:`persistence.reserve`) and retry. Raises
+        OSError.
         """
         if self._file is None or offset != self.offset or offset + len(data) > self.total_bytes:
             raise SnapshotError(

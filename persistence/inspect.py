@@ -70,7 +70,7 @@ class SegmentView:
     last_index: int
     gaps: tuple[Gap, ...]
     records_behind: int
-    """The number of valid records after the first gap."""
+    """The number of valid records after the segment's first corrupt byte range."""
     needed: bool
     """False if compaction has already made the segment obsolete."""
 
@@ -201,7 +201,9 @@ def _numbers(names: list[str]) -> list[int]:
 
 
 def _dry_run_recovery(directory: str, files: Files) -> tuple[DiskState | None, CorruptLogError | None, int]:
-    """Run recovery on an overlay and return (state, corruption error, bytes of torn tail)."""
+    """Run log recovery without modifying any file, and return (recovered state, corruption error, bytes of
+    torn tail).
+    """
     overlay = OverlayFiles(files)
     try:
         found = recover(directory, overlay, SparePool(directory, overlay, segment_bytes=0, preallocate=False))
@@ -213,7 +215,10 @@ def _dry_run_recovery(directory: str, files: Files) -> tuple[DiskState | None, C
 
 
 def _first_needed(directory: str, files: Files, numbers: list[int]) -> int:
-    """Return the oldest needed segment as recorded in the newest one, or 0 if the newest is unreadable."""
+    """Return the number of the oldest segment that the log still needs, as recorded in the newest segment.
+
+    Return 0 if the newest segment is unreadable.
+    """
     if not numbers:
         return 0
     path = join(directory, segment_name(numbers[-1]))
@@ -268,9 +273,10 @@ def _segment(
 
 
 def _marker(content: bytes, number: int, header: SegmentHeader | None, following: SegmentHeader | None) -> int:
-    """Return the record marker of segment ``number``.
+    """Return the marker of segment ``number``: the value with which each of its records starts.
 
-    If the header is corrupt, take the marker from the first record, or derive it from the next segment's salt.
+    If the header is corrupt, take the marker from the first record, or derive it from the salt in the next segment's
+    header.
     """
     if header is not None:
         return header.marker
@@ -321,7 +327,9 @@ def _next_record(content: bytes, view: memoryview, marker: int, start: int) -> l
 
 
 def _undecodable(content: bytes, found: list[Record]) -> list[Gap]:
-    """Return a gap for each record whose checksum matches but whose body does not decode to the declared size."""
+    """Return a corrupt byte range for each record whose checksum matches but whose body does not decode to the declared
+    size.
+    """
     view = memoryview(content)
     gaps = []
     for record in found:

@@ -46,8 +46,9 @@ class LogReader:
         return found
 
     def beginning_with(self, mark: int, low: int, high: int) -> Iterator[Entry]:
-        """Yield the entries ``low .. high - 1`` whose payload starts with the byte ``mark``. Others are not
-        verified.
+        """Yield the entries ``low .. high - 1`` whose payload starts with the byte ``mark``.
+
+        The checksums of the skipped entries are not verified.
         """
         first = bytes([mark])
         while low < high:

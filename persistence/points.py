@@ -22,7 +22,9 @@ DAMAGED_BASE_ADVICE = "move it out of the archive; the previous base, or entry 1
 
 @dataclass(frozen=True, slots=True)
 class RestoreRange:
-    """The range of points to which a run can be restored. Timestamps are Unix milliseconds."""
+    """The range of points that can be restored from one gapless sequence of archived entries. Timestamps are Unix
+    milliseconds.
+    """
 
     run: Run
     cluster_id: str
@@ -45,7 +47,10 @@ class RestorePlan:
 
 
 def restore_ranges(path: str, files: Files) -> list[RestoreRange]:
-    """Return the range of each restorable run, oldest first. Raises ArchiveError, CorruptionError, OSError."""
+    """Return the restorable range of each gapless sequence of entries in the archive, oldest first.
+
+    Raises ArchiveError, CorruptionError, OSError.
+    """
     return [found for run in runs(path, files) if (found := _range(run, files)) is not None]
 
 
@@ -73,8 +78,8 @@ def _info(files: Files, path: str) -> BackupInfo:
 def plan_restore(path: str, files: Files, *, to_index: int | None = None, to_ms: int | None = None) -> RestorePlan:
     """Plan a restore to entry ``to_index``, to the last entry at or before ``to_ms``, or to the newest point.
 
-    If two runs contain the point, use the newer one, because the cluster continued with its entries. If none does,
-    raise an ArchiveError that lists the available ranges.
+    If two runs (gapless sequences of archived entries) contain the point, use the newer run, because the cluster
+    continued with that run's entries. If no run contains it, raise an ArchiveError that lists the available ranges.
     """
     found = restore_ranges(path, files)
     if not found:
@@ -103,7 +108,10 @@ def _require_one_cluster(path: str, found: list[RestoreRange]) -> None:
 
 
 def _reject_run_without_base(path: str, found: list[RestoreRange], newest: Run) -> None:
-    """Raise ArchiveError if the newest run has entries but no base: the latest restore point would be stale."""
+    """Raise ArchiveError if the archive's newest sequence of entries has no base backup to restore from.
+
+    A restore to the newest point would otherwise fall back to an older sequence and return stale data.
+    """
     if newest.number > found[-1].run.number and newest.entries:
         raise ArchiveError(
             f"run {newest.number} of {path} has entries {newest.entries[0].first} to {newest.last} and no base: specify "

@@ -1,4 +1,7 @@
-"""The table of each entry's position on disk. The log's writer and owner share it, so every access holds ``lock``."""
+"""The table of each log entry's position on disk.
+
+The thread that writes the log and the thread that reads it share the table, so every access holds ``lock``.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,9 @@ class Positions:
         self.lock = threading.Lock()
         self.first = 1
         self.sequence = 0
-        """The number of records reflected in the table. An entry among them may be evicted from the cache."""
+        """The number of written log records that the table reflects. Entries among those records can be read from disk,
+        so the log may evict them from its cache.
+        """
         self._terms = array("Q")
         self._segments = array("I")
         self._offsets = array("Q")
@@ -77,8 +82,9 @@ class Positions:
         return Position(self._segments[slot], self._offsets[slot], self._sizes[slot])
 
     def span(self, index: int, count: int, bytes_max: int) -> EntrySpan:
-        """Locate 1 to ``count`` entries from ``index`` on that start within ``bytes_max`` of the first, in
-        one segment.
+        """Locate up to ``count`` consecutive entries, starting with entry ``index``, which is always included.
+
+        The entries lie in one segment, and each starts within ``bytes_max`` bytes of the first.
         """
         first = index - self.first
         segment, offset = self._segments[first], self._offsets[first]

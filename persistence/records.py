@@ -94,7 +94,9 @@ class Record(NamedTuple):
     stored_bytes: int
     raw_bytes: int
     round_start: int
-    """The start offset of the record's sync round. All earlier bytes were durable when the record was written."""
+    """The offset at which the group commit that wrote this record began. All earlier bytes were durable when the record
+    was written.
+    """
 
     @property
     def end(self) -> int:

@@ -61,15 +61,15 @@ class RecoveredLog:
     segments: list[Segment]
     positions: Positions
     cut_bytes: int = 0
-    """The length of the truncated torn tail, up to the last record marker in it."""
+    """The bytes of torn tail that recovery truncated, counted up to the last record header that begins in it."""
 
 
 def recover(
     directory: str, files: Files, spares: SparePool, progress: Progress = no_progress, salt: int = 0
 ) -> RecoveredLog:
-    """Recover the log in the existing ``directory``. A log without a salt gets a new segment with ``salt``.
+    """Recover the log in the existing ``directory``. Raises CorruptLogError or OSError.
 
-    Raises CorruptLogError or OSError.
+    If the log has no salt yet (see :func:`persistence.segment.marker_of`), start a new segment with ``salt``.
     """
     names = files.listdir(directory)
     numbers = sorted(number for name in names if (number := segment_number(name)) is not None)
@@ -122,7 +122,9 @@ def _replay_all(directory: str, files: Files, numbers: list[int], progress: Prog
 
 
 def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tail) -> int:
-    """Oldest segment that the log still needs. Raises CorruptLogError when one of them is missing."""
+    """Return the number of the oldest segment that the log still needs. Raises CorruptLogError if a needed segment is
+    missing.
+    """
     first, segment = newest.state.first_segment, newest.segments[-1]
     if first > segment.number:
         raise CorruptLogError(segment.file.path, 0, f"it marks all segments before {first} as obsolete")
@@ -141,16 +143,20 @@ def _first_segment(directory: str, newest: Replay, numbers: list[int], tail: Tai
 
 @dataclass(slots=True)
 class Tail:
-    """The end of the newest segment: its last sync round and any torn data after it."""
+    """The end of the newest segment: the records of its last group commit, and any torn data after them."""
 
     last_round: bytes
-    """The records of the last sync round."""
+    """The records written by the segment's last group commit."""
     marker_offsets: list[int]
-    """The offsets after the last round at which a record marker appears."""
+    """The offsets in the torn data at which a record seems to begin, because the segment's record marker
+    appears there.
+    """
     size: int
 
     def repair(self, segment: Segment) -> int:
-        """Rewrite the last round, zero any torn data after it, and sync. Return the number of bytes discarded."""
+        """Rewrite the records of the last group commit, zero any torn data after them, and sync. Return the number of
+        bytes discarded.
+        """
         file, end = segment.file, segment.end
         if self.last_round:
             file.pwrite([self.last_round], end - len(self.last_round))
@@ -162,7 +168,9 @@ class Tail:
         return self.cut_bytes(end)
 
     def cut_bytes(self, end: int) -> int:
-        """Return the length of the torn data after ``end``, up to the last record marker."""
+        """Return the length of the torn data after offset ``end``, counted up to the last record header that begins in
+        it.
+        """
         return min(self.size, self.marker_offsets[-1] + HEADER_BYTES) - end if self.marker_offsets else 0
 
     def _wipe(self, file: File, start: int) -> None:
@@ -244,7 +252,11 @@ class Replay:
         """The state in the first segment's header."""
         self._positions = Positions()
         self._kept_through: int
-        """The last index of the initial state that was not truncated since. Entries up to it are in older segments."""
+        """Of the entries that the log held before the first replayed segment, the last index that no replayed record
+        has truncated.
+
+        Entries up to that index are stored in older segments.
+        """
 
     def replay_segment(self, loaded: LoadedSegment, expected_end: int | None, progress: Callable[[int], None]) -> None:
         """Replay the next segment. ``expected_end`` is None for the newest segment, whose tail may be torn."""

@@ -28,7 +28,10 @@ def is_disk_full(error: BaseException) -> bool:
 
 
 class Reserve:
-    """The space reserve of one data directory. Thread-safe. A ``size_bytes`` of 0 disables it."""
+    """Disk space that a data directory holds in a file and releases when the disk fills up.
+
+    Thread-safe. A ``size_bytes`` of 0 disables the reserve.
+    """
 
     def __init__(self, directory: str, size_bytes: int, files: Files) -> None:
         self.size_bytes = size_bytes
@@ -71,10 +74,11 @@ class Reserve:
         return self._spent
 
     def allocate(self) -> bool:
-        """Allocate the reserve. Return False if space is short; no partial file is left behind.
+        """Create the file that reserves disk space. Return False if space is short; no partial file is left behind.
 
-        After a shortage, a probe file of the same size must also fit, because that is the only way to check a quota.
-        This may be slow on a file system that must write blocks to allocate them. Raises OSError for other errors.
+        If the disk has been full, a probe file of the same size must also fit, because that is the only way to check a
+        quota. This may be slow on a file system that must write blocks to allocate them. Raises OSError for other
+        errors.
         """
         with self._lock:
             if not self.size_bytes:

@@ -147,7 +147,11 @@ def walk(content: memoryview, marker: int) -> Iterator[Record]:
 
 
 def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None:
-    """Find a valid record whose round began after ``end``, which proves that the bytes at ``end`` were durable."""
+    """Find a valid record written by a group commit that began after offset ``end``.
+
+    Such a record proves that the invalid bytes at ``end`` were once durable, so they are corruption and not a torn
+    write.
+    """
     view = memoryview(content)
     for offset in marker_offsets(content, marker, end):
         record = decode_at(view, offset, marker)
@@ -157,7 +161,7 @@ def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None
 
 
 def marker_offsets(content: bytes, marker: int, start: int) -> list[int]:
-    """Return the offsets at or after ``start`` where the marker's four bytes occur."""
+    """Return the offsets at or after ``start`` where ``marker``, the four bytes that start each record, occurs."""
     pattern = marker.to_bytes(4, "little")
     offsets = []
     offset = content.find(pattern, start)

@@ -70,7 +70,9 @@ class SnapshotInfo:
     content_bytes: int
     """The uncompressed size of the content."""
     seal: bytes
-    """The last SEAL_BYTES of the file."""
+    """The last SEAL_BYTES of the file: checksums and counts that distinguish it from other files of the same
+    snapshot.
+    """
 
     @property
     def index(self) -> int:
@@ -209,7 +211,9 @@ class SnapshotContent:
 
     @property
     def seal(self) -> bytes:
-        """The file's seal, available once the iteration has ended."""
+        """The checksums and counts at the end of the file, which identify it. Available once the iteration
+        has ended.
+        """
         return self._reader.seal
 
     def check_name(self, name: str) -> None:

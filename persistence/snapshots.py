@@ -56,9 +56,14 @@ INPUT_SLICE_BYTES = 1 << 20
 """Content is compressed in pieces of this size, which bounds the memory of one chunk."""
 REPLACING_SUFFIX = ".replacing"
 REPLACED = "replaced"
-"""Subdirectory with the snapshots that state repairs replaced."""
+"""The subdirectory for old snapshots that were moved aside when a diverged replica was repaired from a peer's
+snapshot.
+"""
 REPLACED_MAX = 4
-"""The number of newest files kept in ``replaced/``, normally those of the last two repairs."""
+"""The number of files kept in ``replaced/``, where snapshots go when a diverged replica is repaired.
+
+The newest files are kept, normally those of the last two repairs.
+"""
 
 
 class SnapshotWriter:
@@ -139,7 +144,7 @@ class SnapshotStore:
     def __init__(
         self, directory: str, files: Files | None = None, keep: int = 2, reserve: Reserve | None = None
     ) -> None:
-        """``reserve`` is released if a snapshot from another node would not fit otherwise."""
+        """The disk space in ``reserve`` is released if a snapshot from another node would not fit otherwise."""
         if keep < 1:
             raise ValueError(f"keep must be at least 1, not {keep}")
         self.directory = directory
@@ -271,7 +276,8 @@ class SnapshotStore:
             raise SnapshotError(f"snapshot {info.name} was replaced by a newer one") from None
 
     def receive(self, name: str, total_bytes: int, seal: bytes) -> IncomingSnapshot:
-        """Start or resume receiving the snapshot file identified by ``name``, ``total_bytes`` and ``seal``.
+        """Start or resume receiving the snapshot file identified by ``name``, ``total_bytes`` and ``seal`` (its final
+        checksums).
 
         Partial files of other transfers are deleted. The arguments come from the network: raises SnapshotError if they
         are invalid. Raises OSError.
@@ -337,7 +343,7 @@ class SnapshotStore:
             files.fsync_dir(self.directory)
 
     def _prune(self) -> None:
-        """Delete snapshots older than the newest ``keep`` that are not known to be corrupt."""
+        """Delete old snapshots. The newest ``keep`` snapshots that are not known to be corrupt are kept."""
         kept = 0
         for name in self._names():
             if kept >= self._keep:

@@ -36,8 +36,9 @@ class SparePool:
         self._counter = 0
 
     def adopt(self, names: list[str], *, keep: bool) -> None:
-        """Reuse an earlier process's ready files if ``keep`` is set and their size is right. Delete the other
-        spares.
+        """Reuse or delete the spare segment files that an earlier process left among ``names``.
+
+        A file is reused only if ``keep`` is set, its preallocation had finished and its size is right.
         """
         for name in names:
             path = join(self._directory, name)
@@ -91,7 +92,8 @@ class SparePool:
     def create_segment(self, header: SegmentHeader) -> Segment:
         """Durably create a live segment from a spare file, or from an empty file if there is no spare.
 
-        On a full disk, release the reserve and retry. The failed attempt held no records.
+        On a full disk, release the disk space held in reserve and retry. That is safe because the failed attempt wrote
+        no records.
         """
         try:
             return self._create_segment(header)

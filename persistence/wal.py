@@ -54,7 +54,7 @@ ENTRIES_MIN = 2
 """The number of entries read regardless of size. Raft needs two to position a snapshot or detect a conflict."""
 SLOW_WRITE_S = 0.01
 SLOW_WRITE_BACKOFF_S = 2.0
-"""How long the owner leaves all writes to the committer after one slow write."""
+"""After a slow write on the appending thread, how long that thread leaves all writes to the group-commit thread."""
 SEGMENT_BYTES_MIN = DATA_START * 2
 SEGMENT_BYTES_MAX = 1 << 30
 
@@ -190,7 +190,9 @@ class Log:
 
     @property
     def salt(self) -> int:
-        """The salt of the newest segment, or 0 if it has none."""
+        """The random value from which the log derives its record markers, as stored in the newest segment; 0 if there
+        is none.
+        """
         return self._writer.state.salt
 
     @property
@@ -203,7 +205,9 @@ class Log:
         return self._writer.bytes_from(index, list(self._writer.segments))
 
     def first_within(self, size: int) -> int:
-        """Return the lowest index whose log suffix takes at most ``size`` bytes on disk, or last_index + 1."""
+        """Return the lowest index from which the rest of the log takes at most ``size`` bytes on disk, or last_index +
+        1 if there is none.
+        """
         segments = list(self._writer.segments)
         with self._positions.lock:
             indices = range(self._positions.first, self._positions.last + 1)
@@ -217,7 +221,9 @@ class Log:
 
     @property
     def buffered_count(self) -> int:
-        """The number of buffered records that no round has taken yet. Callers use it for backpressure."""
+        """The number of buffered records that no group commit has started writing yet. Callers use it for
+        backpressure.
+        """
         return len(self._pending)
 
     # -- changes, visible at once, durable later ----------------------------------------------------------------
@@ -465,10 +471,10 @@ class Log:
             self._guarded(self._write_and_sync if sync else self._write_only, items)
 
     def write_now(self) -> bool:
-        """Write the buffered records on the owner's thread, which is cheaper than waking the committer.
+        """Write the buffered records on the appending thread, which is cheaper than waking the group-commit thread.
 
-        A sync follows according to the fsync setting. Return False if the write might block or fsync is "always". The
-        caller must then use :meth:`request_sync`.
+        A sync follows according to the fsync setting. Return False, writing nothing, if the write might block or fsync
+        is "always". The caller must then use :meth:`request_sync`.
         """
         began = time.monotonic()
         if self.options.fsync == "always" or began < self._backoff_until or not self._round.acquire(blocking=False):
@@ -486,7 +492,9 @@ class Log:
         return True
 
     def retire_segments(self) -> None:
-        """Delete or recycle obsolete segments. The committer calls this after it has acknowledged a round."""
+        """Delete or recycle obsolete segments. The group-commit thread calls this after it has reported a write as
+        durable.
+        """
         if self._writer.has_deletable:
             with self._round:
                 if self.failed is None and not self._closed:
@@ -546,14 +554,18 @@ class Log:
         self._committer.start()
 
     def request_sync(self) -> None:
-        """Request a committer round for all buffered records. This is cheap, and is called on the owner's thread."""
+        """Ask the group-commit thread to write all buffered records. This is cheap, and is called on the appending
+        thread.
+        """
         committer = self._committer
         if committer is None:
             raise PersistenceError("request_sync() needs start_committer() first")
         committer.request()
 
     def request_fsync(self) -> None:
-        """Request a round that syncs regardless of ``options.fsync``. ``synced_sequence`` shows its completion."""
+        """Request a group commit that syncs regardless of ``options.fsync``. ``synced_sequence`` advances when it
+        completes.
+        """
         committer = self._committer
         if committer is None:
             raise PersistenceError("request_fsync() needs start_committer() first")

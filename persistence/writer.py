@@ -65,7 +65,9 @@ class DiskState:
 
 
 class LogWriter:
-    """Appends to the newest segment; rolls to the next; retires the oldest."""
+    """Appends records to the newest log segment, starts a new segment when it is full, and recycles or deletes obsolete
+    ones.
+    """
 
     def __init__(
         self,
@@ -172,7 +174,10 @@ class LogWriter:
             self._spares.retire(self.segments.pop(0).file)
 
     def seal(self) -> None:
-        """Write a final mark in its own round, which proves that the previous round was durable (see ``records``)."""
+        """Write and sync a final, empty record, which proves to recovery that all earlier records were durable.
+
+        Recovery then treats damage to those records as corruption instead of a torn tail (:mod:`persistence.records`).
+        """
         self._put(MARK, 0, 0, 0, b"", 0)
         self._flush(sync=True)
 
@@ -268,7 +273,9 @@ class LogWriter:
             segment.file.pwrite(self._buffers, segment.end, sync=sync)
 
     def _roll(self) -> None:
-        """Start the next segment. Sync the old one first, because recovery takes a later segment as proof of that."""
+        """Start the next segment. Sync the current segment first, because recovery assumes that a segment with a
+        successor is durable.
+        """
         self._flush(sync=False)
         if self._unsynced:
             self.segments[-1].file.fdatasync()

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 BAD_VALUES_MAX: Final = 100
-"""At most this many bad values are reported at once."""
+"""The maximum number of keys reported at once as having values that cannot be digested or written to a snapshot."""
 BAD_KEY_BYTES_MAX: Final = 1024
 
 
@@ -157,7 +157,7 @@ class BadValue(NamedTuple):
 
 
 class BadValuesError(RaftKVError):
-    """A snapshot cannot be written until these keys are deleted."""
+    """A snapshot cannot be written until the listed keys, whose values cannot be serialized, are deleted."""
 
     def __init__(self, values: list[BadValue]) -> None:
         self.values = values
@@ -172,7 +172,10 @@ class InvariantError(RaftKVError):
 
 
 class Position(NamedTuple):
-    """A position in a log entry: the zero-based indices of a group and of a command within the group."""
+    """The position of a command in a log entry, which holds a batch of command groups (:mod:`raftkv.machine.batch`).
+
+    ``group`` indexes the group, and ``command`` the command within that group. Both start at zero.
+    """
 
     group: int
     command: int
@@ -184,9 +187,11 @@ class Position(NamedTuple):
 
 
 WHOLE_GROUP: Final = -1
-"""The command index that refers to a group as a whole."""
+"""The value of :attr:`Position.command` that refers to a whole group of commands in a log entry, not to one command."""
 HOUSEKEEPING: Final = Position(-1, WHOLE_GROUP)
-"""The position of the work that every entry does outside its groups, such as expiring keys."""
+"""The :class:`Position` of the work that applying any log entry does besides running its commands, such as expiring
+keys.
+"""
 
 
 class ApplyFailedError(RaftKVError):

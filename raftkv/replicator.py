@@ -15,7 +15,9 @@ Role: TypeAlias = Literal["leader", "follower", "candidate"]
 Applied: TypeAlias = Callable[[object, RaftKVError | None], None]
 """Called with (result of apply, None) or (None, error). ``error.definite`` means that the write did not happen."""
 ReadReady: TypeAlias = Callable[[int, RaftKVError | None], None]
-"""(the leader's time in ms for expiry, None) or (0, error)."""
+"""The callback of a read barrier. Called with (the leader's time in ms, used for key expiry, None), or with
+(0, error).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +34,7 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """Removes a member permanently. Its disk id is never admitted again."""
+    """Removes a member permanently. A node with that member's data directory is never admitted again."""
 
     node_id: str
 
@@ -105,7 +107,7 @@ class ReplicationStatus:
     failed_index: int = 0
     """The index of the entry whose failure paused apply, or 0."""
     waiting_for: tuple[str, ...] = ()
-    """The members that block an automatic abort of the failed entry."""
+    """The members that keep the leader from automatically skipping the command that failed to apply."""
     saving_s: float = -1.0
     """Seconds since the running snapshot write began, or -1 if none is running."""
     leader_changes: int = 0
@@ -247,7 +249,9 @@ class Replicator(Protocol):
         ...
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
-        """On the leader: abort the failed entry ``index`` without waiting for all voters."""
+        """On the leader, make every replica skip the failing command of entry ``index``, without waiting for all voters
+        to report the failure.
+        """
         ...
 
     def take_snapshot(self, done: Callable[[int, RaftKVError | None], None]) -> None:

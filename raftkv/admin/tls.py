@@ -26,8 +26,9 @@ _NOTHING: Final = dict.fromkeys(("tls", "insecure", *_FILES), "")
 
 
 def arguments() -> dict[str, Any]:
-    """Return the TLS keyword arguments for raftkv's client or redis-py. Naming a file implies TLS. Raises
-    ConfigError.
+    """Return the TLS keyword arguments for raftkv's client or redis-py. Raises ConfigError.
+
+    Configuring a certificate or key file turns TLS on.
     """
     found = {argument: path for name, argument in _FILES.items() if (path := os.environ.get(PREFIX + name.upper()))}
     if "ssl_keyfile" in found and "ssl_certfile" not in found:
@@ -55,7 +56,9 @@ def context() -> SSLContext | None:
 
 @contextmanager
 def override(**options: object) -> Iterator[None]:
-    """Apply TLS options, named like their flags, for the duration of the context."""
+    """Within the ``with`` block, apply the given TLS options to this command's connections. The keywords are named like
+    the flags.
+    """
     with _environment({PREFIX + name.upper(): str(value) for name, value in options.items()}):
         yield
 

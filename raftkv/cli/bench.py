@@ -51,9 +51,13 @@ DELETE_KEYS: Final = 500
 CONTAINERS: Final = 1000
 PRELOAD_COMMANDS: Final = 1000
 PRELOAD_BYTES: Final = 1024 * 1024
-"""A batch of the preload ends at either limit."""
+"""The byte limit of one batch when writing the keys that a read workload needs. PRELOAD_COMMANDS also limits
+the batch.
+"""
 PRELOAD_S: Final = 10.0
-"""With ``--seconds``, the preload is limited to that duration or to this one, whichever is longer."""
+"""With ``--seconds``, writing the keys that a read workload needs may take this long or ``--seconds``, whichever is
+longer.
+"""
 NOT_EXECUTED: Final = frozenset({"cannot connect", "MOVED", "NOAUTH", "NOPERM"})
 
 
@@ -119,7 +123,9 @@ class Result:
     latencies_us: array[int] = field(default_factory=lambda: array("I"))
     """Latency of each successful command."""
     sent: dict[int, int] = field(default_factory=dict)
-    """The number of commands sent with each seed."""
+    """The number of commands sent, by the random seed that chose their keys. Cleanup replays the seeds to find those
+    keys.
+    """
     errors: Counter[str] = field(default_factory=Counter)
     """Failed commands, counted by error code or by a description such as ``connection lost``."""
     elapsed_s: float = 0.0
@@ -284,7 +290,7 @@ async def _all_clients(plan: Plan) -> Result:
 
 
 def run_plan(plan: Plan) -> Result:
-    """Run one process's share. Raises RaftKVError when the password is refused."""
+    """Run one process's share of a benchmark workload. Raises RaftKVError if the password is refused."""
     return uvloop.run(_all_clients(plan))
 
 
@@ -381,7 +387,10 @@ def check(plan: Plan, workloads: Sequence[str], processes: int) -> None:
 
 
 def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
-    """Return the keys that the run may have created. Replaying the seeds avoids a SCAN of the user's data."""
+    """Return the keys that the benchmark may have created.
+
+    The keys are regenerated from the random seeds, which avoids a SCAN of the user's data.
+    """
     keys: set[str] = set()
     for name, result in results:
         workload = WORKLOADS[name]

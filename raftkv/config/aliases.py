@@ -27,7 +27,10 @@ class RawSetting:
 TABLES: Final = ("server", "network", "storage", "persistence", "logging", "metrics", "security", "clustering")
 """The TOML tables that a settings file may have. Any setting may appear in them."""
 _CLIENT_PORT_NAMES: Final = frozenset({"listen", "advertise", "port", "bind_address", "timeout", "max_connections"})
-"""Names that refer to the client port. In a table such as [metrics] they would suggest another port."""
+"""Names of settings for the client port, accepted only in the [server] and [network] tables.
+
+In a table such as [metrics], a name like ``port`` would seem to configure a different port.
+"""
 
 FLAGS: Final = {
     "port": ("--port", "-p"),
@@ -73,7 +76,11 @@ _SWITCHES: Final = {
     "tls_enabled": (("security_cert_file", "security_key_file"), ("tls_cert_file",)),
     "clustering_enabled": (("clustering_peers",), ("peers", "join")),
 }
-"""Maps each switch to the aliases ignored when it is off, and the settings of which one is required when it is on."""
+"""Maps each on/off alias, such as ``tls_enabled``, to two tuples of names.
+
+The first lists the aliases that are ignored when it is off. When it is on, one of the settings in the second must be
+set.
+"""
 
 _LOGGED: Final = "every write is logged; fsync = no has the lowest overhead"
 _ALWAYS_ON: Final = {
@@ -120,7 +127,10 @@ def table_keys(table: str) -> dict[str, str]:
 
 
 def add_value(given: dict[str, RawSetting], name: str, one: RawSetting) -> None:
-    """Add a value unless a higher-precedence source set it. Raises ConfigError if the same source sets it twice."""
+    """Store ``one`` as the value of setting ``name`` in ``given``, unless a higher-precedence source already set it.
+
+    Raises ConfigError if the same source sets it twice.
+    """
     other = given.get(name)
     if other is not None and other.rank == one.rank:
         raise _duplicate_error(name, other, one)

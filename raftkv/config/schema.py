@@ -591,7 +591,7 @@ GROUPS: Final = {
     "Archive": "archive_dir",
     "Logging": "loglevel",
 }
-"""Maps each group's title to the first setting in the group."""
+"""Maps the title of each section of the settings reference to the first setting in that section."""
 
 
 def _table() -> dict[str, Setting]:

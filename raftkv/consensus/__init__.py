@@ -1,1 +1,4 @@
-"""Raft consensus: the pysyncobj engine and the safety guards around it. No other package imports pysyncobj."""
+"""Raft consensus: the pysyncobj library (the *engine*) and the wrappers that correct its defects (the *guards*).
+
+No other package imports pysyncobj.
+"""

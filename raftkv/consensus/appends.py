@@ -1,9 +1,9 @@
-"""The log guard: handles AppendEntries on a follower.
+"""Handles AppendEntries on a follower, before the message reaches pysyncobj.
 
 Raft truncates a follower's log only where an entry conflicts with the leader's (same index, different term), and
 commits only entries that have been checked against that leader's log (figure 2, AppendEntries 3 to 5).
 
-The guard works around these pysyncobj defects (consensus.md 2, 5a, 6, 12):
+:class:`AppendGuard` works around these pysyncobj defects (consensus.md 2, 5a, 6, 12):
 
 * Every append truncates the log after ``prev``, so a delayed or duplicated append removes matching, acknowledged
   entries. The guard strips the matching prefix first, so only a real conflict truncates.
@@ -67,13 +67,18 @@ class AppendGuard:
         return AppendReply(term, sequence, self._core.committed + 1, reset=False, success=False)
 
     def repeatable_reply(self) -> tuple[tuple[str, AppendReply], ...]:
-        """Return the heartbeat reply that may be resent to the leader, or nothing if leader contact has been lost."""
+        """Return the (leader, heartbeat reply) pair that the heartbeat thread may resend while the event loop is busy.
+
+        The result is a tuple of that one pair, or empty if this follower has lost contact with the leader.
+        """
         peer, term, sequence = self._last_accepted
         has_leader = term == self._core.term and self._election.has_leader_contact
         return ((peer, self._heartbeat_reply(term, sequence)),) if has_leader else ()
 
     def on_append(self, peer: str, message: AppendEntries) -> None:
-        """Check the append against the local log, keep matching entries, and pass only new entries to the engine."""
+        """Check an AppendEntries against the local log, keep matching entries, and pass only new entries to
+        pysyncobj.
+        """
         if not self.accept_leader(peer, message.term):
             return
         self._replying_to = (message.term, message.sequence)
@@ -122,12 +127,16 @@ class AppendGuard:
         self._to_engine(peer, message, prev, prev_term, entries, min(message.commit, entries[-1][1]))
 
     def _acknowledge(self, peer: str, message: AppendEntries, verified: int) -> None:
-        """Follow the leader, advance the commit index up to ``verified``, and acknowledge the entries up to it."""
+        """Accept ``peer`` as leader and acknowledge the log up to index ``verified``, which is known to match the
+        leader's.
+
+        The commit index advances to the leader's, but not beyond ``verified``.
+        """
         self.follow(peer, message.term, min(message.commit, verified))
         self.send(peer, verified + 1, reset=False, success=True)
 
     def follow(self, peer: str, term: int, commit: int) -> None:
-        """Pass the term, leader and commit index to the engine, without entries."""
+        """Pass the term, leader and commit index to pysyncobj, as an AppendEntries without entries."""
         self._core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": commit})
 
     def _to_engine(

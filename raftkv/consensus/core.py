@@ -1,4 +1,4 @@
-"""State shared by the guards of one member: the engine, the log and the outgoing transport."""
+"""State shared by the components of one Raft member: the pysyncobj engine, the log and the outgoing transport."""
 
 from __future__ import annotations
 
@@ -39,7 +39,9 @@ class Timing:
 
 @dataclass(slots=True)
 class Core:
-    """The state that all guards of a member share. :class:`raftkv.consensus.replica.Replica` constructs it."""
+    """The state that all consensus components of one member share. :class:`raftkv.consensus.replica.Replica` constructs
+    it.
+    """
 
     node_id: str
     peers: tuple[str, ...]
@@ -67,7 +69,9 @@ class Core:
     state_invalid: bool = False
     """Whether the state is partially updated or known to be wrong. If so, reads, snapshots and apply are suspended."""
     changed: bool = True
-    """Whether the next tick must be a full tick because some state has changed."""
+    """Whether some state has changed that needs a full :meth:`Replica.tick`, not just the commit and apply of
+    :meth:`Replica.advance`.
+    """
     may_commit: bool = False
     """Whether a new or newly durable acknowledgement may allow the commit index to advance."""
     awaits_disk: bool = True
@@ -75,7 +79,9 @@ class Core:
     after each sync, so code that sets it must then request a sync or re-check the durable index.
     """
     counters: dict[str, int] = field(default_factory=dict)
-    """How often each guard had to act, for metrics and simulation coverage."""
+    """Counts of consensus events by name, such as a workaround for a pysyncobj defect taking effect. Used for metrics
+    and simulation coverage.
+    """
 
     def halt(self, reason: str) -> None:
         """Stop acknowledging, committing and voting permanently. Only the first reason is kept."""
@@ -83,11 +89,11 @@ class Core:
         self.changed = True
 
     def count(self, what: str) -> None:
-        """Increment the guard counter ``what``."""
+        """Count one occurrence of the event ``what``, for metrics and simulation coverage."""
         self.counters[what] = self.counters.get(what, 0) + 1
 
     def deliver(self, peer: str, message: EngineMessage) -> None:
-        """Deliver a message from ``peer`` to the engine."""
+        """Deliver a message from ``peer`` to pysyncobj."""
         self.transport.deliver(self.engine.nodes[peer], message)
 
     def use_configuration(self, configuration: Configuration) -> bool:
@@ -102,8 +108,9 @@ class Core:
         return changed
 
     def is_own_disk(self, disk: str) -> bool:
-        """Return whether a member with this disk id is this node, rather than its incarnation before disk
-        corruption.
+        """Return whether the data directory id ``disk``, which a configuration lists for this node, is the current one.
+
+        If not, the configuration refers to this node as it was before its data was corrupted.
         """
         return disk == self.disk or not self.disk or (not disk and not self.former_disks)
 
@@ -133,7 +140,9 @@ class Core:
 
     @property
     def wants_tick(self) -> bool:
-        """Whether a tick has work to do now. Otherwise no tick follows a message, and the periodic tick suffices."""
+        """Whether :meth:`Replica.tick` has work to do now. If not, the caller need not tick after a message and can
+        wait for the timer.
+        """
         return self.changed or self.may_commit or (self.committed > self.applied and not self.apply_paused)
 
     @property
@@ -150,5 +159,5 @@ class Core:
         return applied
 
     def is_majority(self, others: int) -> bool:
-        """Whether this node and ``others`` further voters are more than half."""
+        """Return whether this node plus ``others`` other voters form a majority of the voters."""
         return 2 * (others + 1) > len(self.peers) + 1

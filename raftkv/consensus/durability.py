@@ -1,10 +1,11 @@
-"""The durability guard: no entry is acknowledged or counted towards a commit before it is on disk.
+"""Ensures that no log entry is acknowledged or counted towards a commit before it is on disk.
 
 pysyncobj acknowledges entries from memory, so a power loss could lose acknowledged writes (consensus.md, fault 3).
 
 Log writes overlap with replication, so there are two checks. A follower holds its reply until the entries it covers are
-durable. A leader, which the engine always counts as holding every entry, caps its followers' acknowledgements at its
-own durable index. Terms and votes bypass this guard: they change rarely, so the journal syncs them immediately.
+durable. A leader, which pysyncobj always counts as holding every entry, caps its followers' acknowledgements at its own
+durable index. Terms and votes bypass these checks: they change rarely, so :mod:`raftkv.consensus.journal` syncs them
+immediately.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class DurabilityGuard:
         return any(acked > durable for acked in self._acked.values())
 
     def on_elected(self) -> None:
-        """Sync a new leader's first entry if it is the sole voter, because the engine commits that entry
+        """If the new leader is the only voter, sync its first log entry now, because pysyncobj commits that entry
         immediately.
         """
         if self._core.is_sole_voter:

@@ -1,16 +1,17 @@
-"""The election guard: pre-vote, leader stickiness and election timing.
+"""Pre-vote, leader stickiness and election timing, added around pysyncobj's elections.
 
 In basic Raft a partitioned node keeps incrementing its term, and deposes a healthy leader when it rejoins (thesis 9.6).
 A partitioned leader keeps acting as leader (thesis 6.2).
 
-The guard works around these pysyncobj defects (consensus.md 4, 7d, 9):
+This module works around these pysyncobj defects (consensus.md 4, 7d, 9):
 
 * A stale node can depose the leader. **Pre-vote** polls the voters first, without changing their state.
 * A node in contact with its leader votes for other candidates. **Stickiness** refuses such votes, except for a
   leadership transfer, which is valid only for the next term. A restarted node does not know when it last had leader
   contact, so it assumes that it just did.
-* An append with a stale term gets no reply, so a node with a higher term cannot rejoin. It now sends a **term notice**.
-* An isolated leader stays leader for 30 s. The engine's **check-quorum** is shortened to one election timeout.
+* An append with a stale term gets no reply, so a node with a higher term cannot rejoin. That node now replies with a
+  **term notice**.
+* An isolated leader stays leader for 30 s. pysyncobj's **check-quorum** is shortened to one election timeout.
 * A removed node can depose the leader. **Non-voters never campaign.**
 """
 
@@ -113,23 +114,30 @@ class ElectionGuard:
             self._campaign()
 
     def _campaign(self) -> None:
-        """Make the engine start an election at its next tick, by delivering ``timeout_now``."""
+        """Make pysyncobj start an election at its next tick, by delivering a ``timeout_now`` message to it."""
         core = self._core
         self.elections += 1
         core.transport.deliver(core.engine._getLeader(), {"type": "timeout_now", "term": core.term})
 
     # ------------------------------------------------------------ votes
     def send_request(self, peer: str, term: int, last_index: int, last_term: int) -> bool:
-        """Send the engine's RequestVote. The journal has already made this node's own vote durable."""
+        """Send a RequestVote on behalf of pysyncobj. This node's vote for itself is already durable in the write-ahead
+        log.
+        """
         return self._core.wire.send(peer, RequestVote(term, last_index, last_term, term == self._transfer_term))
 
     def send_vote(self, peer: str, term: int) -> bool:
-        """Send a vote that the engine granted. The vote is already durable, because journal.setCurrentTerm syncs."""
+        """Send a vote that pysyncobj granted. The vote is already durable, because ``JournalAdapter.setCurrentTerm``
+        syncs it.
+        """
         self.restart_timer()
         return self._core.wire.send(peer, Vote(term))
 
     def on_request_vote(self, peer: str, message: RequestVote) -> None:
-        """Pass the request to the engine, unless this node leads or has leader contact and it is not a transfer."""
+        """Pass a RequestVote to pysyncobj, or drop it if this node is the leader or has recently heard from the leader.
+
+        A request that is part of a leadership transfer is never dropped.
+        """
         core = self._core
         if not message.transfer and (core.engine.is_leader or self.has_leader_contact):
             core.count("sticky")
@@ -145,7 +153,7 @@ class ElectionGuard:
         )
 
     def on_vote(self, peer: str, message: Vote) -> None:
-        """Pass a vote to the engine, at most once per voter and term, so that duplicates are not counted."""
+        """Pass a vote to pysyncobj, at most once per voter and term, so that duplicates are not counted."""
         vote = (message.term, peer)
         if peer in self._core.peers and vote not in self._votes:
             self._votes = {vote for vote in self._votes if vote[0] >= message.term} | {vote}
@@ -153,7 +161,9 @@ class ElectionGuard:
 
     # ------------------------------------------------------------ terms
     def adopt_term(self, peer: str, term: int) -> None:
-        """Make the engine step down into a higher term, by delivering a vote request that can never be granted."""
+        """Make pysyncobj adopt the higher ``term`` and step down, by delivering a vote request that can never be
+        granted.
+        """
         if term > self._core.term:
             self._core.count("term_adopted")
             self._core.deliver(peer, {"type": "request_vote", "term": term, "last_log_index": 0, "last_log_term": -1})

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # the guards log the useful events, with context
 
 NEVER_S: Final = 1e9
-"""The engine's own election timer must never fire: the election guard decides."""
+"""A timeout that keeps pysyncobj's own election timer from firing. :mod:`raftkv.consensus.election` starts elections
+instead.
+"""
 
 _ROLES: Final[tuple[Role, ...]] = ("follower", "candidate", "leader")
 """Roles, indexed by the engine's state number."""
@@ -130,7 +132,7 @@ class Engine(SyncObj):
         self._SyncObj__serializer = serializer
 
     def forget_snapshot(self) -> None:
-        """Allow a new snapshot at the same index as the previous one."""
+        """Make pysyncobj forget its last snapshot, so that it can take a new one at the same log index."""
         self._SyncObj__lastSerializedEntry = 0
 
     def skip_to(self, index: int) -> None:
@@ -157,7 +159,9 @@ class Engine(SyncObj):
         self._send_entries()
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802 -- the engine's name
-        """Proposals go to the log directly (:meth:`Replica.propose`); the engine's queue is not used."""
+        """Do nothing. Proposals are appended to the log directly (:meth:`Replica.propose`), so pysyncobj's command
+        queue is unused.
+        """
 
     # ------------------------------------------------------------ called by the guards
     # Read for every message, so these override the engine's properties with versions that avoid a Python call.
@@ -206,7 +210,7 @@ class Engine(SyncObj):
     def commit(self) -> None:
         """On a leader, commit the highest entry that a majority holds, if it is of this term (Raft paper, figure 2).
 
-        The engine's tick does the same, but reads every entry on the way, which takes seconds for a leader that was
+        pysyncobj's own tick does the same, but reads every entry on the way, which takes seconds for a leader that was
         elected with a long uncommitted log.
         """
         if self.is_leader:

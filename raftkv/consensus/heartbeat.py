@@ -30,7 +30,11 @@ from raftkv.consensus.transport.messages import AppendReply, Heartbeat
 LATE_HEARTBEATS: Final = 2
 """After this many heartbeat intervals without a tick, the event loop was busy or the process was stopped."""
 WORK_SHARE: Final = 0.02
-"""The minimum share of CPU time between two beats for the event loop to count as working, even on a loaded machine."""
+"""The share of CPU time that the event loop must have used since the heartbeat thread's last check to count as busy
+rather than blocked.
+
+The value is low so that a busy loop reaches it even on a loaded machine.
+"""
 WORK_S_MAX: Final = 60.0
 """An event loop that has not ticked for this long is assumed to be stuck."""
 
@@ -53,10 +57,11 @@ class HeartbeatThread:
         self._replies: tuple[tuple[str, AppendReply], ...] = ()
 
     def on_tick(self) -> None:
-        """Record a tick and the messages to repeat. If the tick is late, discount the delay from the Raft timers.
+        """Record that the event loop ticked, and save the heartbeat messages that the background thread may repeat.
 
-        After a late tick, heartbeats and replies may be waiting unread, and counting the delay would trigger a spurious
-        election or quorum loss. Part of the delay always counts, so that timers still expire if every tick is late.
+        If the tick is late, extend the election and check-quorum timers by the delay. Heartbeats and replies may be
+        waiting unread, and counting the delay would trigger a spurious election or quorum loss. The first
+        :data:`LATE_HEARTBEATS` heartbeat intervals always count, so that timers still expire if every tick is late.
         """
         core = self._core
         now = core.monotonic()
@@ -69,7 +74,10 @@ class HeartbeatThread:
         self._replies = () if core.is_leader or core.halted else self._appends.repeatable_reply()
 
     def beat(self, cpu_s: float, send: Send) -> None:
-        """Repeat the last liveness messages if the event loop is busy. ``cpu_s`` is its thread's total CPU time."""
+        """If the event loop is busy, resend the last heartbeat (on a leader) or heartbeat reply (on a follower).
+
+        ``cpu_s`` is the total CPU time of the event loop's thread.
+        """
         now = self._core.monotonic()
         passed, self._last_beat = now - self._last_beat, now
         worked, self._cpu_s = cpu_s - self._cpu_s, cpu_s

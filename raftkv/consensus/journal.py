@@ -21,8 +21,9 @@ from raftkv.errors import InvariantError
 
 SLICE_ENTRIES_MAX = 64
 SLICE_BYTES_MAX = 128 * 1024
-"""The approximate size limit of a slice; the engine requests the rest later. One slice is applied per tick, so a
-follower with a large apply backlog still acknowledges new entries.
+"""The approximate size limit of the entries returned to pysyncobj by one read; it requests the rest later.
+
+One such read is applied per tick, so a follower with a large apply backlog still acknowledges new entries.
 """
 
 NOTHING_KEPT = 1 << 62
@@ -87,10 +88,10 @@ def _ignore(*_: object) -> None:
 
 
 class JournalAdapter(Journal):
-    """Implements pysyncobj's Journal on a WriteAheadLog.
+    """Implements pysyncobj's log storage interface, ``Journal``, on a WriteAheadLog.
 
-    The engine addresses entries by their offset from the first one. ``view_first`` hides entries that are retained for
-    slow followers, because the engine recognises a matching snapshot by where the log starts.
+    pysyncobj addresses entries by their offset from the first entry. Entries below ``view_first``, which are retained
+    for slow followers, are hidden from it, because it recognises a matching snapshot by where the log starts.
     """
 
     def __init__(self, log: WriteAheadLog, snapshot_index: int) -> None:
@@ -128,13 +129,15 @@ class JournalAdapter(Journal):
         return self._first_entry() if item == 0 else log.entry(self.view_first + item)
 
     def entries_after(self, index: int, count: int) -> list[Entry]:
-        """Return up to ``count`` entries after ``index``, limited to one slice."""
+        """Return up to ``count`` entries after ``index``, limited to about :data:`SLICE_BYTES_MAX` bytes."""
         if count == 1:
             return [self.log.entry(index + 1)]
         return self.log.entries(index + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
 
     def _first_entry(self) -> Entry:
-        """Return the first entry from a cache. The engine reads it constantly, and its payload may only be on disk."""
+        """Return the first log entry, which is cached because pysyncobj reads it constantly and its payload may only be
+        on disk.
+        """
         index = self.view_first
         if self._first[1] != index or self._first[2] != self.log.term_at(index):
             self._first = self.log.entry(index)

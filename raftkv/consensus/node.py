@@ -210,9 +210,11 @@ class RaftNode:
             self._loop.call_soon(self._process_batch)
 
     def _process_batch(self) -> None:
-        """Process the messages of one event loop iteration. Usually they only advance the commit index.
+        """Commit and apply after the peer messages of one event loop iteration. Run a full tick only if other state has
+        changed.
 
-        Requests that clients send after their replies are read before the next entry is built, so they join that entry.
+        Client requests that follow the resulting replies are read before the next log entry is built, so they are
+        batched into that entry.
         """
         if self.replica.core.changed or self._stopped:
             self._tick()
@@ -386,10 +388,10 @@ class RaftNode:
         self.replica.propose(payload, done)
 
     def refusal(self) -> RaftKVError | None:
-        """Return the error for requests that should not wait for a leader on this node, or None if they may wait.
+        """Return the error with which to fail requests immediately, or None if they may proceed or wait for a leader.
 
-        A node that was removed or not yet added replies CLUSTERDOWN, which makes cluster clients rediscover the
-        members.
+        Requests fail if this node is halted, isolated or not a member. A node that was removed or not yet added replies
+        CLUSTERDOWN, which makes cluster clients rediscover the members.
         """
         halted = self.replica.core.halted
         if not halted and self.leader_id:  # fast path: called before every read

@@ -1,4 +1,5 @@
-"""One Raft member without I/O: the engine, its guards, and the order in which they run.
+"""One Raft member without I/O: the pysyncobj engine, the components that correct and extend it, and the order in which
+they run.
 
 The contract with the caller follows etcd's raft. Messages and time enter through :meth:`Replica.receive` and
 :meth:`Replica.tick`, and the log reports progress through :meth:`Replica.on_durable`. Any of these calls may send
@@ -99,7 +100,9 @@ class Replica:
     on_applied: Callable[[float], None] | None = None
     """Called with the time in seconds that the state machine took to apply each entry."""
     on_reads: Callable[[], None] | None = None
-    """Schedules ``reads.pump()`` for after the other pending input, so that more reads share the next round."""
+    """Schedules ``reads.pump()`` to run after the other pending input, so that more reads share the next ReadIndex
+    quorum round.
+    """
 
     def __init__(
         self,
@@ -292,7 +295,9 @@ class Replica:
         self._run_callbacks()
 
     def advance(self) -> None:
-        """Commit, apply and run callbacks: the latency-critical part of a tick, sufficient unless ``core.changed``."""
+        """Commit, apply and run callbacks. This is the latency-critical part of :meth:`tick`, and can replace it while
+        ``core.changed`` is false.
+        """
         core = self.core
         core.may_commit = False
         if not core.halted:
@@ -303,7 +308,9 @@ class Replica:
 
     @property
     def has_more_to_do(self) -> bool:
-        """Whether the next tick should run soon, because a replay or a snapshot load is proceeding in slices."""
+        """Whether the next tick should run soon, because a log replay or a snapshot load is being spread over several
+        ticks.
+        """
         core = self.core
         if core.committed > core.applied and not core.apply_paused:
             return True
@@ -366,7 +373,11 @@ class Replica:
             log.request_sync()
 
     def _guarded(self, work: Callable[..., object], *args: object) -> None:
-        """The apply guard (fault 10): an exception that :class:`ApplyRecovery` does not handle stops the node."""
+        """Run ``work``, and halt the node if it raises, because continuing could lose data or let the state diverge.
+
+        This catches the exceptions that :class:`ApplyRecovery` does not handle. pysyncobj alone would retry a failing
+        command forever (consensus.md, fault 10).
+        """
         try:
             work(*args)
         except RaftKVError as error:
@@ -442,7 +453,9 @@ class Replica:
         return len(self._pending)
 
     def _apply(self, index: int, entry: bytes) -> bool:
-        """Apply a committed entry for the engine. Return False if apply paused instead."""
+        """Apply a committed entry on behalf of pysyncobj. Return False if applying is paused and the entry was not
+        applied.
+        """
         result: object = None
         try:
             if entry[0] == REGULAR:
@@ -498,7 +511,8 @@ class Replica:
     def leader_id(self) -> str:
         """The current leader's id; empty if there is none or it has been silent for an election timeout.
 
-        The engine keeps its leader until a new term begins, which never happens without a majority.
+        The timeout is needed because pysyncobj remembers a leader until a new term begins, which never happens without
+        a majority.
         """
         engine = self.core.engine
         return self._effective_leader(engine.leader_id, leads=engine.is_leader)
@@ -529,9 +543,10 @@ class Replica:
         self.snapshots.request()
 
     def compact_log(self) -> None:
-        """Delete the entries that the newest snapshot covers and no hold needs (:meth:`Retention.first_needed`).
+        """Delete the log entries that the newest snapshot covers, except those that :meth:`Retention.first_needed`
+        retains, such as for a slow follower.
 
-        Like every method of this class, this must not be called from inside another call.
+        Like every method of this class, this must not be called while another method of the same replica is running.
         """
         core = self.core
         # The log must overlap the snapshot by two entries.

@@ -1,10 +1,10 @@
-"""Log replication on the leader, and the reply guard that filters stale replies.
+"""Log replication on the leader, including the filtering of stale replies.
 
 ``next_index`` is the leader's guess of where a follower's log continues, and ``match_index`` is what it knows (figure
 2). Entries are pipelined optimistically from ``next_index``. A follower whose position is unknown is probed with one
 append at a time, as in etcd's raft.
 
-The guard works around these pysyncobj defects (consensus.md 1, 12):
+This module works around these pysyncobj defects (consensus.md 1, 12):
 
 * An acknowledgement from an earlier term can raise ``match_index``. Replies now echo (term, sequence), and replies from
   other terms are ignored.
@@ -33,7 +33,9 @@ SLOWEST_LINK_BYTES_S: Final = 1024 * 1024
 """The slowest assumed link speed. Data in flight is not considered lost while such a link could still be sending it."""
 
 FIRST_SENT: Final = 2
-"""Entry 1 is created by the engine and is identical on every node, so it is never sent."""
+"""The first log index that is replicated. pysyncobj creates an identical entry 1 on every node, so that entry is never
+sent.
+"""
 
 
 @dataclass(slots=True)
@@ -45,12 +47,16 @@ class Progress:
     probing: bool = True
     probe_sent: float = -1e9
     reset_sequence: int = 0
-    """Rejections of appends up to this sequence number predate the last reset and are ignored."""
+    """Rejections of appends up to this sequence number are ignored, because those appends were sent before
+    ``next_index`` was last reset.
+    """
     joined_sequence: int = 0
-    """Replies to appends up to this sequence number are from the follower's previous membership and are ignored."""
+    """Replies to appends up to this sequence number are ignored, because those appends were sent before the follower
+    last joined the cluster.
+    """
     removed_at: int = 0
-    """The index of the configuration that removes this follower, or 0. Replication continues until it sees
-    that commit.
+    """The log index of the configuration that removes this follower, or 0. Replication continues until the follower
+    learns that this entry is committed.
     """
     notified_sequence: int = 0
     """The sequence number of the first append that tells the follower that its removal is committed."""
@@ -126,7 +132,9 @@ class Replication:
             self._drop_removed()
 
     def reset_progress(self, peer: str) -> None:
-        """Discard the progress of ``peer``, because its id now belongs to a new incarnation."""
+        """Discard the replication progress of ``peer``, because its node id now belongs to a different node or to one
+        that lost its data.
+        """
         self.progress.pop(peer, None)
 
     def members_changed(self, index: int) -> None:
@@ -207,7 +215,10 @@ class Replication:
             progress.sent_commit = max(progress.sent_commit, commit)
 
     def last_heartbeat(self) -> tuple[Heartbeat, tuple[tuple[str, Progress], ...]]:
-        """Return a heartbeat that may be repeated, and its recipients. A Progress is never reused in another term."""
+        """Return a heartbeat that the heartbeat thread may resend, and the (follower, Progress) pairs to send it to.
+
+        The Progress objects always belong to the heartbeat's term, because they are never reused in another term.
+        """
         core = self._core
         followers = tuple(self.progress.items()) if core.is_leader and self._term == core.term else ()
         return Heartbeat(self._term, self._sequence, 0), followers

@@ -1,7 +1,7 @@
 """Lists every use of pysyncobj's private interface.
 
-The engine version is pinned, because each guard was tested against exactly that code. :func:`check` refuses to start on
-another version or if a name below is missing.
+The pysyncobj version is pinned, because this package's workarounds for its defects were tested against exactly that
+code. :func:`check` refuses to start on another version or if a name below is missing.
 """
 
 from __future__ import annotations
@@ -69,7 +69,9 @@ def _create_journal(journal: Any) -> Any:
 
 
 def check() -> None:
-    """Raise InvariantError when the installed engine is not the one that the guards were written for."""
+    """Raise InvariantError if the installed pysyncobj is not the pinned version, or lacks a private name that this
+    package uses.
+    """
     if VERSION != PINNED:
         msg = (
             f"pysyncobj {VERSION} is installed, but raftkv was verified only with {PINNED}; install pysyncobj=={PINNED}"
@@ -86,9 +88,9 @@ def check() -> None:
 
 
 def install(monotonic: Callable[[], float], rng: random.Random) -> None:
-    """Patch the engine to accept a Journal object and to use the given clock and random generator.
+    """Patch pysyncobj to accept our log object as its ``Journal``, and to use the given clock and random generator.
 
-    These are module globals of the engine, so there is one clock and one generator per process. A simulation with many
+    These are module globals of pysyncobj, so there is one clock and one generator per process. A simulation with many
     nodes in one process shares its virtual clock anyway.
     """
     check()
@@ -98,7 +100,7 @@ def install(monotonic: Callable[[], float], rng: random.Random) -> None:
 
 
 class NullPoller:
-    """Replaces the engine's poller and does nothing."""
+    """Replaces pysyncobj's socket poller and does nothing."""
 
     def subscribe(self, descr: object, callback: object, eventMask: int) -> None:  # noqa: N803 -- engine's name
         pass

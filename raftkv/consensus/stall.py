@@ -1,4 +1,4 @@
-"""The stall guard: transfers leadership away from a node whose disk has stalled.
+"""Transfers leadership away from a node whose disk has stalled.
 
 A leader commits only entries that are durable locally (:mod:`raftkv.consensus.durability`), so a stalled disk blocks
 the whole cluster, while heartbeats, which need no disk, prevent an election. A leader whose writes have waited for
@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from raftkv.errors import RaftKVError
 
 CHECK_GAP_S_MAX: Final = 0.2
-"""The most time between two checks that counts as waiting for the disk, in case this process was itself paused."""
+"""At most this much of the time between two stall checks counts as waiting for the disk. A longer gap may mean that
+this process was paused.
+"""
 COOLDOWN_S: Final = 5.0
 """The cooldown after an election or a transfer attempt, so that leadership does not bounce between two slow disks."""
 BLOCKING_MESSAGES: Final = frozenset({RequestVote, Vote, PreVote, PreVoteGranted, TimeoutNow, SnapshotChunk})

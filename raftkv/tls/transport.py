@@ -35,7 +35,10 @@ class TlsTransport(asyncio.Transport):
         make: Callable[[], asyncio.Protocol],
         failed: Callable[[Exception], None],
     ) -> None:
-        """Exactly one of ``make`` and ``failed`` is called. After ``failed``, the caller must close :attr:`raw`."""
+        """Create the TLS layer. Exactly one callback is called: ``make`` if the handshake succeeds, or else ``failed``.
+
+        After ``failed``, the caller must close :attr:`raw`.
+        """
         super().__init__()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         accepts = context.protocol == ssl.PROTOCOL_TLS_SERVER

@@ -46,7 +46,9 @@ class Output:
     as_json: AsJson = False
 
     def show(self, group: Membership, text: str, **more: object) -> None:
-        """Print ``text``, or with ``--json`` the membership merged with ``more``."""
+        """Print ``text``. With ``--json``, print the fields of the membership ``group`` and the keyword arguments
+        instead.
+        """
         print(json.dumps(group.fields | more) if self.as_json else text)
 
 

@@ -35,7 +35,7 @@ class Report:
     def is_leader(self) -> bool:
         """Whether this node is the leader, inferred from the fact that only a leader reports lag.
 
-        The role in RAFT.STATUS cannot be used: it is always ``leader`` if database 0 is eventual.
+        The role in RAFT.STATUS cannot be used: it is always ``leader`` if database 0 is eventually consistent.
         """
         return any(member["lag"] >= 0 for member in self.membership["members"])
 
@@ -48,7 +48,7 @@ class Health:
     reasons: list[str]
     membership: Fields
     eventual_at: list[str]
-    """The nodes known to serve eventual databases while there is no quorum."""
+    """The nodes known to keep serving the eventually consistent databases while there is no quorum."""
     recovering: bool
     """Whether an election may end the outage: a quorum of voters is up, or may still be starting."""
 

@@ -60,7 +60,9 @@ class Membership:
 
     @property
     def fault_tolerance(self) -> str:
-        """The cluster's fault tolerance, such as ``3 voters, 1 may fail``. Without a leader, only the voter counts."""
+        """Describe the cluster's fault tolerance, such as ``3 voters, 1 may fail``. Without a leader, the ``may fail``
+        clause is omitted.
+        """
         down = sum(bool(member["voter"]) and not member["connected"] for member in self.members)
         text = _pluralize(self.voters, "voter") + (f", {down} not connected" if down else "")
         if not self.fields["leader_id"]:

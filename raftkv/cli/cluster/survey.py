@@ -27,8 +27,10 @@ _FAILURES: Final = (OSError, RaftKVError, ValueError)
 
 
 def check_health(node: Endpoint) -> Health:
-    """Assess the cluster's health. Wait until the timeout for a startup or an election, and briefly for other
-    outages.
+    """Assess the cluster's health, retrying while the cluster is unavailable.
+
+    During a startup or an election, retry until the timeout of ``node``. For any other outage, retry for
+    :data:`RECHECK_S`.
     """
     deadline = time.monotonic() + node.timeout_s
     settled_at = deadline
@@ -99,9 +101,11 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
 
 
 def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
-    """Run a read barrier, then wait until the node's log is committed. Return None if the user lacks permission.
+    """Return whether the cluster can commit: a read barrier passes, and the node's whole log is committed by
+    ``deadline``.
 
-    The second check detects followers with stalled disks, which still confirm a read barrier.
+    Return None if the user may not run a read barrier. The commit check detects followers with stalled disks, which
+    still confirm a read barrier.
     """
     reply = connection.call("RAFT.TOKEN")
     if isinstance(reply, ErrorText):

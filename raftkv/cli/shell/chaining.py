@@ -42,7 +42,10 @@ def is_single_command(words: Sequence[str]) -> bool:
 
 
 def split(words: Sequence[str]) -> list[list[str]] | None:
-    """Split ``words`` at each command name that is not a required argument. Return None if a command is incomplete."""
+    """Split ``words`` into commands, such as ``set a 1`` and ``get a``. Return None if a command is incomplete.
+
+    A command name starts a new command, unless the previous command still needs that word as a required argument.
+    """
     commands: list[list[str]] = []
     required = 0
     for word in words:

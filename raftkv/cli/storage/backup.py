@@ -146,7 +146,10 @@ def describe(info: BackupInfo) -> str:
 
 
 def omissions(origin: BackupHeader) -> str:
-    """Return one warning line for each kind of data the backup's eventual databases may lack, or an empty string."""
+    """Return a warning line for each kind of data that the backup may lack from the eventually consistent databases.
+
+    Return an empty string if there is nothing to warn about.
+    """
     part, lines = origin.eventual, ""
     if part is not None and part.missing:
         lines += (
@@ -220,7 +223,7 @@ class RemoteSnapshot:
         self._id = begun["id"]
         self._chunk_bytes = int(begun["piece"])
         self.left_out = begun.get("left_out", "")  # older nodes have no eventual databases
-        """Eventual databases that the backup does not hold."""
+        """The eventually consistent databases that the backup does not hold."""
         self.origin: BackupHeader = BackupHeader(
             begun["cluster"],
             begun["node"],

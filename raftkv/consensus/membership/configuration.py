@@ -51,8 +51,9 @@ class Register:
 
 @dataclass(frozen=True, slots=True)
 class Readmit:
-    """Readmits a member under a new disk id after disk corruption. Equivalent to a removal and an addition in one
-    change.
+    """A membership change that readmits a node whose data was corrupted, under the new id of its data directory.
+
+    It is equivalent to removing the member and adding it again in one change.
     """
 
     node_id: str
@@ -77,7 +78,7 @@ class Configuration:
 
     @classmethod
     def of(cls, members: Iterable[Member | str]) -> Configuration:
-        """Return a bootstrap configuration. A bare node id stands for a voter."""
+        """Return the configuration that a new cluster starts with. A member given only as a node id becomes a voter."""
         initial = [Member(member) if isinstance(member, str) else member for member in members]
         return cls(tuple(sorted(initial, key=lambda member: member.node_id)))
 
@@ -94,8 +95,10 @@ class Configuration:
         return tuple(member.node_id for member in self.members)
 
     def with_sole_member(self, node_id: str, disk: str) -> Configuration:
-        """Return a single-member configuration for recovery from permanent quorum loss. All other disk ids
-        are removed.
+        """Return a configuration whose only member is ``node_id``, for recovery from permanent quorum loss.
+
+        The data directory ids of all other members are recorded as removed, so those nodes cannot rejoin with their old
+        data.
         """
         own = self.get(node_id)
         if own is None or own.disk not in ("", disk):
@@ -181,7 +184,10 @@ class Configuration:
         )
 
     def _readmitted(self, change: Readmit) -> Configuration:
-        """Demote the member to a learner until it catches up, because it has lost its acknowledged entries and vote."""
+        """Return the configuration that readmits a member after disk corruption, under its new disk id.
+
+        The member is a learner until it catches up, because it has lost its acknowledged entries and its vote.
+        """
         old = self.get(change.node_id)
         if old is None:
             raise RaftKVError(f"{change.node_id} is not a member; the members are: {self.describe_members()}")
@@ -208,7 +214,9 @@ class Configuration:
 
     # ------------------------------------------------------------ bytes
     def encode(self) -> bytes:
-        """Return the log entry payload. The index is omitted because it is the entry's own."""
+        """Encode the configuration as a log entry payload. ``index`` is omitted, because it equals the index of that
+        entry.
+        """
         body = {"members": [asdict(member) for member in self.members], "removed": list(self.removed)}
         return bytes([CONFIGURATION]) + json.dumps(body, separators=(",", ":"), sort_keys=True).encode()
 
@@ -252,7 +260,10 @@ def _refuse_if(condition: bool, message: str) -> None:
 # -------------------------------------------------------------------- snapshot metadata
 
 _WRAPPED: Final = b"\xc5"
-"""First byte of a snapshot's ``extra`` that carries a configuration; older ones hold the entry's payload alone."""
+"""The first byte of a snapshot's ``extra`` metadata when it includes a configuration.
+
+In older snapshots, ``extra`` holds only the payload of the snapshot's last log entry.
+"""
 
 
 def wrap(configuration: Configuration, payload: bytes) -> bytes:

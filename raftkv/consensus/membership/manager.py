@@ -1,19 +1,20 @@
-"""The membership guard: changes the cluster configuration while the cluster is serving.
+"""Changes the cluster configuration while the cluster is serving.
 
 A server uses the latest configuration in its log, committed or not (Raft thesis 4.1). Changes are made one at a time,
 by at most one voter each, and only after the leader has committed an entry of its own term, so any two majorities
 overlap. (The last condition fixes the known bug in the thesis' single-server changes.) A new member starts as a learner
 and is promoted once it has caught up, so it never delays commits (4.2.1).
 
-The guard works around these pysyncobj defects (consensus.md 7a to 7e):
+This module works around these pysyncobj defects (consensus.md 7a to 7e):
 
-* Two changes can be in progress at once. The guard refuses a change until the previous one is committed.
-* A restart restores a stale or uncommitted configuration. The guard replays the log over the snapshot's committed
-  configuration, and rolls a configuration back when its entry is truncated.
+* Two changes can be in progress at once. A change is now refused until the previous one is committed.
+* A restart restores a stale or uncommitted configuration. The log is now replayed over the snapshot's committed
+  configuration, and a configuration is rolled back when its entry is truncated.
 * A removed node can depose the leader. A node that is not a voter in its own latest configuration never campaigns.
 * A follower that missed an addition refuses the new leader. Links admit any node that knows the cluster secret, unless
-  its disk id was removed or is not the one registered for its node id (a wiped node). A node that reports the id of its
-  corrupted former disk is readmitted (:mod:`raftkv.consensus.membership.readmission`).
+  its disk id (the random id of its data directory) was removed or is not the one registered for its node id (a wiped
+  node). A node that reports the id of its corrupted former disk is readmitted
+  (:mod:`raftkv.consensus.membership.readmission`).
 
 A leader never removes itself: it transfers leadership, and the next leader removes it. So a leader is always a voter.
 """
@@ -45,7 +46,10 @@ Refusal = Literal["", "removed", "foreign disk", "repairing"]
 """The reason why a peer is not admitted; empty if it is."""
 
 PLACE_TAKEN_S: Final = 5.0
-"""A member that refuses this node repeats its refusal within this time."""
+"""How long a joining node remembers being refused because its node id belongs to a member with another data directory.
+
+While the conflict lasts, the refusal is repeated within this time.
+"""
 
 
 @dataclass(slots=True)
@@ -70,7 +74,9 @@ class _PeerHandshake:
     index: int = 0
     former: tuple[str, ...] = ()
     outdated: bool = False
-    """Whether the node id has since been reassigned. If so, the peer needs a new handshake to be registered."""
+    """Whether the peer's node id was reassigned after this handshake. If so, the peer must handshake again before its
+    disk id and address are registered.
+    """
 
 
 class Membership:
@@ -95,7 +101,7 @@ class Membership:
         self._place_taken_until = 0.0
         self._base = Configuration()
         self._changes: list[Configuration] = []
-        """The configurations in log entries after the base, in log order."""
+        """The configurations in the log entries that follow ``_base``, in log order."""
         self._applied = Configuration()
         self._handshakes: dict[str, _PeerHandshake] = {core.node_id: _PeerHandshake(disk, address)} if disk else {}
         self._readmission = Readmission(core)
@@ -166,7 +172,9 @@ class Membership:
         )
 
     def start(self, base: Configuration, log: WriteAheadLog, covered: int) -> None:
-        """Load the configurations in the log after entry ``covered``, on top of ``base``."""
+        """Initialize from the configuration ``base``, then load the configurations in the log entries after index
+        ``covered``.
+        """
         self._base = self._applied = base
         self._changes.extend(configurations(log, covered))
         self._core.use_configuration(self.latest)
@@ -229,7 +237,9 @@ class Membership:
 
     # ------------------------------------------------------------ peer admission
     def on_handshake(self, peer: str, disk: str, address: str, index: int, former: tuple[str, ...]) -> Refusal:
-        """Record the handshake of an authenticated peer and return the verdict of :meth:`admit`."""
+        """Record the handshake of an authenticated peer. Return why :meth:`admit` refuses the peer, or an empty string
+        to admit it.
+        """
         verdict = self.admit(peer, disk, index, former)
         if verdict == "repairing":
             self._readmission.request(Readmit(peer, disk, former, address))
@@ -238,11 +248,11 @@ class Membership:
         return verdict
 
     def admit(self, peer: str, disk: str, index: int, former: tuple[str, ...] = ()) -> Refusal:
-        """Return why a node that claims to be ``peer`` with this disk id is refused, or an empty string to admit it.
+        """Return why a node that claims to be ``peer`` is refused, or an empty string to admit it.
 
-        ``index`` is the peer's :attr:`voter_configuration_index`. A peer with a newer configuration may have been added
-        by an entry that this node lacks. A removal counts only once it is committed, but a member's disk id counts
-        immediately.
+        ``disk`` is the id of the node's data directory, and ``index`` is its :attr:`voter_configuration_index`. A peer
+        with a newer configuration may have been added by an entry that this node lacks. A removal takes effect here
+        only once it is committed, but the disk id registered for a member is enforced as soon as it is in the log.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -283,7 +293,9 @@ class Membership:
 
     @property
     def place_taken(self) -> bool:
-        """Whether this node is waiting to join under the id of a member that has a different disk."""
+        """Whether this node is waiting to join under the node id of an existing member that has a different data
+        directory.
+        """
         return self._core.monotonic() < self._place_taken_until
 
     def record_peer(self, peer: str, disk: str, address: str, index: int = 0, former: tuple[str, ...] = ()) -> None:
@@ -336,7 +348,9 @@ class Membership:
                 raise BusyError(f"{change.node_id} has not caught up ({behind} entries behind)")
 
     def _check_leader(self, removed: str) -> None:
-        """Transfer leadership instead of removing the leader, which the engine always counts as a voter."""
+        """If the member being removed is this leader, transfer leadership instead, because pysyncobj always counts the
+        leader as a voter.
+        """
         core = self._core
         if removed == core.node_id and core.peers:
             self.transfer_leadership()

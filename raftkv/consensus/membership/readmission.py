@@ -28,8 +28,9 @@ from raftkv.consensus.core import Core
 from raftkv.consensus.membership.configuration import Configuration, Member, Readmit
 
 REQUEST_TTL_S: Final = 5.0
-"""Readmission requests expire after this long. A waiting node renews its request sooner, each time it is dialled or
-dials.
+"""A node's request to be readmitted after disk corruption expires after this long.
+
+A waiting node renews the request sooner, with each peer connection that it opens or accepts.
 """
 
 
@@ -40,7 +41,7 @@ class _Request:
 
 
 class Readmission:
-    """Tracks the members that have requested readmission with a new disk id."""
+    """Tracks the members that have asked to rejoin with a new data directory id after disk corruption."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -52,7 +53,9 @@ class Readmission:
         self._core.changed = True
 
     def forget(self, peer: str) -> None:
-        """Drop the request of ``peer``, which has connected with its registered disk id."""
+        """Drop the readmission request of ``peer``, because it has connected with the disk id that the configuration
+        lists for it.
+        """
         self._requests.pop(peer, None)
 
     def next(self, latest: Configuration) -> Readmit | None:
@@ -66,9 +69,10 @@ class Readmission:
 
 
 def is_former(member: Member | None, disk: str, former: tuple[str, ...]) -> bool:
-    """Return whether ``member`` is an earlier incarnation of the node that now has ``disk`` and once had ``former``.
+    """Return whether ``member`` describes a node as it was before its data was corrupted.
 
-    A voter with no registered disk id also counts as one, because a node is only promoted once its disk id is known.
+    ``disk`` is the node's current data directory id, and ``former`` holds its earlier ids. A voter with no registered
+    disk id also matches, because a readmitted node is only promoted once its disk id is known.
     """
     if member is None or not former or member.disk == disk:
         return False

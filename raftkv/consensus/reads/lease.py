@@ -28,7 +28,9 @@ from raftkv.consensus.core import Core
 DRIFT: Final = 0.1
 """The fraction of the election timeout that the lease leaves unused, to tolerate clock rate differences."""
 RENEW_FRACTION: Final = 0.5
-"""The fraction of the lease after which a read triggers a renewal round in the background."""
+"""Once this fraction of the leader lease has elapsed, a read triggers a quorum round in the background to renew the
+lease.
+"""
 
 
 class Lease:
@@ -44,7 +46,9 @@ class Lease:
 
     @property
     def length_s(self) -> float:
-        """The lease duration on the leader's clock, measured from when the round was sent."""
+        """The lease duration on the leader's clock, measured from when the leader sent the probes that a majority
+        acknowledged.
+        """
         return self._core.timing.election_min_s * (1.0 - DRIFT)
 
     def extend(self, sent: float) -> None:

@@ -24,12 +24,14 @@ from raftkv.consensus.transport.messages import ReadIndexReply, ReadIndexRequest
 from raftkv.errors import RaftKVError
 
 Done = Callable[[int, RaftKVError | None], None]
-"""(leader's time in ms, None) or (0, error)."""
+"""The callback of a read barrier. Called with (the leader's time in ms, None) on success, or with (0, error)."""
 
 WAITING_MAX: Final = 100_000
 """The limit on waiting read barriers per node. Further reads are refused as busy."""
 ROUNDS_MAX: Final = 1
-"""The limit on rounds in flight. Reads that arrive meanwhile share the next round, which measured faster."""
+"""The limit on concurrent ReadIndex quorum rounds. Reads that arrive meanwhile share the next round, which benchmarks
+showed to be faster.
+"""
 ROUND_BITS: Final = 48
 WIDEN_S: Final = 0.005
 """A round first probes only enough peers for a majority. If it is unconfirmed after this long, it probes all voters."""
@@ -170,7 +172,10 @@ class ReadIndex:
             self._core.wire.send(peer, probe)
 
     def _widen_rounds(self) -> None:
-        """Probe all voters for rounds that are still unconfirmed, and move the slow peers to the back of the order."""
+        """Probe all voters for each quorum round that a minimal majority has not confirmed in time.
+
+        The peers that were slow to reply move to the back of the probe order.
+        """
         now = self._core.monotonic()
         for number, waiting in self._rounds.items():
             if not waiting.widened and now - waiting.started >= WIDEN_S:

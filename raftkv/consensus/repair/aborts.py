@@ -32,11 +32,16 @@ class Abortable(Protocol):
         aborted: Sequence[Position] = ...,
         on_step: Callable[[Position], None] | None = ...,
     ) -> object:
-        """Apply one entry, with an error in place of the ``aborted`` commands. Raises ApplyFailedError."""
+        """Apply one log entry. The commands at the ``aborted`` positions are skipped and get an error reply. Raises
+        ApplyFailedError.
+        """
         ...
 
     def confirm_abort(self, index: int) -> bool:
-        """Apply an abort record for entry ``index``. False if this state was built without honouring it."""
+        """Apply an abort record, which orders every replica to skip a command of the earlier entry ``index``.
+
+        Return False if this state machine applied that entry without skipping the command.
+        """
         ...
 
 
@@ -60,11 +65,15 @@ class AbortRecord(NamedTuple):
 
 
 class Aborts:
-    """The abort records of a log, indexed by the entry that they refer to."""
+    """A log's abort records (orders to skip a command that fails to apply), indexed by the entry that holds the
+    command.
+    """
 
     def __init__(self) -> None:
         self.by_entry: dict[int, dict[int, Position]] = {}
-        """For each entry: the log index of each of its records, and the position that it aborts."""
+        """Maps the index of an entry to its abort records: each record's own log index, and the position of the command
+        to skip.
+        """
 
     def add(self, index: int, payload: bytes) -> None:
         """Record log entry ``index`` if it is an abort record."""
@@ -85,7 +94,7 @@ class Aborts:
                 del self.by_entry[entry]
 
     def positions(self, entry: int) -> list[Position]:
-        """Return the aborted positions of ``entry``."""
+        """Return the positions of the commands that must be skipped when log entry ``entry`` is applied."""
         return list(self.by_entry.get(entry, {}).values())
 
     def last_record(self, entry: int) -> int:

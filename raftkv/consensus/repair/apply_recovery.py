@@ -48,7 +48,7 @@ from raftkv.replicator import Applied
 from raftkv.versions import V4
 
 RELEASE_SLOTS: Final = 512
-"""Slots of the discarded state that are freed in one tick."""
+"""How many hash slots of the keyspace discarded after a failed apply are freed per tick."""
 TRANSFER_INTERVAL_S: Final = 1.0
 REBUILD_RETRY_S: Final = 5.0
 
@@ -97,16 +97,22 @@ class ApplyRecovery:
         self._failure: Promise | None = None
         """The failure that this replica reports for the paused entry, once it has stopped retrying."""
         self._suspect = 0
-        """The index of the entry that raised an exception and is being retried one command at a time."""
+        """The index of the log entry that raised an exception and is being retried one command at a time, to find the
+        failing command.
+        """
         self._interrupted, self._died_at = progress.interrupted()
         """The entry during which the previous process died, and the command position if it was applying stepwise."""
         self._promised = progress.promise
         self._last_index_at_start = core.log.last_index
         """The last log index at startup."""
         self._first_tried = (self._interrupted, self._promised.entry)
-        """Entries in the startup log that an earlier process of this release started applying but did not finish."""
+        """The indexes of entries that an earlier process started applying but never finished, so that no client can
+        have seen their results.
+        """
         self._applied_before = False
-        """Whether the reported entry may already have been acknowledged to a client."""
+        """Whether the entry that this replica reports as failed may have been applied earlier and acknowledged to a
+        client.
+        """
         self._is_discarded = False
         self._garbage: Staged | None = None
         self._rebuild: Iterator[None] | None = None
@@ -165,7 +171,10 @@ class ApplyRecovery:
         return result
 
     def apply_abort(self, index: int, payload: bytes) -> None:
-        """Apply a committed abort record. Raises ApplyPausedError if this replica applied the aborted command."""
+        """Apply a committed abort record, which orders every replica to skip a command of an earlier entry.
+
+        Raises ApplyPausedError if this replica has already executed that command.
+        """
         entry = AbortRecord.decode(payload).entry
         if not self._machine.confirm_abort(entry):
             if sources := list(filter(self.understands, self._core.other_members)):  # otherwise the next tick retries
@@ -191,7 +200,9 @@ class ApplyRecovery:
             self._suspect = index
 
     def _report(self, index: int, position: Position) -> None:
-        """Give up on the entry, and leave the decision to the cluster."""
+        """Stop retrying log entry ``index`` and report its failure, so that the cluster decides whether to skip the
+        failing command.
+        """
         aborted = self.aborts.positions(index)
         # If skipping the command did not help, the fault is in the code around it.
         wider = (position, Position(position.group, WHOLE_GROUP), HOUSEKEEPING)
@@ -259,7 +270,9 @@ class ApplyRecovery:
             self._restore()
 
     def _is_undecided(self) -> bool:
-        """Return whether this replica reports a failure for which its log has no abort record yet."""
+        """Return whether this replica reports an entry as failed, and its log has no record yet that aborts the failing
+        command.
+        """
         return self._failure is not None and self._failure.aborts == len(self.aborts.positions(self.paused_at))
 
     def _repair_if_possible(self) -> bool:
@@ -270,7 +283,10 @@ class ApplyRecovery:
         return bool(sources)
 
     def _applied_by(self) -> list[str]:
-        """Return the reachable members that have applied the paused entry (or, if none is paused, have caught up)."""
+        """Return the reachable members with a valid state that have applied the entry at which this replica is paused.
+
+        If this replica is not paused at an entry, they must have applied at least as much as it has.
+        """
         needed = self.paused_at or self._core.applied
         return [
             peer
@@ -282,13 +298,20 @@ class ApplyRecovery:
         ]
 
     def _agreeing(self) -> dict[str, ApplyStatus]:
-        """Return the members that report a failure of the same entry after the same number of aborts."""
+        """Return the status of each member that reports the same failure as this replica.
+
+        Two failures are the same if they concern the same entry, with the same number of its commands already aborted.
+        """
         assert self._failure is not None
         same = (self._failure.entry, self._failure.aborts)
         return {peer: status for peer, status in self._statuses.items() if (status.failed_entry, status.aborts) == same}
 
     def _holdouts(self) -> list[str]:
-        """Return the members that block an automatic abort."""
+        """Return the members that keep the leader from automatically aborting the failing command.
+
+        These are the voters and reachable learners that have not reported the same failure, or that may have applied
+        the entry before.
+        """
         core, agreeing = self._core, self._agreeing()
         asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
         return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
@@ -304,8 +327,10 @@ class ApplyRecovery:
         self._propose(AbortRecord(self.paused_at, position).encode(), done)
 
     def force_abort(self, index: int, done: Applied) -> None:
-        """On the leader, abort entry ``index`` without waiting for all voters. Call ``done`` once the abort
-        is applied.
+        """On the leader, abort the failing command of entry ``index`` without waiting for every voter to report the
+        failure.
+
+        Call ``done`` once the abort record is applied.
         """
         if self.paused_at != index or not self._is_undecided():
             state = self._core.apply_paused or "apply is not paused"
@@ -386,7 +411,8 @@ class ApplyRecovery:
 
     @property
     def waiting_for(self) -> list[str]:
-        """The members that block an automatic abort: they have not reported the failure, or applied the entry
-        before.
+        """The members that keep the leader from automatically aborting the command that failed to apply here.
+
+        Each has either not reported the same failure, or may have applied the entry before.
         """
         return self._holdouts() if self._is_undecided() else []

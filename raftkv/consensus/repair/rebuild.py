@@ -38,7 +38,10 @@ class Machine(Abortable, State, Protocol):
 def rebuild(
     machine: Machine, snapshot: Iterable[bytes] | None, log: WriteAheadLog, entries: range, aborts: Aborts
 ) -> Iterator[None]:
-    """Load ``snapshot`` and replay ``entries`` of ``log``, one step per item. ``machine`` changes in the last step."""
+    """Rebuild the state of ``machine`` by loading ``snapshot`` and replaying the index range ``entries`` of ``log``.
+
+    The generator yields after each small step of work. ``machine`` is unchanged until the last step.
+    """
     scratch = machine.scratch()
     if snapshot is not None:
         staged = scratch.stage()

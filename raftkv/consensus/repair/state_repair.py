@@ -25,27 +25,35 @@ from raftkv.consensus.snapshots.sender import Info
 from raftkv.consensus.transport.messages import RepairReply, RepairRequest
 
 REQUEST_INTERVAL_S: Final = 0.05
-"""The request is repeated at this interval, so a source keeps no state for it and each reply proves that it
-is alive.
+"""The interval at which a replica under repair repeats its request for a snapshot.
+
+Because the request is repeated, the member being asked keeps no state for it, and each reply proves that this member is
+alive.
 """
 SILENCE_S: Final = 2.0
-"""A source that has not replied for this long is skipped."""
+"""If the member asked for a repair snapshot has not replied for this long, the next member is asked."""
 PREPARATION_S: Final = 120.0
-"""A source that accepts but sends nothing for this long is skipped, because its disk may be stalled."""
+"""If a member agrees to send a repair snapshot but sends nothing for this long, the next member is asked. The first
+member's disk may be stalled.
+"""
 
 
 class StateRepair:
-    """Both sides of a state repair: fetches a snapshot for this replica, and serves the requests of others."""
+    """Replaces this replica's untrusted state with another member's snapshot, and sends snapshots to members that need
+    the same.
+    """
 
     def __init__(self, core: Core, snapshots: Snapshots) -> None:
         self._core = core
         self._snapshots = snapshots
         self._sources: deque[str] = deque()
-        """The candidate sources. Requests go to the first."""
+        """The members that may supply a snapshot to repair this replica. Requests go to the first."""
         self._index = 0
         self._request_due = self._last_reply = self._last_receiving = 0.0
         self.on_repaired: list[Callable[[str, int], None]] = []
-        """Called with the source and the snapshot's index when apply resumes."""
+        """Called when a repair completes and apply resumes, with the member that supplied the snapshot and the
+        snapshot's index.
+        """
 
     # ------------------------------------------------------------ the replica under repair
     @property
@@ -54,10 +62,12 @@ class StateRepair:
         return bool(self._sources)
 
     def start(self, sources: Sequence[str], index: int, reason: str) -> None:
-        """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of ``sources``.
+        """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of the members
+        ``sources``.
 
-        The sources must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
-        repair replaces the sources and may raise the index; a transfer that still qualifies continues.
+        The members must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
+        repair replaces the list of members and may raise the required index. A transfer in progress continues if it
+        meets the new requirements.
         """
         core = self._core
         others = deque(source for source in sources if source != core.node_id)
@@ -86,7 +96,9 @@ class StateRepair:
         return max(self._index, self._core.applied, 2)
 
     def tick(self) -> None:
-        """Repeat the request, and move on from a source that does not deliver."""
+        """Repeat the request for a repair snapshot, or ask the next member if the current one has stopped responding or
+        sending.
+        """
         if not self.active:
             return
         core, receiver = self._core, self._snapshots.receiver
@@ -105,7 +117,7 @@ class StateRepair:
                 self.try_next_source()
 
     def on_reply(self, peer: str, message: RepairReply) -> None:
-        """Handle the current source's reply, moving on to the next source if it refused."""
+        """Handle the reply of the member that was asked for a repair snapshot. If it refused, ask the next member."""
         if not self.active or peer != self._sources[0]:
             return
         if message.accepted:
@@ -114,7 +126,9 @@ class StateRepair:
             self.try_next_source()
 
     def try_next_source(self) -> None:
-        """Move the current source to the end of the queue."""
+        """Move the member that was asked for a repair snapshot to the end of the queue, so that the next member is
+        asked.
+        """
         self._sources.rotate(-1)
         self._restart_timers()
 
@@ -126,11 +140,17 @@ class StateRepair:
         return peer == self._sources[0] and index >= self._needed_index
 
     def can_install(self, index: int) -> bool:
-        """Whether the log continues from ``index``, and no snapshot of the wrong state can appear afterwards."""
+        """Return whether a repair snapshot that ends at ``index`` may be installed now.
+
+        Entry ``index`` must be committed locally, so that the log continues from it. No local snapshot may be in
+        progress, because it would hold the untrusted state and appear after the repair.
+        """
         return self._core.committed >= index and not self._snapshots.is_writing
 
     def install(self, info: Info, staged: Staged) -> None:
-        """Adopt the snapshot, which is durable under its name, and resume apply."""
+        """Replace this replica's state with the received snapshot, whose file is already durable under its final name,
+        and resume apply.
+        """
         core, source = self._core, self._sources[0]
         self._snapshots.adopt_repair(info, staged)
         self._sources.clear()
@@ -142,7 +162,10 @@ class StateRepair:
 
     # ------------------------------------------------------------ the source
     def on_request(self, peer: str, message: RepairRequest) -> None:
-        """Send ``peer`` a snapshot, after writing one if the newest is too old; or refuse."""
+        """Handle a request from ``peer`` for a snapshot to repair its state: send one, or refuse.
+
+        If the newest snapshot is too old for the request, write a new one first.
+        """
         self._core.wire.send(peer, RepairReply(self._serve(peer, message.index)))
 
     def _serve(self, peer: str, index: int) -> bool:

@@ -26,16 +26,25 @@ from raftkv.consensus.snapshots.manager import Snapshots
 from raftkv.consensus.transport.messages import DigestReport, DigestRequest
 
 PERIOD_S: Final = 480.0
-"""The maximum interval between rounds, which leaves two minutes out of every ten for a round to finish."""
+"""The maximum interval between comparisons of the replicas' state digests. It leaves two minutes for a comparison to
+finish, so that one completes every ten minutes.
+"""
 RETRY_S: Final = 10.0
-"""The minimum delay before the first round after startup, and after a round without full agreement."""
+"""The minimum delay before the first digest comparison after startup, and before repeating a comparison in which not
+all members agreed.
+"""
 INTERVAL_MIN_S: Final = 1.0
 INTERVAL_AFTER_FAILURE_S: Final = 120.0
-"""The minimum delay after the leader's own digest failed, because its cost is unknown and memory may be short."""
+"""The minimum delay before the next comparison after the leader failed to compute its own state digest.
+
+The delay is long because the cost of a digest is then unknown, and memory may be short.
+"""
 CPU_SHARE: Final = 0.005
-"""Rounds earlier than PERIOD_S are spaced so that they take at most this share of a core."""
+"""The largest share of a core that state digests may use. Comparisons are spaced out to respect it, but by no more than
+PERIOD_S.
+"""
 ROUNDS_KEPT: Final = 8
-"""A slow member's digest still counts when this many later rounds have begun."""
+"""The number of recent digest comparisons that are remembered, so that a slow member's late digest still counts."""
 
 Outcome: TypeAlias = Literal["agreed", "other_diverged", "diverged", "no_majority"]
 
@@ -65,7 +74,9 @@ class _Round:
     digests: dict[str, int] = field(default_factory=dict)
     """The digests by node id."""
     copies: set[str] = field(default_factory=set)
-    """Members whose state is an unconfirmed copy of a leader's."""
+    """The members whose state was loaded from a leader's snapshot and not verified since, so that their digests are not
+    independent evidence.
+    """
     outcome: Outcome | None = None
 
 
@@ -93,15 +104,21 @@ class DigestVerifier:
         """When this replica last agreed with a majority; initially its start time."""
         self._repairing = False
         self.unresolved = ""
-        """A description of a disagreement without a majority; empty if there is none."""
+        """A description of the mismatch if the replicas' digests differ and no digest has a majority;
+        otherwise empty.
+        """
         self.on_outcome: Callable[[Outcome, int, Mapping[str, int]], None] = lambda _outcome, _index, _digests: None
-        """Called with the index and the digests by member when a round is decided, and when a late digest changes that."""
+        """Called with the outcome, the log index and each member's digest when a comparison is decided, and again if a
+        late digest changes the outcome.
+        """
         repair.on_repaired.append(self._on_repaired)
 
     def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
-        """Compare every ``interval`` entries, as far as CPU_SHARE allows.
+        """Start comparing state digests across replicas every ``interval`` log entries, or less often if
+        :data:`CPU_SHARE` requires it.
 
-        ``takes_part`` returns whether a member is connected and understands these messages and state repair.
+        ``takes_part`` returns whether a member is connected and its release supports digest comparison and repair from
+        a peer's snapshot.
         """
         self._digester, self._interval, self._takes_part = digester, interval, takes_part
 
@@ -110,7 +127,9 @@ class DigestVerifier:
 
     # ------------------------------------------------------------ opening rounds
     def tick(self) -> None:
-        """Collect this replica's digest; on the leader, open a round when one is due."""
+        """Collect this replica's state digest if it has been computed. On the leader, start a digest comparison when
+        one is due.
+        """
         core, digester = self._core, self._digester
         if digester is None:
             return
@@ -152,7 +171,9 @@ class DigestVerifier:
 
     # ------------------------------------------------------------ taking part
     def on_request(self, _peer: str, message: DigestRequest) -> None:
-        """Join a new round and schedule a digest at its index."""
+        """Handle the leader's DigestRequest: schedule a digest of the state for when the requested log index is
+        applied.
+        """
         core, name = self._core, (message.term, message.round)
         if self._digester is None or (self._due is not None and name <= self._due):
             return
@@ -172,7 +193,9 @@ class DigestVerifier:
             self._digester.start()
 
     def on_report(self, peer: str, message: DigestReport) -> None:
-        """Record a member's digest, which may arrive before the request."""
+        """Record a member's state digest, which may arrive before the leader's DigestRequest for the same
+        comparison.
+        """
         one = self._round((message.term, message.round), message.index)
         one.digests[peer] = message.digest
         if message.copied:
@@ -231,7 +254,9 @@ class DigestVerifier:
             self.on_outcome(outcome, one.index, one.digests)
 
     def _on_repaired(self, _source: str, _index: int) -> None:
-        """Discard all rounds, because their digests describe the replaced state."""
+        """Discard all digest comparisons after this replica was repaired, because their digests describe the state that
+        was replaced.
+        """
         self._repairing, self._own = False, None
         self._rounds.clear()
 

@@ -30,7 +30,9 @@ transfer.
 """
 
 PRECAUTIONARY_HOLDS: Final = frozenset({"tail", "fallback"})
-"""The holds that an explicit COMPACT ignores."""
+"""The names of the log retention rules (holds) that keep entries only as a precaution. An explicit COMPACT ignores
+them.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,15 +67,21 @@ class Retention:
         self._holds[name] = (first_needed, bytes_max)
 
     def release(self, name: str) -> None:
-        """Remove the hold ``name``."""
+        """Remove the log retention rule that :meth:`hold` registered as ``name``."""
         self._holds.pop(name, None)
 
     def first_kept(self) -> int:
-        """Return the first index that any hold retains, or an index beyond the end of the log if there is none."""
+        """Return the first log index that any retention rule (see :meth:`hold`) keeps, or an index beyond the end of
+        the log if there is none.
+        """
         return self._first_kept(frozenset())
 
     def first_needed(self) -> int:
-        """Return the first index that COMPACT retains. The precautionary tail and fallback holds are ignored."""
+        """Return the first log index that an explicit COMPACT must retain.
+
+        Unlike :meth:`first_kept`, this ignores entries kept only as a precaution: for offline members, or in case the
+        newest snapshot is corrupt.
+        """
         return self._first_kept(PRECAUTIONARY_HOLDS)
 
     def _first_kept(self, excluded: frozenset[str]) -> int:
@@ -82,7 +90,10 @@ class Retention:
         return min((max(needed(), log.first_within(limit)) for needed, limit in reasons), default=NOTHING_KEPT)
 
     def holds(self) -> dict[str, int]:
-        """Return the first index that each hold needs, ignoring its byte limit (NOTHING_KEPT if it needs none)."""
+        """Return the first log index that each retention rule (see :meth:`hold`) needs, ignoring the rule's byte limit.
+
+        The index is NOTHING_KEPT for a rule that needs no entries.
+        """
         return {name: needed() for name, (needed, _) in self._holds.items()}
 
     def tick(self) -> None:

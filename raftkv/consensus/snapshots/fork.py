@@ -14,7 +14,9 @@ from raftkv.errors import BadValue, BadValuesError
 from raftkv.util import forked
 
 MAILBOX_BYTES: Final = 256 * 1024
-"""Large enough for the longest list of bad values."""
+"""The size of the shared memory in which a forked child returns its result. It fits the longest list of keys whose
+values cannot be serialized.
+"""
 _LENGTH_BYTES: Final = 4
 
 T = TypeVar("T")
@@ -135,7 +137,11 @@ class ForkedDigester:
         on_bad_values: Callable[[list[BadValue]], None],
         on_failure: Callable[[str], None],
     ) -> None:
-        """``compute`` runs in the child. ``on_bad_values`` is called after every digest, even with an empty list."""
+        """``compute`` runs in the forked child and returns the state digest.
+
+        After every digest, ``on_bad_values`` is called with the keys whose values could not be digested, even if there
+        are none.
+        """
         self._compute = compute
         self._on_bad_values = on_bad_values
         self._on_failure = on_failure

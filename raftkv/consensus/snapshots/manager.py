@@ -1,14 +1,14 @@
-"""The snapshot guard: snapshots are written in the background and loaded completely or not at all.
+"""Writes snapshots in the background, and loads them completely or not at all.
 
 Transfers are in :mod:`raftkv.consensus.snapshots.sender` and :mod:`raftkv.consensus.snapshots.receiver`.
 
-The guard works around these pysyncobj defects (consensus.md 5a to 5c, 11):
+This module works around these defects of pysyncobj, the Raft engine (consensus.md 5a to 5c, 11):
 
 * A partial snapshot advances the commit index. The engine now sees only complete, verified files.
 * A failed load is acknowledged as a success. It now halts the node and reports the reason.
 * An old snapshot can truncate acknowledged entries. A snapshot that is not newer is now refused.
-* The engine clears a log that does not start with the snapshot's entries. The two are now aligned at startup, and a log
-  that contains the snapshot's last entry keeps its tail.
+* The engine clears a log that does not start with the snapshot's entries. The log and the snapshot are now aligned at
+  startup, and a log that contains the snapshot's last entry keeps its tail.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ from raftkv.errors import BadValuesError
 from raftkv.replicator import OpenSnapshot, SnapshotFile
 
 NO_OP: Final = b"\x01"
-"""The engine's no-op entry. Used as a placeholder for the entry before a snapshot's last, which is never sent."""
+"""The payload of pysyncobj's no-op entry. It also stands in for the second-to-last entry that a snapshot covers, which
+is never sent.
+"""
 
 
 class Store(Protocol):
@@ -79,7 +81,9 @@ class State(Protocol):
 
 
 class Snapshots:
-    """Implements the engine's serializer, and owns the snapshot sender and receiver."""
+    """Writes and loads snapshots for pysyncobj, through its serializer interface. Owns the snapshot sender and
+    receiver.
+    """
 
     def __init__(
         self,
@@ -169,8 +173,8 @@ class Snapshots:
         return None if self.newest is None else self._store.read(self.newest)
 
     def request(self) -> None:
-        """Request a snapshot at the engine's next tick. The engine skips it if the newest is up to date and still
-        exists.
+        """Request a snapshot at pysyncobj's next tick. None is written if the newest snapshot is up to date and its
+        file still exists.
         """
         if not self.is_pending:
             if self._was_removed():
@@ -197,8 +201,10 @@ class Snapshots:
             self.request()
 
     def settle(self) -> None:
-        """After an engine tick, complete a request that the engine skipped: nothing was new, or the state is
-        invalid.
+        """After a pysyncobj tick, report the outcome of a snapshot request that did not start a write.
+
+        That happens when nothing was applied since the newest snapshot (a success), or when the state is invalid (a
+        failure).
         """
         if self._requested:
             self._requested = False

@@ -32,7 +32,7 @@ from raftkv.errors import InvariantError
 SLICE_BYTES: Final = 64 * 1024
 """The bytes loaded per tick, which take a few milliseconds with the smallest keys."""
 RELEASE_SLOTS: Final = 64
-"""The slots of the replaced state that are freed per tick."""
+"""How many hash slots of the old keyspace are freed per tick, after a received snapshot has replaced it."""
 RETRY_S: Final = 1.0
 RETRY_S_MAX: Final = 60.0
 """The backoff after a failed snapshot write doubles from RETRY_S up to this limit."""
@@ -74,7 +74,9 @@ class Staged(Protocol):
 
 
 class Repair(Protocol):
-    """A state repair that is in progress, as the receiver sees it."""
+    """The receiver's interface to a repair in progress, which replaces this replica's untrusted state with another
+    member's snapshot.
+    """
 
     def wants(self, peer: str, index: int) -> bool:
         """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
@@ -100,7 +102,9 @@ class _Transfer:
 
     @property
     def is_repair(self) -> bool:
-        """Whether the file belongs to a state repair."""
+        """Whether the snapshot was requested to replace this replica's untrusted state, rather than sent by the leader
+        for catch-up.
+        """
         return self.term == REPAIR_TERM
 
     def matches(self, message: SnapshotChunk) -> bool:
@@ -114,7 +118,9 @@ class _Transfer:
 
 
 class SnapshotReceiver:
-    """Receives at most one snapshot at a time, from the leader or from the source of a state repair."""
+    """Receives at most one snapshot at a time: from the leader for catch-up, or from any member to replace this
+    replica's untrusted state.
+    """
 
     def __init__(
         self,
@@ -175,7 +181,9 @@ class SnapshotReceiver:
         self._store_chunk(peer, message)
 
     def on_repair_chunk(self, peer: str, message: SnapshotChunk) -> None:
-        """Handle a chunk from the source of a state repair. The sender of an unwanted file is told to stop."""
+        """Handle a chunk of a snapshot sent to replace this replica's untrusted state. If the snapshot is not wanted,
+        tell the sender to stop.
+        """
         if self.repair is None or not self.repair.wants(peer, message.index):
             self._core.wire.send(peer, _installed(REPAIR_TERM, message.index, message.seal, message.total_bytes))
         elif self._transfer is None or self._transfer.is_repair:
@@ -198,8 +206,9 @@ class SnapshotReceiver:
         self._core.changed = True
 
     def _is_needed(self, index: int, last_term: int) -> bool:
-        """Return whether the snapshot is ahead of the local log and commit index. Otherwise it would replace newer
-        entries.
+        """Return whether the snapshot ends after the commit index, at an entry that the local log does not hold.
+
+        Installing any other snapshot would replace newer entries.
         """
         return index > self._core.committed and self._core.log.term_at(index) != last_term
 
@@ -275,7 +284,9 @@ class SnapshotReceiver:
 
     # ------------------------------------------------------------ slices
     def tick(self) -> None:
-        """Do one slice of loading the snapshot and freeing the replaced state."""
+        """Do a few milliseconds of work: load more of the received snapshot, and free more of the state that a snapshot
+        replaced.
+        """
         if self._released is not None and not self._released.release(RELEASE_SLOTS):
             self._released = None
         refused, transfer = self._refused, self._transfer
@@ -354,5 +365,5 @@ def _installed(term: int, index: int, seal: bytes, offset: int) -> SnapshotAck:
 
 
 def empty_append(term: int, commit: int) -> dict[str, Any]:
-    """Build an engine message that carries a term and a commit index, but no entries."""
+    """Build an AppendEntries in pysyncobj's format that carries a term and a commit index, but no entries."""
     return {"type": "append_entries", "term": term, "commit_index": commit}

@@ -45,7 +45,9 @@ class Meta(Protocol):
 
 
 class Info(Protocol):
-    """A complete snapshot on disk. No other file has the same size and seal."""
+    """A complete snapshot on disk. Its size and ``seal`` (the checksums at the end of the file) identify the file
+    uniquely.
+    """
 
     @property
     def meta(self) -> Meta: ...
@@ -62,7 +64,9 @@ class _Sending:
     info: Info
     file: SnapshotFile
     repairs: bool
-    """Whether this is a state repair, rather than a catch-up of a follower that is behind the leader's log."""
+    """Whether the transfer replaces the peer's untrusted state, rather than catching up a follower that is behind the
+    leader's log.
+    """
     acked: int = 0
     sent: int = 0
     verify_failures: int = 0
@@ -121,7 +125,9 @@ class SnapshotSender:
             self._send_to(peer)
 
     def offer(self, peer: str, index: int) -> bool:
-        """Send ``peer`` a snapshot that covers ``index`` for its state repair. False when there is no such file."""
+        """Start sending ``peer`` a snapshot that covers ``index``, to replace its untrusted state. Return False if
+        there is no such snapshot.
+        """
         sending = self._sending.get(peer)
         if sending is not None:
             if not sending.repairs or sending.info.meta.index >= index:
@@ -182,7 +188,9 @@ class SnapshotSender:
         self._sending.pop(peer).file.close()
 
     def _discard_suspect(self, peer: str, info: Info) -> None:
-        """Stop sending a suspect file, and request a new snapshot unless a newer one exists."""
+        """Stop sending ``peer`` a snapshot file that seems corrupt, and request a new snapshot unless a newer one
+        exists.
+        """
         self._end(peer)
         newest = self._newest()
         if newest is not None and newest.seal == info.seal:

@@ -20,7 +20,11 @@ class Connector:
     """Opens and accepts plain TCP connections."""
 
     def accept(self, make: Callable[[], asyncio.Protocol], _refusal: bytes, /) -> asyncio.Protocol:
-        """Return the protocol for an incoming connection. The bytes are the reply to a peer that lacks required TLS."""
+        """Return the protocol for an incoming connection.
+
+        ``_refusal`` is the reply that the TLS subclass sends to a plaintext peer when TLS is required. It is unused
+        here.
+        """
         return make()
 
     async def dial(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -63,9 +63,10 @@ def pack_message(value: dict[str, Any]) -> bytes:
 async def read_message(
     reader: asyncio.StreamReader, *, proven: bool = False, with_proof: bool = False
 ) -> dict[str, Any]:
-    """Read a handshake message. Raises HandshakeError for an error message, unless ``with_proof`` and it has a proof.
+    """Read one JSON handshake message. Raises HandshakeError if the message reports an error.
 
-    A refusal can stop this node, so it is honoured only if the peer has ``proven`` that it knows the secret.
+    With ``with_proof``, an error message that also carries a proof of the peer secret is returned instead. A refusal to
+    admit this node can halt it, so the refusal is passed on only if the peer has ``proven`` that it knows the secret.
     """
     (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
     if length > HANDSHAKE_BYTES_MAX:

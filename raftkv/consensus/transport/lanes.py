@@ -38,11 +38,14 @@ from raftkv.tls.transport import TlsTransport
 
 BUFFER_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit on unsent bytes per link. Above it, consensus messages are dropped and forwarded commands are refused.
-Replies to forwarded commands get twice the limit: one large entry can fill the link to a follower while the other
-voters commit the write that the follower's client is waiting for.
+
+Replies to forwarded commands get twice the limit. One large entry can fill the leader's link to a follower while the
+other voters commit a write that this follower forwarded, and the reply to that write must still get through.
 """
 HIGH_WATER_BYTES: Final = FRAGMENT_BYTES // 2
-"""Once the transport buffers this many bytes, no bulk data is written until the buffer has drained."""
+"""Once the transport buffers this many bytes, log entries, snapshot chunks and forwarded commands wait until the buffer
+has drained.
+"""
 FRAGMENTS_PER_ITERATION: Final = 8
 """Fragments written per event loop iteration, so that a very fast link cannot starve other work."""
 NOT_SENT_BYTES: Final = FRAGMENT_BYTES
@@ -63,9 +66,13 @@ class Outbound(asyncio.Protocol):
         self.transport = writer.transport if tls is None else tls.raw
         self.closed: asyncio.Future[None] = self._loop.create_future()
         self.direct = True
-        """Whether bulk frames can skip the queue, because it is empty and the transport is not paused."""
+        """Whether low-priority frames, such as log entries, can be written without queueing: the queue is empty and the
+        transport is not paused.
+        """
         self._queue: deque[tuple[int, Iterator[list[Buffer]]]] = deque()
-        """The size and the unwritten fragments of each queued bulk frame."""
+        """The size and the unwritten fragments of each queued low-priority frame (log entries, snapshot chunks,
+        forwarded commands).
+        """
         self.queued_bytes = 0
         self._paused = False
         self._scheduled = False

@@ -172,9 +172,11 @@ class Links:
         self._dialled_in: dict[str, asyncio.Event] = {}
         """Events that are set when a peer dials this node."""
         self._diallers: dict[str, tuple[str, asyncio.Task[None]]] = {}
-        """The dial task per peer, and its purpose: "member", or "back" for a non-member that needs replies."""
+        """The task that dials each peer, and its purpose: "member", or "back" for a non-member that dialled this node
+        and needs replies.
+        """
         self._callers: set[str] = set()
-        """Peers that dialled this node on their own initiative, not just to reply."""
+        """Peers that dialled this node on their own initiative, rather than only to reply to this node's messages."""
         self._server: asyncio.Server | None = None
         self._refused_last = ""
         self._accepting: set[asyncio.Task[None]] = set()

@@ -164,7 +164,9 @@ SEAL_BYTES: Final = 20
 (:mod:`persistence.snapshot_file`).
 """
 REPAIR_TERM: Final = 0
-"""The term used in the chunks and acks of a state repair, whose source need not be the leader. No leader has term 0."""
+"""The term in the chunks and acks of a snapshot that replaces a replica's untrusted state. The sender need not be the
+leader, and no leader has term 0.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +177,7 @@ class SnapshotChunk:
     index: int
     last_term: int
     total_bytes: int
-    """The file size, which together with the seal identifies the file."""
+    """The file size. Together with ``seal``, the checksums at the end of the file, it identifies the file."""
     seal: bytes
     offset: int
     data: bytes
@@ -184,7 +186,9 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotAck:
-    """Acknowledges ``offset`` bytes of the snapshot file with this seal, and requests the next chunk."""
+    """Acknowledges the first ``offset`` bytes of a snapshot file and requests the next chunk. ``seal`` (its final
+    checksums) identifies the file.
+    """
 
     term: int
     index: int
@@ -212,7 +216,11 @@ class RepairReply:
 
 @dataclass(frozen=True, slots=True)
 class ApplyStatus:
-    """Broadcast by a member whose apply is paused, and sent in reply (:mod:`raftkv.consensus.repair.apply_recovery`)."""
+    """A member's report of how far it has applied the log, and of any entry that it failed to apply.
+
+    A member whose apply is paused broadcasts it, and the others reply with their own
+    (:mod:`raftkv.consensus.repair.apply_recovery`).
+    """
 
     applied: int
     paused: bool
@@ -221,7 +229,9 @@ class ApplyStatus:
     failed_entry: int
     """The entry that the sender has given up on, or 0. The remaining fields describe that failure."""
     aborts: int
-    """How many abort records for the entry the sender honoured in its last attempt."""
+    """How many abort records (orders to skip a command of the failed entry) the sender obeyed in its last attempt to
+    apply the entry.
+    """
     group: int
     command: int
     applied_before: bool
@@ -246,7 +256,9 @@ class DigestReport:
     index: int
     digest: int
     copied: bool
-    """Whether the sender's state is an unconfirmed copy of a leader's snapshot, and so not independent evidence."""
+    """Whether the sender's state was loaded from a leader's snapshot and not verified since, so that its digest is not
+    independent evidence.
+    """
 
 
 @dataclass(frozen=True, slots=True)

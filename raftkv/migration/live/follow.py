@@ -32,7 +32,10 @@ from raftkv.migration.mirror import LIBRARIES, Mirror, MirrorBatch, MirrorUnion
 COPY_KEYS: Final = 1000
 """Keys per transaction when writing a full sync."""
 COMMIT_WINDOW_MS: Final = 2000
-"""Expected upper bound on a batch's commit time. A batch that takes longer may have to be rewritten."""
+"""The expected upper bound on the time to commit a batch of imported changes.
+
+If a batch takes longer, a key may have expired meanwhile, so the batch's keys may have to be rewritten in full.
+"""
 OFFSET_POLL_S: Final = 0.25
 """Interval between polls of Redis's replication offset."""
 IDLE_S: Final = 1.0
@@ -88,7 +91,9 @@ class Follower:
         self._target = Target(sender.client, name, self._wait_for_cluster, aliases)
         self._union = MirrorUnion()
         self._unwritten: set[Mirror] = set()
-        """Mirrors that were replaced by a full sync or dropped, and that the cluster does not reflect yet."""
+        """The in-memory copies of Redis shards that were reloaded by a full sync or dropped, and whose changes are not
+        yet written to the raftkv cluster.
+        """
         self._copies = self._changes = 0
         self._streaming = False
         self._stop_requested_at: float | None = None
@@ -168,7 +173,10 @@ class Follower:
             self._write_copies()
 
     def _assign(self, masters: list[Node]) -> None:
-        """Keep one shard per master. A promoted replica inherits its former master's shard and continues the stream."""
+        """Keep one :class:`Shard` for each of the Redis Cluster's ``masters``.
+
+        A promoted replica takes over the Shard of the master that it replaced, and continues that replication stream.
+        """
         by_id = {shard.node.id: shard for shard in self._shards if shard.node is not None}
         kept = {node.id: by_id.pop(node.id) for node in masters if node.id in by_id}
         former = list(by_id.values())
@@ -189,7 +197,9 @@ class Follower:
         self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
 
     def _warn_of_min_replicas(self) -> None:
-        """Warn that the import counts towards min-replicas-to-write, whatever offset it acknowledges."""
+        """Warn that Redis counts the import as a replica for min-replicas-to-write, whatever offset the import
+        acknowledges.
+        """
         for shard in self._shards:
             if "min_slaves_good_slaves" in shard.info:
                 print(
@@ -249,7 +259,10 @@ class Follower:
                 shard.disconnect()
 
     def _apply(self, shard: Shard, wait_s: float) -> bool:
-        """Apply one batch from ``shard`` to its mirror and to the cluster. Return whether any data had arrived."""
+        """Apply one batch of replicated changes to the in-memory copy of ``shard`` and to the raftkv cluster.
+
+        Return whether any data had arrived from Redis.
+        """
         batch = MirrorBatch(self._target.now_ms + COMMIT_WINDOW_MS)
         arrived = shard.receive(batch, wait_s)
         self._union.reconcile(shard.mirror, batch)
@@ -260,7 +273,11 @@ class Follower:
         return arrived
 
     def _measure(self) -> str:
-        """Poll every server's offset. Return the reason why the offsets are inconclusive, or an empty string."""
+        """Poll the replication offset of every Redis server, to measure the import's lag.
+
+        Return why the offsets cannot show that the import has caught up, such as a failover, or an empty string if they
+        can.
+        """
         obstacles = [shard.measure() for shard in self._shards]
         if self._view is not None:
             obstacles.append(self._check_layout(self._view))
@@ -271,8 +288,10 @@ class Follower:
         return obstacle
 
     def _check_layout(self, before: View) -> str:
-        """Refresh the Redis Cluster layout, and return why it is unstable, if so. Raises LinkError if the masters
-        changed.
+        """Refresh the slot layout of the Redis Cluster. Return why keys may be moving between masters, or an empty
+        string.
+
+        Raises LinkError if the set of masters has changed.
         """
         views = [shard.view() for shard in self._shards]
         self._view = newest(views)

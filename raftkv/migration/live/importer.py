@@ -61,13 +61,13 @@ class Counts:
     """The first few names of skipped items, by kind."""
     truncated: list[str] = field(default_factory=list)
     _key_expired: bool = False
-    """Whether the current key had already expired when its first piece arrived."""
+    """Whether the key being read had already expired when reading began. A large value is read as several events."""
     _library_texts: set[bytes] = field(default_factory=set)
     """Library sources seen so far, for deduplication: every master of a Redis Cluster has its own copy."""
 
     @classmethod
     def skipped_in(cls, parts: Iterable[Counts]) -> Counts:
-        """Merge the skipped items of ``parts`` into a new object."""
+        """Return new Counts that hold only the skipped items, summed over all the Counts in ``parts``."""
         total = cls()
         for part in parts:
             total.skipped += part.skipped

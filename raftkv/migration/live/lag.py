@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 QUIET_S: Final = 2.0
-"""How long Redis must have been free of writes before a switchover is reported as safe."""
+"""How long Redis must have been free of writes before the import reports that clients can safely switch to raftkv."""
 MARKS_MAX: Final = 100_000
 """Maximum number of offset samples. Older samples are dropped, so a lag of many hours is underreported."""
 

@@ -38,7 +38,7 @@ POLL_S: Final = 0.05
 ACKNOWLEDGE_S: Final = 0.5
 _NO_DATA: Final = frozenset({b"PING", b"REPLCONF", b"PUBLISH", b"SPUBLISH"})
 _WHOLE_SLOTS: Final = frozenset({b"CLUSTER", b"TRIMSLOTS", b"SFLUSH"})
-"""Atomic slot migration and slot flushes, which add or remove keys without naming them."""
+"""The commands for atomic slot migration and slot flushes, which add or remove keys without naming them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,7 +198,7 @@ class Link:
         return bytes(data)
 
     def close(self, error: LinkError | None = None) -> None:
-        """Stop the thread. :meth:`read_sockets` raises ``error`` once it has returned all buffered data."""
+        """Stop the receiving thread. :meth:`take` raises ``error`` once it has returned all buffered data."""
         self._stopping.set()
         if self._thread.is_alive():
             self._thread.join()

@@ -43,9 +43,9 @@ class View:
 
     @classmethod
     def parse(cls, text: str, queried: Remote) -> View:
-        """Parse CLUSTER NODES output. The ``queried`` node keeps its known address, whatever it announces.
+        """Parse the CLUSTER NODES output of the server ``queried``. Raises ValueError.
 
-        Raises ValueError.
+        That server keeps the address at which it was reached, whatever address the output gives for it.
         """
         myself, nodes, epoch, open_slots = "", [], 0, []
         for line in text.splitlines():

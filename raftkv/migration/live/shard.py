@@ -22,7 +22,7 @@ from raftkv.util.clock import SystemClock
 
 
 class Shard:
-    """Keeps a mirror of the server's data and its replication position, across links and failovers.
+    """Keeps an in-memory copy of one Redis server's data and its replication position, across reconnects and failovers.
 
     Methods raise LinkError when the server cannot be reached, and RaftKVError when the import cannot go on.
     """
@@ -47,7 +47,10 @@ class Shard:
         """How far the server's clock is ahead of this machine's."""
 
     def connect(self, before_copy: Callable[[], None]) -> None:
-        """Resume the stream, or reload the mirror by a full sync. After an error the mirror may be incomplete."""
+        """Connect to Redis and resume the replication stream, or reload the in-memory copy of its data by a full sync.
+
+        ``before_copy`` is called before a full sync. After an error the copy may be incomplete.
+        """
         with ExitStack() as opened:
             self._control = opened.enter_context(self.remote.connection())
             self.read_info()  # detect a permission error before the full sync
@@ -118,7 +121,11 @@ class Shard:
             return read_view(connection, self.remote)
 
     def measure(self) -> str:
-        """Record the server's offset in :attr:`lag`, or return why the offset cannot show that writes have stopped."""
+        """Record the Redis server's replication offset in :attr:`lag`, and return an empty string.
+
+        If a failover may be under way, an unchanged offset does not show that writes have stopped. Then record nothing
+        and return the reason.
+        """
         asked_at = time.monotonic()
         self.read_info()
         info = self.info
@@ -137,7 +144,9 @@ class Shard:
 
     # ------------------------------------------------------------ the stream
     def receive(self, batch: MirrorBatch, wait_s: float) -> bool:
-        """Apply the received changes to the mirror and add them to ``batch``. Return whether any data had arrived."""
+        """Apply the changes received from Redis to the in-memory copy of its data, and add them to ``batch``. Return
+        whether any data had arrived.
+        """
         data = self.link.take(wait_s) if self.link is not None else b""
         now_ms = self._now_ms()
         for database, argv in self._stream.feed(data):

@@ -1,4 +1,5 @@
-"""Writes a mirror's changes to the cluster so that each change takes effect exactly once.
+"""Writes the changes of a mirror (an in-memory copy of a Redis) to the cluster, so that each change takes effect
+exactly once.
 
 Each batch is a transaction that watches and writes the *owner* key, which acts as a fence. A batch with an unknown
 outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. If a
@@ -34,7 +35,7 @@ TRANSACTION_BYTES_MAX: Final = 32 << 20
 ARG_OVERHEAD_BYTES: Final = 16
 """Estimated encoding overhead per argument."""
 MANIFEST_DAYS: Final = 7
-"""How long the manifest is kept after the import ends."""
+"""How long the manifest (the set of the keys that an import has written) is kept after the import ends."""
 RETRY_DELAY_S: Final = 0.1
 SLOW_S: Final = 2.0
 """Time without a reply after which the user is notified. The client itself keeps retrying for minutes."""
@@ -62,8 +63,9 @@ class Target:
     ) -> None:
         self._eventual = {number for number in range(DATABASES) if _is_eventual(client_of(number))}
         self.metadata_db = max(set(range(DATABASES)) - self._eventual, default=0)
-        """The database of the owner key and the manifest: the highest linearizable one, which is least likely
-        in use.
+        """The database that holds the import's own keys: its fencing token and the set of imported keys.
+
+        It is the highest-numbered linearizable database, which is the least likely to be in use.
         """
         self._client = client_of(self.metadata_db)
         _refuse_eviction(self._client)
@@ -83,16 +85,23 @@ class Target:
         return self._timestamp_ms + int(1000 * (time.monotonic() - self.committed_at))
 
     def claim(self) -> None:
-        """Take ownership, which fences off any earlier import of this Redis."""
+        """Write this import's fencing token to the cluster, so that any earlier import of the same Redis can no longer
+        write.
+        """
         self._client.pipeline(transaction=True).set(self._owner, self._token).persist(self.manifest).execute()
 
     def release(self) -> None:
-        """Give up ownership. If the request fails, the owner key and the manifest remain until the next import."""
+        """Delete this import's fencing token, and let the set of imported keys expire after :data:`MANIFEST_DAYS`.
+
+        If the request fails, both remain until the next import.
+        """
         with suppress(RaftKVError):
             self._attempt([[b"DEL", self._owner], [b"EXPIRE", self.manifest, b"%d" % (MANIFEST_DAYS * 86_400)]])
 
     def imported_keys(self) -> Iterator[KeyRef]:
-        """Yield the database and key of every entry in the manifest."""
+        """Yield the database and name of every key recorded as imported from this Redis, in this run or an
+        earlier one.
+        """
         cursor = b"0"
         while True:
             try:
@@ -105,7 +114,7 @@ class Target:
                 return
 
     def deliver(self, mirror: MirrorUnion, batch: MirrorBatch) -> None:
-        """Write ``batch`` so that the cluster matches the mirror."""
+        """Write ``batch`` so that the cluster matches ``mirror``, the in-memory copy of Redis."""
         with suppress(UnknownOutcomeError, _RefusedError):
             self._write(
                 mirror,
@@ -118,7 +127,9 @@ class Target:
         self.replace(mirror, batch.changed, TRANSACTION_BYTES_MAX)
 
     def replace(self, mirror: MirrorUnion, db_keys: Collection[KeyRef], bytes_max: int) -> None:
-        """Rewrite the given keys in full from the mirror, in transactions of about ``bytes_max`` bytes."""
+        """Rewrite the given keys in full from ``mirror``, the in-memory copy of Redis, in transactions of about
+        ``bytes_max`` bytes.
+        """
         while True:
             try:
                 self._write(mirror, db_keys, mirror.rewrite_commands(db_keys), bytes_max)
@@ -128,9 +139,10 @@ class Target:
                 return
 
     def _write(self, mirror: MirrorUnion, db_keys: Collection[KeyRef], steps: Iterable[Step], bytes_max: int) -> None:
-        """Write ``steps``, in several transactions if necessary.
+        """Write the commands in ``steps`` to the cluster, in several transactions if necessary.
 
-        A key enters the manifest before it is written, and leaves the manifest only after it is deleted.
+        A key is added to the manifest (the set of imported keys) before it is written, and removed from the manifest
+        only after it is deleted.
         """
         if eventual := self._eventual.intersection(number for number, _ in db_keys):
             raise RaftKVError(
