@@ -2,6 +2,10 @@
 
 A node sends nothing while a command is blocked, so silence does not tell an empty list from a frozen or isolated node.
 The client therefore probes such a node on another connection. All commands that are blocked on a node share its probes.
+
+Leaving a node is a last resort. The node may still submit the abandoned attempt after the retry, and the cluster then
+takes that late copy for the current one. So a node that replies is left only if two probes in a row find it without a
+leader, which an ordinary election does not cause.
 """
 
 from __future__ import annotations
@@ -20,6 +24,7 @@ class Liveness:
         self._started: dict[str, float] = {}
         self._passed: dict[str, float] = {}
         self._failed: dict[str, float] = {}
+        self._leaderless: dict[str, float] = {}
         self._lock = threading.Lock()
 
     def start_probe(self, address: str) -> bool:
@@ -31,9 +36,20 @@ class Liveness:
             self._started[address] = now
             return True
 
-    def record(self, address: str, *, passed: bool) -> None:
-        """Record the result of a probe."""
-        (self._passed if passed else self._failed)[address] = self._monotonic()
+    def record_reply(self, address: str, *, has_leader: bool) -> None:
+        """Record that a node replied to a probe."""
+        now = self._monotonic()
+        if has_leader:
+            self._passed[address] = now
+            self._leaderless.pop(address, None)
+            return
+        if now - self._leaderless.get(address, -math.inf) < 3 * self._interval_s:
+            self._failed[address] = now
+        self._leaderless[address] = now
+
+    def record_failure(self, address: str) -> None:
+        """Record that a node did not reply to a probe."""
+        self._failed[address] = self._monotonic()
 
     def passed_since(self, address: str, moment: float) -> bool:
         """Return whether the node has passed a probe after ``moment``."""

@@ -97,6 +97,10 @@ class Exchange:
     """Whether to keep the connection after a success and return it in the outcome, instead of releasing it."""
     block_s: float = 0.0
     """Extra time allowed for the replies of blocking commands, added to both timeouts."""
+    needs_leader: bool = True
+    """Whether a new connection is dropped if its handshake shows that another node is the leader."""
+    reuse: bool = True
+    """Whether the connection may return to the pool afterwards."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,8 +409,16 @@ class Policy:
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
         block_s = sum(request.block_s for request in blocking) if blocking else 0.0
+        # Closing the connection makes the cluster forget a retried pop, so that a late copy cannot undo it.
+        reuse = not (blocking and blocking[0].in_doubt)
         outcome = yield Exchange(
-            address, encode_commands(argvs), len(argvs), self.options.attempt_timeout_s, left_s, block_s=block_s
+            address,
+            encode_commands(argvs),
+            len(argvs),
+            self.options.attempt_timeout_s,
+            left_s,
+            block_s=block_s,
+            reuse=reuse,
         )
         if blocking and outcome.sent and began < blocking[0].block_until:
             self._credit_blocked_time(budget, outcome, address, began, block_s)
@@ -523,12 +535,14 @@ class Policy:
         if not self.liveness.start_probe(address):
             return None
         timeout_s = self.options.attempt_timeout_s
-        return Exchange(address, encode_commands([STATUS]), 1, timeout_s, timeout_s)
+        return Exchange(address, encode_commands([STATUS]), 1, timeout_s, timeout_s, needs_leader=False)
 
     def record_probe(self, address: str, outcome: Outcome) -> None:
-        """Record the outcome of :meth:`liveness_probe`. A node passes if it replies and knows a leader."""
-        if not isinstance(outcome.error, BusyError | AuthError | ResponseError):  # these say nothing about the node
-            self.liveness.record(address, passed=outcome.error is None and can_serve(outcome.replies[0]))
+        """Record the outcome of :meth:`liveness_probe`."""
+        if outcome.error is None:
+            self.liveness.record_reply(address, has_leader=can_serve(outcome.replies[0]))
+        elif not isinstance(outcome.error, BusyError | AuthError | ResponseError):  # these say nothing about the node
+            self.liveness.record_failure(address)
 
     # ---------------------------------------------------------------- the session
     def _assign_sequences(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:

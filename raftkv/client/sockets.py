@@ -133,7 +133,7 @@ class Pool:
             idle = self._grant(slots, effect.address, deadline)
             begun = time.monotonic()
             until = min(deadline, begun + effect.timeout_s)
-            connection = idle or self._open(slots, effect.address, until)
+            connection = idle or self._open(slots, effect, until)
         except ClosedError:
             raise
         except RaftKVError as error:
@@ -142,7 +142,7 @@ class Pool:
         try:
             outcome = self._exchange(connection, effect, until)
             outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
-            reusable = outcome.error is None
+            reusable = outcome.error is None and effect.reuse
             hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
         finally:
             if not hold:
@@ -222,7 +222,8 @@ class Pool:
             evicted.close()
         raise error
 
-    def _open(self, slots: Slots[Connection], address: str, until: float) -> Connection:
+    def _open(self, slots: Slots[Connection], effect: Exchange, until: float) -> Connection:
+        address = effect.address
         connection: Connection | None = None
         try:
             connection = Connection(address, until, self._policy.tls.current())
@@ -230,7 +231,7 @@ class Pool:
             check_tls_required(address, greeting.replies)
             if greeting.error is not None:
                 raise greeting.error
-            if not self._policy.check_handshake(address, greeting.replies):
+            if not self._policy.check_handshake(address, greeting.replies) and effect.needs_leader:
                 raise NoLeaderError(f"{address} is not the leader")
         except BaseException:
             if connection is not None:

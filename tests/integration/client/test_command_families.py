@@ -366,9 +366,9 @@ def test_waiting_clients_survive_a_frozen_leader(module_cluster, nodes):
             return await asyncio.gather(*(client.blmove("jobs", "taken", 0) for _ in range(3)))
 
     def blocked():
-        return db.info("clients")["blocked_clients"] == "9"
+        return db.info("clients")["blocked_clients"] == "10"
 
-    with ThreadPoolExecutor(7) as threads, RaftKV(nodes, **options) as db, db.pubsub() as pubsub:
+    with ThreadPoolExecutor(8) as threads, RaftKV(nodes, **options) as db, db.pubsub() as pubsub:
         while pubsub.subscribe("news") or pubsub._address != nodes[leader]:
             pubsub.close()
         assert pubsub.get_message()["type"] == "subscribe"
@@ -380,6 +380,7 @@ def test_waiting_clients_survive_a_frozen_leader(module_cluster, nodes):
         scored = threads.submit(db.bzpopmin, "scores", 60)
         entries = threads.submit(db.xread, {"events": "$"}, block=0)
         empty = threads.submit(db.brpop, "empty", 4)
+        later = threads.submit(db.blpop, "later")
         wait_until(blocked, "all commands are blocked")
         cluster.pause(leader)
         try:
@@ -394,6 +395,8 @@ def test_waiting_clients_survive_a_frozen_leader(module_cluster, nodes):
         cluster.wait_converged()
         assert sorted(taken + db.lrange("jobs", 0, -1)) == list("0123456")
         assert db.llen("taken") == 3
+        db.rpush("later", "x")
+        assert later.result(20) == ("later", "x")
         db.publish("news", "again")
         assert pubsub.get_message(timeout=10)["data"] == "again"
         lock.release()

@@ -71,7 +71,8 @@ def test_a_retry_keeps_its_sequence_number_and_gets_the_rest_of_the_timeout():
     driver = PolicyDriver()
     outcomes = [Outcome((), ConnectionLostError("reset")), Outcome([[b"q", b"a"]])]
 
-    def node(_effect):
+    def node(effect):
+        assert effect.reuse == (len(outcomes) == 2)
         driver.clock.now += 25  # longer than the deadline
         return outcomes.pop(0)
 
@@ -109,6 +110,17 @@ def test_an_indefinite_wait_survives_any_number_of_failovers():
     request = single_request(["BLPOP", "q", 0])
     drive(driver, request, node)
     assert request.reply == [b"q", b"a"]
+
+
+def test_a_node_is_not_left_because_of_one_election():
+    driver, results = PolicyDriver(), []
+    for status in ({b"role": b"candidate"}, {b"leader": b"b:2"}, {b"role": b"candidate"}, {b"role": b"candidate"}):
+        driver.clock.now += 3
+        assert not driver.policy.liveness_probe("a:1").needs_leader
+        assert driver.policy.liveness_probe("a:1") is None
+        driver.policy.record_probe("a:1", Outcome([status]))
+        results.append(driver.policy.liveness.failed_since("a:1", 0))
+    assert results == [False, False, False, True]
 
 
 def test_a_retried_xread_starts_where_the_first_attempt_did():
