@@ -30,8 +30,8 @@ def blocking_timeout_s(argv: Sequence[bytes]) -> float:
 
 
 def with_timeout(argv: Sequence[bytes], seconds: float) -> list[bytes]:
-    """Return a copy of a blocking command with a different, finite timeout."""
-    changed, milliseconds = list(argv), math.ceil(seconds * 1000)
+    """Return a copy of a blocking command with a different timeout, which may be infinite."""
+    changed, milliseconds = list(argv), 0 if seconds == math.inf else math.ceil(seconds * 1000)
     in_seconds = argv[0].upper() in TIMEOUT_AT
     changed[_timeout_index(argv)] = b"%.3f" % (milliseconds / 1000) if in_seconds else b"%d" % milliseconds
     return changed

@@ -177,7 +177,7 @@ class Request:
     sequence: int = 0
     block_s: float = 0.0
     """How long the command may block on the server. That time does not count against any deadline."""
-    block_until: float = math.inf
+    block_until: float | None = None
     """When the command's timeout ends, once it has been sent."""
 
     @property
@@ -190,13 +190,17 @@ class Request:
         self.reply = reply
         self.done = True
 
-    def update_timeout(self, now: float) -> None:
-        """Start a blocking command's timeout at its first attempt, and shorten it to what is left at later ones."""
-        if self.block_until == math.inf:
+    def update_timeout(self, now: float, limit_s: float) -> None:
+        """Start a blocking command's timeout at its first attempt. Later ones send what is left, up to ``limit_s``."""
+        if self.block_until is None:
             self.block_until = now + self.block_s
         else:
             self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
-            self.commands = [with_timeout(self.commands[0], self.block_s)]
+            self.commands = [with_timeout(self.commands[0], min(self.block_s, limit_s))]
+
+    def may_block_at(self, now: float) -> bool:
+        """Return whether a blocking command that has been sent has any of its timeout left."""
+        return self.block_until is not None and now < self.block_until
 
     def argvs(self) -> Iterable[Sequence[bytes]]:
         """Return the commands to send for one attempt."""
@@ -403,8 +407,9 @@ class Policy:
         address = self.nodes.pick(spread=spread)
         check = self.nodes.check_is_due
         blocking, began = [request for request in chunk if request.block_s], self.monotonic()
+        is_retried_pop = bool(blocking) and len(chunk) == 1 and chunk[0].in_doubt
         if blocking:  # the timeouts of the others start only when this one has its reply
-            blocking[0].update_timeout(began)
+            blocking[0].update_timeout(began, self.options.attempt_timeout_s if is_retried_pop else math.inf)
         argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
@@ -420,7 +425,7 @@ class Policy:
             block_s=block_s,
             reuse=reuse,
         )
-        if blocking and outcome.sent and began < blocking[0].block_until:
+        if blocking and outcome.sent and blocking[0].may_block_at(began):
             self._credit_blocked_time(budget, outcome, address, began, block_s)
         outcome = replace(outcome, replies=outcome.replies[len(first) :])
         self._handle_outcome(chunk, outcome, address, budget)
@@ -428,6 +433,8 @@ class Policy:
             self.nodes.learn(address, outcome.replies[-1])
         if all(request.done for request in chunk):
             budget.renew()
+            if is_retried_pop and chunk[0].reply is None and chunk[0].may_block_at(self.monotonic()):
+                self._start_over(chunk[0])
             return
         try_other_node = outcome.error is not None or self.nodes.leader not in {None, address}
         if not (try_other_node and budget.hop()):
@@ -517,6 +524,15 @@ class Policy:
             if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
                 argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
         request.commands = [argv]
+
+    def _start_over(self, request: Request) -> None:
+        """Turn a retried pop that found nothing into a new request, for the rest of its timeout.
+
+        A node that recovers may resubmit the abandoned attempt. That copy displaces the retry, which would then never be
+        served. So a retry blocks only briefly, and the wait continues under a sequence number that has no copies.
+        """
+        self._release_sequence(request)
+        request.session, request.done, request.in_doubt = None, False, False
 
     def _credit_blocked_time(
         self, budget: RetryBudget, outcome: Outcome, address: str, began: float, block_s: float

@@ -67,18 +67,19 @@ def drive(driver, request, node):
     return pytest.fail("the request never ends")
 
 
-def test_a_retry_keeps_its_sequence_number_and_gets_the_rest_of_the_timeout():
+@pytest.mark.parametrize(("timeout", "rest"), [(60, "10.000"), (0, "0.000")])
+def test_a_retry_blocks_briefly_and_a_new_request_gets_the_rest_of_the_timeout(timeout, rest):
     driver = PolicyDriver()
-    outcomes = [Outcome((), ConnectionLostError("reset")), Outcome([[b"q", b"a"]])]
+    outcomes = [Outcome((), ConnectionLostError("reset")), Outcome([None]), Outcome([[b"q", b"a"]])]
 
     def node(effect):
-        assert effect.reuse == (len(outcomes) == 2)
+        assert effect.reuse == (len(outcomes) != 2)
         driver.clock.now += 25  # longer than the deadline
         return outcomes.pop(0)
 
-    request = single_request(["BLPOP", "q", 60])
-    run = f"RAFT.SESSION RUN {SESSION.decode()} 1 0 BLPOP q"
-    assert drive(driver, request, node) == [f"{run} 60", f"{run} 35.000"]
+    request = single_request(["BLPOP", "q", timeout])
+    sent = [line.removeprefix(f"RAFT.SESSION RUN {SESSION.decode()} ") for line in drive(driver, request, node)]
+    assert sent == [f"1 0 BLPOP q {timeout}", "1 0 BLPOP q 3.000", f"2 1 BLPOP q {rest}"]
     assert request.reply == [b"q", b"a"]
 
 
