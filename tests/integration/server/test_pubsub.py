@@ -144,15 +144,15 @@ def test_every_node_sends_keyspace_notifications(shared_cluster):
             subscription = listener(shared_cluster, place)
             subscription.psubscribe("__keyevent@0__:*")
             subscription.get_message(timeout=SECONDS)
-            client.set("k", 1, px=200)
             client.lpush("l", 1)
             client.delete("l")
+            client.set("k", 1, px=200)  # last, so that its expiry cannot overtake the other events
             events = []
             while "expired" not in "".join(events):
                 message = subscription.get_message(timeout=SECONDS)
                 events.append(f"{message['channel'].decode().partition(':')[2]} {message['data'].decode()}")
             settings.do("CONFIG", "SET", "notify-keyspace-events", "")
-            assert events == ["set k", "expire k", "del l", "expired k"]
+            assert events == ["del l", "set k", "expire k", "expired k"]
             client.set("k", 2)
             assert subscription.get_message(timeout=0.05) is None
 
