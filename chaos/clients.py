@@ -60,7 +60,10 @@ class Client(Protocol):
     """A synchronous client that runs one operation at a time."""
 
     def connect(self) -> None:
-        """Connect to a responsive node before an operation is recorded. Raise RefusedError if the load stops first."""
+        """Connect to a responsive node. This is called before an operation is recorded in the history.
+
+        Raise RefusedError if the workload is stopped before any node responds.
+        """
         ...
 
     def call(self, *args: str) -> Any:

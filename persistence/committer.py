@@ -72,8 +72,9 @@ class Committer:
         self.request()
 
     def sync_later(self) -> None:
-        """Schedule a sync within a second, if the fsync setting requires one, for data that the appending thread wrote
-        itself.
+        """Schedule a sync within a second, if the fsync setting requires one.
+
+        The appending thread calls this after it has written records to the file itself, without a group commit.
         """
         if not self._written:
             self._written = True

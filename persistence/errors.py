@@ -45,7 +45,9 @@ class CorruptArchiveError(CorruptionError):
 
 
 class ArchiveError(PersistenceError):
-    """The archive cannot serve the request: it has a gap or another cluster's files, or the point is out of range."""
+    """The log archive cannot serve the request: it has a gap, holds another cluster's files, or does not cover the
+    requested restore point.
+    """
 
 
 class UnknownVersionError(CorruptLogError, CorruptSnapshotError):

@@ -168,8 +168,9 @@ class Tail:
         return self.cut_bytes(end)
 
     def cut_bytes(self, end: int) -> int:
-        """Return the length of the torn data after offset ``end``, counted up to the last record header that begins in
-        it.
+        """Return how many bytes of a torn write follow offset ``end``.
+
+        The count runs to the end of the last record header found in the torn data. It is 0 if no header was found.
         """
         return min(self.size, self.marker_offsets[-1] + HEADER_BYTES) - end if self.marker_offsets else 0
 

@@ -28,7 +28,7 @@ class Failure(NamedTuple):
 
 
 class Case(NamedTuple):
-    """The parameters that determine the steps of a case."""
+    """The parameters from which the steps of one fuzz test case are generated."""
 
     mode: str
     seed: int

@@ -216,11 +216,11 @@ class MoveScenario:
 
     @staticmethod
     def _check(disk: CellDisk, *, damaged: bool) -> None:
-        """Check that the snapshot and all log entries are present, followed by the configuration of the new
-        single-member cluster.
+        """Check the data directory after ``raftkv recover``. It must hold the snapshot and all log entries, and the log
+        must end with the configuration of the new single-member cluster.
 
-        If a bit was flipped (``damaged``), the entries of the last group commit may be missing, because the log was not
-        closed cleanly.
+        ``damaged`` means that the test flipped a bit on disk. The entries of the last group commit may then be missing,
+        because the log was not closed cleanly.
         """
         with open_as(disk, NEW) as directory:
             entries, _ = state_of(Log.open(directory.log_path, OPTIONS, disk))
@@ -287,7 +287,11 @@ class SetAsideScenario:
 
     @staticmethod
     def _check(disk: CellDisk, directory: DataDirectory) -> None:
-        """Check that all data is in place under the old disk id, or all of it is moved aside under the new one."""
+        """Check that a crash during ``raftkv repair`` left one of two valid states.
+
+        Either the directory has its old disk id, and the log and snapshots are in place. Or it has the new disk id, and
+        both have been moved aside intact.
+        """
         held = directory.log_path, directory.snapshot_path
         if directory.disk_id == NEW_DISK:
             if DISK not in directory.repairs:

@@ -64,9 +64,10 @@ def row(*cells: str) -> str:
 
 
 def detect(name: str, runs: Path) -> Detection:
-    """Run a bug's scenario until the expected checker reports it or the runs are used up.
+    """Inject the bug ``name`` and repeat its chaos scenario until the expected checker reports a violation, or the
+    bug's maximum number of runs is reached.
 
-    If the bug is not detected, the last run is kept for inspection.
+    If the bug is not detected, the files of the last run stay under the directory ``runs`` for inspection.
     """
     bug = INJECTED_BUGS[name]
     patch = f"from chaos.run.injected_bugs import inject\n\ninject({name!r})"

@@ -59,16 +59,22 @@ class Target(Protocol):
         ...
 
     def others(self, node: int) -> list[int]:
-        """Return the present members other than ``node``."""
+        """Return the members other than ``node`` whose process should currently respond."""
         ...
 
     @property
     def links(self) -> Mesh:
-        """The proxies between the nodes and from clients to nodes. Requires the ability ``links``."""
+        """The proxies between the nodes and from clients to nodes. Available only if the target's abilities include
+        ``links``.
+        """
         ...
 
     def kill(self, *indexes: int) -> None:
-        """Kill nodes with SIGKILL. This and the next four methods require the ability ``processes``."""
+        """Kill nodes with SIGKILL.
+
+        This method, :meth:`stop`, :meth:`start`, :meth:`pause` and :meth:`resume` are available only if the target's
+        abilities include ``processes``.
+        """
         ...
 
     def stop(self, node: int) -> None:

@@ -71,11 +71,11 @@ def emits_or_deletes(name: bytes = b"", event_class: str = "") -> EventRule:
 
 
 def no_events(_write: Write) -> Iterable[Event]:
-    """Return no keyspace events, for a command that emits none of its own. The commands that a script calls still emit
-    theirs.
+    """Return no keyspace events. This is the event rule for commands that emit none of their own. Commands called by a
+    script still emit their events.
 
-    Redis also reports the consumers that XAUTOCLAIM, XCLAIM and XREADGROUP create, and trimming by XADD. Those events
-    cannot be derived from the command alone.
+    Unlike Redis, raftkv emits no event when XAUTOCLAIM, XCLAIM or XREADGROUP creates a consumer, or when XADD trims a
+    stream. Those events cannot be derived from the command alone.
     """
     return ()
 

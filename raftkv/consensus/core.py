@@ -108,9 +108,10 @@ class Core:
         return changed
 
     def is_own_disk(self, disk: str) -> bool:
-        """Return whether the data directory id ``disk``, which a configuration lists for this node, is the current one.
+        """Return whether ``disk`` is the id of this node's current data directory.
 
-        If not, the configuration refers to this node as it was before its data was corrupted.
+        The caller takes ``disk`` from this node's entry in a cluster configuration. False means that the configuration
+        refers to an earlier data directory, which was corrupted.
         """
         return disk == self.disk or not self.disk or (not disk and not self.former_disks)
 

@@ -286,7 +286,11 @@ class Replication:
 
     # ------------------------------------------------------------ replies
     def on_reply(self, peer: str, message: AppendReply) -> None:
-        """Handle an append reply, ignoring replies from other terms or from an earlier membership."""
+        """Handle a follower's reply to an append.
+
+        The reply is ignored if it is from another term, or if it answers an append sent before the follower last joined
+        the cluster.
+        """
         core = self._core
         progress = self.progress.get(peer)
         if message.term != core.term or not core.is_leader or progress is None or self._term != core.term:

@@ -49,7 +49,9 @@ class Change(msgspec.Struct, array_like=True, gc=False):
 
 
 class Part(msgspec.Struct, array_like=True, gc=False):
-    """The changes that an operation makes to the key's value of one type."""
+    """The changes that an operation makes to one data type at a key, such as the key's hash fields. ``kind`` identifies
+    the type.
+    """
 
     kind: int
     changes: list[Change]
@@ -67,7 +69,9 @@ Such a deadline does not disappear with particular writes. An operation has to r
 
 
 class TtlChange(msgspec.Struct, array_like=True, gc=False):
-    """The change that an operation makes to a key's TTL. It supersedes the deadlines listed in ``gone``."""
+    """The change that an operation makes to a key's TTL. ``gone`` identifies, by timestamp, the earlier TTL settings
+    that this change replaces.
+    """
 
     gone: list[Timestamp]
     at_ms: int = 0
@@ -112,7 +116,8 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
     def purges(self) -> bool:
         """Whether the operation deletes a key that was quarantined after an internal error.
 
-        Only such an operation removes a string by version vector, which is how it is recognized.
+        Such a delete is recognized by its form: it removes every string write that a version vector covers, which no
+        other operation does.
         """
         return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
 
@@ -167,7 +172,9 @@ class KeyRow(msgspec.Struct, array_like=True, gc=False):
 
     @property
     def plain(self) -> tuple[Timestamp, Payload] | None:
-        """The only write of a string without a deadline. None for any other key."""
+        """The timestamp and value of the key, if it is a string with exactly one write, no increments and no TTL.
+        Otherwise None.
+        """
         if len(self.parts) == 1 and not self.deadlines:
             ((kind, cells),) = self.parts
             if kind == 0 and len(cells) == 1 and len(cells[0].writes) == 1 and not cells[0].sums:

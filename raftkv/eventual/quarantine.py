@@ -36,7 +36,9 @@ Report: TypeAlias = Callable[[Exception, int, bytes | None], None]
 
 
 def reraise(error: Exception, _database: int, _key: bytes | None) -> None:
-    """Raise ``error``. Tools and simulators use this :data:`Report`, because they must fail on a bug."""
+    """Raise ``error``. Tools and simulators use this as their error callback (:data:`Report`), so that a bug stops them
+    instead of quarantining a key.
+    """
     raise error
 
 
@@ -81,7 +83,10 @@ class Quarantined:
                     self._track_sum(part.kind, change.element, Cut(change.total[0], operation.stamp, change.total[1]))
 
     def track_row(self, row: KeyRow, remote_vector: VersionVector) -> None:
-        """Note the version vector and increment totals of a peer's state of the key, which is logged but not merged."""
+        """Record the version vector and the counter totals from a peer's state of the quarantined key (``row``).
+
+        That state is written to the log, but is not merged while the key is quarantined.
+        """
         join_vector(self.vector, remote_vector.values())
         for kind, cells in row.parts:
             for cell in cells:
@@ -94,7 +99,9 @@ class Quarantined:
             self._sums[kind, element, latest.epoch] = latest
 
     def purge(self, stamp: Timestamp, seen: VersionVector) -> Operation:
-        """Return the operation that deletes everything at the key that ``seen`` covers, without reading the key."""
+        """Return an operation that deletes the quarantined key without reading its value. The operation removes every
+        write that the version vector ``seen`` covers.
+        """
         parts = [Part(kind, [], wiped=True) for kind in range(len(NAMES))]
         for (kind, element, _), cut in self._sums.items():
             parts[kind].changes.append(Change(element, cuts=[cut]))

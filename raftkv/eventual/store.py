@@ -288,10 +288,10 @@ class Store:
     def receive_strings(
         self, records: list[bytes], at: int, known: list[VersionVector] | None, latest_ms: int
     ) -> tuple[int, list[EncodedOperation]]:
-        """Apply received operations on the fast path, from index ``at`` for as long as they are plain string writes.
+        """Apply a run of plain string writes received from a peer. This is a fast path.
 
-        Return the index of the first record not handled, and the operations that this node did not have yet. ``known``
-        has the sender's version vectors, which are updated.
+        Start at ``records[at]`` and stop at the first record of any other kind. Return the index at which it stopped,
+        and the operations that were new to this node. The sender's version vectors in ``known`` are updated in place.
         """
         view = self.views.get(database_of(records[at]))
         if view is None or view.quarantined:
@@ -313,7 +313,7 @@ class Store:
         return at, found
 
     def load_entry(self, view: EventualDatabase, key: bytes, shard: int) -> Entry:
-        """Return the entry of a key. The caller may change it, and must then pass it to :meth:`store_entry`."""
+        """Return the CRDT state of a key. A caller that changes this state must then pass it to :meth:`store_entry`."""
         mark = view.entries[shard].get(key)
         if isinstance(mark, Entry):
             return mark
@@ -438,8 +438,9 @@ class Store:
 
     # ------------------------------------------------------------ states
     def row(self, number: int, key: bytes) -> KeyRow | None:
-        """Return the CRDT state of a key without its container creation timestamps, or None if it has no writes or
-        increments.
+        """Return the CRDT state of a key, or None if the key has no writes or increments.
+
+        The timestamps that record when a container, such as a hash, was created at the key are left out.
         """
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
@@ -467,11 +468,13 @@ class Store:
     def remove_due(
         self, until_ms: int, limit: int, keep: Callable[[int, bytes], bool]
     ) -> tuple[list[EncodedOperation], bool]:
-        """Remove up to ``limit`` keys that expired before ``until_ms``, a time that all members have passed.
+        """Remove up to ``limit`` keys that expired before ``until_ms``. All members must have passed that time.
 
-        Return the operations, and whether more keys may be due. The replica that set a deadline deletes the key for all
-        members; if it stops making progress, any other node does. A key for which ``keep`` returns true stays, and is
-        not due again before :meth:`EventualDatabase.requeue`.
+        Return the delete operations to replicate, and whether more expired keys may remain. The replica that set a
+        key's TTL deletes the key for all members. If that replica stalls, any other node takes over.
+
+        A key for which ``keep`` returns true is not removed. It is examined again only after
+        :meth:`EventualDatabase.requeue`.
         """
         found: list[EncodedOperation] = []
         left = limit
@@ -498,8 +501,9 @@ class Store:
         return found, not left
 
     def next_generation(self) -> int:
-        """Close the current batch of :attr:`tombstones`, which are collected together, and return its number (0 if it
-        is empty).
+        """Close the current batch of :attr:`tombstones` and return the batch's number, or 0 if the batch is empty.
+
+        The tombstones of one batch are garbage-collected together.
         """
         if not self.tombstones or self.tombstones[-1][0] < self._generation:
             return 0
@@ -507,21 +511,22 @@ class Store:
         return self._generation - 1
 
     def unpin(self, limit: int) -> None:
-        """Queue for garbage collection again up to ``limit`` of the tombstones that were kept for an absent member,
+        """Move up to ``limit`` tombstones that were kept for an absent member back into the garbage collection queue,
         oldest first.
         """
         for _ in range(min(limit, len(self.pinned))):
             self.tombstones.append((self._generation, self.pinned.popitem(last=False)[0]))
 
     def collect(self, generation: int, budget: int, horizon_ms: int = 0) -> tuple[list[EncodedOperation], bool]:
-        """Free deleted values, and remove up to ``budget`` tombstones from the batches numbered up to ``generation``.
+        """Run one step of garbage collection: free deleted values and remove up to ``budget`` tombstones.
+
+        Tombstones are queued in numbered batches. Only the batches up to number ``generation`` are collected. If a
+        tombstone's data was created at or before ``horizon_ms``, an absent member may still have that data, so the
+        tombstone is kept in :attr:`pinned`.
 
         Return operations to replicate, and whether more work remains. The operations remove the creation timestamps and
-        deadlines of keys without a value: if each node dropped that metadata independently, a later write would meet it
-        on some nodes only.
-
-        A tombstone of data created up to ``horizon_ms`` moves to :attr:`pinned` instead, as an absent member may have
-        that data.
+        TTLs of keys that no longer have a value. If each node dropped that metadata by itself, a later write could find
+        it on some nodes but not on others.
         """
         found: list[EncodedOperation] = []
         graves = self.tombstones
@@ -560,9 +565,10 @@ class Store:
 
 
 def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int) -> int:
-    """Examine up to ``left`` expired keys that another replica should delete, and delete them here if it has stalled.
+    """Take over the deletion of expired keys from a replica that has stalled.
 
-    Return ``left`` minus the number of keys handled.
+    ``overdue`` holds the expired keys that this other replica should delete. At most ``left`` keys are handled. Return
+    how much of ``left`` is unused.
     """
     keys = overdue.keys
     while left and keys:

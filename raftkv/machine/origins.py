@@ -69,7 +69,12 @@ class LocalOrigin(Protocol):
         ...
 
     def applied(self, sequence: int, results: list[object]) -> None:
-        """Receive the results of a batch that :meth:`unanswered` returned, one for each group."""
+        """Receive the results of this node's forwarded batch ``sequence``, after the node has applied the batch from
+        its own log.
+
+        ``results`` has one item per group of commands. This is called only for a batch that :meth:`unanswered`
+        returned.
+        """
         ...
 
 

@@ -23,7 +23,9 @@ TTL_MS: Final = 600_000
 
 @dataclass(slots=True)
 class Watch:
-    """A watched key. ``changed_index`` is the last entry that changed it since the first registration."""
+    """A key under WATCH. ``changed_index`` is the log index of the key's latest change, or of the first WATCH if the
+    key has not changed since.
+    """
 
     changed_index: int
     registered_ms: int
@@ -77,10 +79,11 @@ class Watches:
         return at_ms is not None and at_ms <= self._keyspace.now_ms
 
     def update_hooks(self) -> None:
-        """Make every database report its changes if any key is watched or a listener is registered.
+        """Install a change callback on every database if any key is watched or a listener is registered. Otherwise
+        remove the callbacks.
 
-        The callback is bound to the database number, because SWAPDB swaps databases but leaves each number its
-        callback.
+        Each callback reports a fixed database number. This stays correct after SWAPDB, because SWAPDB leaves each
+        callback at its number.
         """
         for number, database in enumerate(self._keyspace.databases):
             database.watched = _Reporter(self, number) if self.by_key or self.listeners else None

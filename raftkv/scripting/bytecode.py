@@ -210,9 +210,10 @@ class _Function:
         return [self._global(free, b"(compare)"), *_if_set(free, call)]
 
     def _key_guard(self, table: int, key: int) -> list[int]:
-        """Return the instructions to insert before a ``SETTABLE``, which report a key that is an object.
+        """Return the instructions to insert before a ``SETTABLE``, to detect when an object, such as a table or
+        function, is used as a table key.
 
-        They look up a check function by ``type(key)`` and, if there is one, call ``check(table, key)``.
+        The instructions look up a check function by ``type(key)`` and, if there is one, call ``check(table, key)``.
         """
         free = self._registers
         return [
@@ -229,11 +230,11 @@ class _Function:
         return [self._global(free, b"(removal)"), _abc(_MOVE, free + 1, table), _abc(_CALL, free, 2, 1)]
 
     def _tail_call_guard(self, pc: int) -> tuple[int, list[int]]:
-        """Return instructions that make the tail call at ``pc`` a plain call if it calls a library function, and the
-        position at which to insert them.
+        """Return an insert position and the instructions that turn the tail call at ``pc`` into a plain call. The
+        instructions take effect only if the callee is a library function.
 
-        That position may be before ``pc``, because no instruction may come between a call with a variable number of
-        results and the call that consumes them.
+        The position may be before ``pc``. In ``f(g())``, for example, ``g`` returns a variable number of results, and
+        Lua allows no instruction between the two calls.
         """
         code, free, start = self._code, self._registers, pc
         while self._ops[start] in {_CALL, _TAILCALL} and not code[start] >> 23:

@@ -175,7 +175,11 @@ def _special(kind: int, row: Iterator[Any]) -> Reply:
 
 
 def _map(pairs: list[tuple[Reply, Reply]]) -> Reply:
-    """Build a map reply. It is a dict unless keys are aggregates or collide after conversion, as 1.1 and 1.2 do."""
+    """Build a map reply from a script's key-value pairs.
+
+    The result is a dict if possible. The pairs are kept as a list if a key is an aggregate or two keys are equal. For
+    example, the Lua keys 1.1 and 1.2 both become the integer 1.
+    """
     if _KEY_TYPES.issuperset([type(key) for key, _ in pairs]) and len(found := dict(pairs)) == len(pairs):
         return found
     return ByProtocol(list(chain.from_iterable(pairs)), NamedPairs(pairs))

@@ -81,13 +81,17 @@ class Tracking:
             self.changed(0, next(iter(self._readers)))
 
     def read_elsewhere(self, client: Client, keys: Iterable[bytes]) -> None:
-        """Invalidate keys immediately, because they may already have changed since the client read them."""
+        """Send ``client`` an immediate invalidation for keys whose read cannot be tracked, such as keys read on another
+        node.
+
+        These keys may already have changed since they were read.
+        """
         for key in keys:
             self._invalidate(client.id, key)
 
     # ------------------------------------------------------------ invalidation
     def attach(self, events: GroupEvents) -> None:
-        """Subscribe to the events of the group whose keys are tracked."""
+        """Subscribe to leader changes in the Raft group whose keys are tracked."""
         events.leader_changed.subscribe(self._on_leader_change)
 
     def _on_leader_change(self, leader: str) -> None:

@@ -66,7 +66,10 @@ class MemoryUsage:
         return self.ledger.total + keys + deadlines + self._indexes
 
     def count(self, keys: int) -> None:
-        """Start tracking about ``keys`` more of the keys that existed before tracking began."""
+        """Add about ``keys`` more keys to the memory accounting.
+
+        Keys that existed before accounting was turned on are added gradually, by repeated calls.
+        """
         while keys > 0 and self._slot < SLOTS:
             bucket = self.database.bucket(self._slot)
             for key, value in bucket.items():
@@ -79,8 +82,8 @@ class MemoryUsage:
     def update_sizes(self, effort: int) -> None:
         """Update the recorded sizes of the values that changed since the last call.
 
-        A large container whose length changed little gets an estimate and is queued for measurement. Each call then
-        measures queued containers, visiting ``effort`` elements on average.
+        A large container whose length changed little is not measured at once. Its size is estimated, and it joins a
+        queue for exact measurement. Each call works on that queue, visiting ``effort`` elements on average.
         """
         ledger, raw = self.ledger, self.database.raw
         for key in ledger.changed:

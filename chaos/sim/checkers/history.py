@@ -25,13 +25,13 @@ class KeyBounds:
     """The (time, value) of each increase of the floor, in order."""
 
     def raise_floor(self, now: float, value: int) -> None:
-        """Raise the floor to ``value``, which was acknowledged or read."""
+        """Record that ``value`` was acknowledged or read at time ``now``, so that no later read may return less."""
         if value > self.floor:
             self.floor = value
             self.risen.append((now, value))
 
     def floor_at(self, time: float) -> int:
-        """Return the floor as of an earlier time."""
+        """Return the highest value that had been acknowledged or read by ``time``."""
         position = bisect_right(self.risen, time, key=lambda item: item[0])
         return self.risen[position - 1][1] if position else 0
 

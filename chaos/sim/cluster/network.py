@@ -76,8 +76,10 @@ class Endpoint(Node, Protocol):
         ...
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """Deliver a message to this node. ``incarnation`` identifies the node's process, and ``epoch`` the connection
-        on ``link``, at the time of sending.
+        """Deliver a message to this node.
+
+        Two arguments record the situation when the message was sent: ``incarnation`` identifies the run of this node's
+        process, and ``epoch`` identifies the connection on ``link``.
         """
         ...
 
@@ -94,7 +96,9 @@ class Network:
         in_use: list[str],
         rng: Random,
     ) -> None:
-        """``members`` may be filled in later. ``in_use`` is the live list of the ``ids`` that are currently in use."""
+        """``ids`` lists every node id that the simulation may use. ``in_use`` lists those in use now, and the caller
+        keeps it up to date. The caller may also fill in ``members`` later.
+        """
         self._scheduler = scheduler
         self._profile = profile
         self._members = members
@@ -107,8 +111,10 @@ class Network:
 
     # -- sending
     def send(self, source: str, target: str, message: Message, *, from_thread: bool = False) -> bool:
-        """Send a message, or return False if it was definitely not sent. ``from_thread`` skips waiting for a busy
-        sender.
+        """Send a message. Return False if it was definitely not sent.
+
+        A message normally leaves once the sending node is no longer busy. With ``from_thread`` it leaves at once, as if
+        a background thread had sent it.
         """
         link = self.links[source, target]
         if not link.up:
@@ -189,8 +195,10 @@ class Network:
         source.link(link.target, up=True)
 
     def break_link(self, link: Link, epoch: int | None = None) -> None:
-        """Break the link's connection and reconnect. ``link.epoch`` counts the breaks; if ``epoch`` is given, do
-        nothing unless it is still current.
+        """Break the link's connection and schedule a reconnect.
+
+        ``link.epoch`` counts the breaks so far. If ``epoch`` is given and differs from it, that connection has already
+        been broken, and nothing happens.
         """
         if epoch is not None and epoch != link.epoch:
             return
@@ -234,7 +242,11 @@ class Network:
         return not self.cuts and all(link.up and not link.dead for link in links)
 
     def reaches(self, source: str, target: str) -> bool:
-        """Return whether a message sent now is expected to arrive. A crashed target counts as reachable: it refuses."""
+        """Return whether a message sent now from ``source`` is expected to reach ``target``.
+
+        A crashed target counts as reachable unless the network is cut, because its host still answers by refusing the
+        connection.
+        """
         link = self.links[source, target]
         return (source, target) not in self.cuts and (not self._members[target].up or (link.up and not link.dead))
 
@@ -286,8 +298,9 @@ class Network:
 
 
 def not_admitted(source: Endpoint, target: Endpoint) -> bool:
-    """Run the handshake between two nodes and return whether either refuses the other. If ``target``, which accepts the
-    connection, refuses, ``source`` is notified.
+    """Run the handshake between two nodes and return whether either refuses the other.
+
+    ``source`` dials ``target``. If ``target`` refuses, ``source`` is told why.
     """
     verdict = target.handshake(source)
     if verdict:

@@ -37,7 +37,11 @@ def _grants(roster: UserTable) -> dict[bytes, int]:
 
 
 class Administrators:
-    """The administrator clients and the known bounds on each one's pattern number."""
+    """The simulated clients that concurrently change one ACL user.
+
+    Each keeps raising the number in its own key pattern, ``~<name>:<number>``. ``known`` holds the lowest and highest
+    number that a read may see for each.
+    """
 
     def __init__(self, world: SimCluster) -> None:
         self.known = {b"a%d" % number: KeyBounds() for number in range(world.profile.administrators)}
@@ -50,8 +54,11 @@ class Administrators:
         return {name: known.floor for name, known in self.known.items()}
 
     def check(self, member: SimMember, floors: dict[bytes, int]) -> None:
-        """Check the test user's key patterns ``~<name>:<number>`` on ``member``. Raise Violation if an administrator's
-        number is below its minimum in ``floors``, or higher than any that it has requested.
+        """Check that ``member`` has lost no ACL change.
+
+        Each administrator keeps raising the number in its own key pattern of the test user, ``~<name>:<number>``. Raise
+        Violation if that number is below the administrator's entry in ``floors``, or above the highest number
+        requested.
         """
         grants = _grants(member.machine.users.table)
         for name, floor in floors.items():

@@ -51,7 +51,9 @@ class Membership:
         return next((member for member in self.members if member["node"] == node_id), None)
 
     def is_too_old(self, member: Fields) -> bool:
-        """Whether the member is known not to support the cluster version, so that the others refuse its links."""
+        """Whether the member's release is known to be too old for the current cluster version. The other members refuse
+        connections from such a member.
+        """
         return bool(0 < member.get("supported_version", 0) < self.fields.get("cluster_version", 0))
 
     @property

@@ -44,7 +44,10 @@ def not_busy_error() -> CommandError:
 
 
 def no_debugger_error() -> CommandError:
-    """Return the error for SCRIPT DEBUG, and for the scripts that the connection then tries to debug."""
+    """Return the error that says that there is no Lua debugger.
+
+    It is the reply to SCRIPT DEBUG, and to every EVAL on that connection until SCRIPT DEBUG NO.
+    """
     return CommandError(
         "the debugger is not there: every replica runs a script, and none can wait for a person. Use redis.log, or try the "
         "script on a Redis. This connection runs no EVAL until SCRIPT DEBUG NO"

@@ -283,9 +283,11 @@ class ApplyRecovery:
         return bool(sources)
 
     def _applied_by(self) -> list[str]:
-        """Return the reachable members with a valid state that have applied the entry at which this replica is paused.
+        """Return the members that could repair this replica: they are reachable, have a valid state, and have applied
+        enough of the log.
 
-        If this replica is not paused at an entry, they must have applied at least as much as it has.
+        Enough means up to the entry at which this replica has paused. If it has not paused at an entry, it means up to
+        this replica's applied index.
         """
         needed = self.paused_at or self._core.applied
         return [
@@ -307,10 +309,10 @@ class ApplyRecovery:
         return {peer: status for peer, status in self._statuses.items() if (status.failed_entry, status.aborts) == same}
 
     def _holdouts(self) -> list[str]:
-        """Return the members that keep the leader from automatically aborting the failing command.
+        """Return the members that keep the leader from automatically aborting a command that failed to apply.
 
-        These are the voters and reachable learners that have not reported the same failure, or that may have applied
-        the entry before.
+        Voters and reachable learners are considered. A member blocks the abort if it has not reported the same failure,
+        or if it may have applied the entry before.
         """
         core, agreeing = self._core, self._agreeing()
         asked = [peer for peer in core.learners if self._replication.is_alive(peer) and self.understands(peer)]
@@ -341,7 +343,9 @@ class ApplyRecovery:
             self._abort(done)
 
     def _restore(self) -> bool:
-        """Advance the rebuild of the state before the paused entry by one step. Return True when it is complete."""
+        """Do one step of rebuilding the state machine from the snapshot and the log, up to just before the entry that
+        failed. Return True when the rebuild is complete.
+        """
         core, snapshots = self._core, self._snapshots
         if self._garbage is not None:
             return False  # memory may be short, so free the old state first
@@ -404,7 +408,11 @@ class ApplyRecovery:
                 core.wire.send(peer, self._status())
 
     def on_status(self, peer: str, status: ApplyStatus) -> None:
-        """Record a member's status. Reply to a paused member, unless this replica already broadcasts its own status."""
+        """Record the apply status that ``peer`` has sent. If ``peer`` has paused apply, reply with this replica's
+        status.
+
+        A replica that is itself paused does not reply, because it already broadcasts its status.
+        """
         self._statuses[peer] = status
         if status.paused and not self._core.apply_paused:
             self._core.wire.send(peer, self._status())

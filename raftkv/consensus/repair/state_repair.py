@@ -62,12 +62,13 @@ class StateRepair:
         return bool(self._sources)
 
     def start(self, sources: Sequence[str], index: int, reason: str) -> None:
-        """Pause apply until the state is replaced by a snapshot that covers ``index``, from one of the members
-        ``sources``.
+        """Start a repair: pause apply until another member's snapshot has replaced this replica's state.
 
-        The members must understand :class:`RepairRequest`; they are tried in turn until one succeeds. A call during a
-        repair replaces the list of members and may raise the required index. A transfer in progress continues if it
-        meets the new requirements.
+        The snapshot must include log entry ``index``. The members in ``sources`` are asked in turn until one sends it.
+        They must all support :class:`RepairRequest`.
+
+        A call during a repair replaces the list of members and may raise the required index. A transfer in progress
+        continues if it meets the new requirements.
         """
         core = self._core
         others = deque(source for source in sources if source != core.node_id)
@@ -126,8 +127,8 @@ class StateRepair:
             self.try_next_source()
 
     def try_next_source(self) -> None:
-        """Move the member that was asked for a repair snapshot to the end of the queue, so that the next member is
-        asked.
+        """Switch to the next member as the source of the repair snapshot. The current source moves to the end of the
+        queue.
         """
         self._sources.rotate(-1)
         self._restart_timers()
@@ -136,7 +137,10 @@ class StateRepair:
         self._last_reply = self._last_receiving = self._core.monotonic()
 
     def wants(self, peer: str, index: int) -> bool:
-        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        """Return whether to accept a repair snapshot from ``peer`` that ends at log entry ``index``.
+
+        ``peer`` must be the member that is currently being asked, and the snapshot must be recent enough.
+        """
         return peer == self._sources[0] and index >= self._needed_index
 
     def can_install(self, index: int) -> bool:

@@ -31,10 +31,10 @@ class Ranking(msgspec.Struct, array_like=True):
 
     @classmethod
     def of(cls, parts: Iterable[Ranking]) -> Ranking:
-        """Merge several rankings into one, hottest key first.
+        """Merge several hot-key rankings into one, hottest key first.
 
-        A key that one input ranking does not list may still have had up to ``others`` accesses there, which widens its
-        error bound.
+        Each ranking lists only its hottest keys. An unlisted key may have had up to that ranking's ``others`` accesses,
+        so this number is added to the key's error bound.
         """
         sums: dict[bytes, Estimate] = defaultdict(Estimate)
         others = 0
@@ -80,7 +80,9 @@ class Window:
 
 
 class Windows:
-    """A contiguous series of windows, oldest first. The last window is open."""
+    """Key access samples in consecutive ten-second windows, oldest first. New samples go into the last window,
+    :attr:`open`.
+    """
 
     def __init__(self, now: float) -> None:
         self.open = Window(now)
@@ -95,7 +97,7 @@ class Windows:
 
     @property
     def weight(self) -> int:
-        """The coarsest sampling rate in any window: one command in this many."""
+        """The largest sampling interval of any window. A value of N means that one command in N was sampled."""
         return max(window.weight for window in self.all)
 
     def ranking(self, database: int) -> Ranking:

@@ -74,7 +74,7 @@ class ClientSlot:
 
 
 class BlockedClients:
-    """The blocked clients of one incarnation of a node."""
+    """Tracks the clients of this server process that are waiting in a blocking command, such as BLPOP."""
 
     def __init__(
         self,
@@ -229,7 +229,11 @@ class BlockedClients:
         return slot is not None and slot.sequence == sequence and slot.request is not None
 
     def deliver(self, number: int, sequence: int, reply: EncodedReply | None) -> None:
-        """Deliver a reply. None means that the leader cannot send it, so it must be recovered from the log."""
+        """Deliver the reply to blocking command ``sequence`` of the client with slot ``number``.
+
+        ``reply`` is None if the leader could not send the reply. The command is then resubmitted, which recovers the
+        reply from the log.
+        """
         slot = self._slots.get(number)
         if slot is not None and self.awaits(number, sequence):
             if reply is None:

@@ -70,8 +70,8 @@ class SpacePoller:
     def poll(self) -> DiskSpace:
         """Measure and return the disk space.
 
-        Before that, reallocate the space set aside for a full disk (:class:`persistence.reserve.Reserve`), if it is
-        missing or incomplete and there is room.
+        The node keeps some space reserved for when the disk fills up (:class:`persistence.reserve.Reserve`). If that
+        reserve is missing or incomplete and there is room, allocate it first.
         """
         reserve, space = self._reserve, self._files.space(self._path)
         held = 0 if reserve.shortage else reserve.held_bytes  # after a shortage allocate() needs extra room

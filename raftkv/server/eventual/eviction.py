@@ -42,10 +42,11 @@ same keys.
 
 
 class Evictor:
-    """Keeps the eventual databases of the node ``name`` within their share of ``maxmemory``.
+    """Evicts keys to keep the eventual databases of the node ``name`` within their share of ``maxmemory``.
 
-    It evicts only while ``budget.eventual_evicts`` is set. ``current`` returns whether the node has applied all known
-    changes to the memory settings. Until then only growth is freed, since the limit may be outdated.
+    It evicts only while ``budget.eventual_evicts`` is set. The callback ``current`` returns whether the node has
+    applied all known changes to the memory settings. While it returns False, the limit may be outdated, so eviction
+    frees only as much as new writes add.
     """
 
     def __init__(
@@ -101,7 +102,9 @@ class Evictor:
         growth.set_ceiling(None if room is None else growth.grown + room, evict)
 
     def after_commands(self) -> None:
-        """Free the memory that this node's clients have added, and continue the work that earlier steps have left."""
+        """After client commands have run, evict keys to offset any growth above ``maxmemory`` that they caused. Also
+        continue any unfinished eviction.
+        """
         if self.pending or self._exchange.backlog.head != self._head:
             self._own = max(self._own + self._growth(), 0)
             self._evict()

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 class EventualLoader(Component):
-    """Owns a group's :class:`EventualDatabases`, which may be created while the node runs."""
+    """Owns the :class:`EventualDatabases` service of a Raft group. The service is created at startup, or later when the
+    cluster makes a database eventual.
+    """
 
     def __init__(
         self,
@@ -30,9 +32,11 @@ class EventualLoader(Component):
         recovered: EventualStorage | None,
         on_opened: Callable[[], None],
     ) -> None:
-        """``path`` is the data directory, and ``recovered`` is the storage that was opened at startup, if any.
+        """``path`` is the data directory. ``recovered`` is the storage of the eventual databases, if it was opened at
+        startup.
 
-        ``on_opened`` is called if :attr:`service` is created later.
+        Without ``recovered``, :attr:`service` is created only when a database becomes eventual, and ``on_opened`` is
+        called then.
         """
         self._settings = settings
         self._path = path

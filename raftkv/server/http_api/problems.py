@@ -82,7 +82,11 @@ class ProblemError(RaftKVError):
 
 
 def to_problem(reply: RaftKVError) -> ProblemError:
-    """Convert a command error. The transaction is an implementation detail, so EXECABORT is replaced by its cause."""
+    """Convert a command's error reply to an HTTP API error.
+
+    An EXECABORT error is replaced by the error that caused it, because HTTP clients do not know that their request ran
+    as a transaction.
+    """
     if reply.code == "EXECABORT" and reply.message.startswith(_DISCARDED):
         code, _, message = reply.message.removeprefix(_DISCARDED).partition(" ")
         return ProblemError(code, message)

@@ -54,9 +54,10 @@ MINUTE_MS: Final = 60_000
 
 
 class MemoryBudget:
-    """A node's memory usage and limit.
+    """Tracks a node's memory usage against its ``maxmemory`` limit.
 
-    ``views`` returns the eventual databases. ``available`` is the base of a limit given as a percentage.
+    ``views`` returns the eventual databases by number. If the limit is a percentage, it is a percentage of
+    ``available`` bytes.
     """
 
     def __init__(
@@ -165,8 +166,8 @@ class MemoryBudget:
     # ------------------------------------------------------------ sharing the limit
     @property
     def slack(self) -> int:
-        """The number of bytes by which usage may exceed ``maxmemory`` before keys are evicted, or writes refused,
-        immediately.
+        """The tolerated overshoot of ``maxmemory``, in bytes. Beyond it, keys are evicted or writes are refused without
+        delay.
         """
         return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
 
@@ -195,10 +196,10 @@ class MemoryBudget:
         return total if eventual else max(total - self._freeing, 0)
 
     def _above_share(self, *, eventual: bool) -> int:
-        """Return how many evictable bytes the eventual databases (if ``eventual``) or the linearizable ones hold beyond
-        their share.
+        """Return by how many bytes one kind of database exceeds its share of memory: the eventual databases if
+        ``eventual``, otherwise the linearizable ones.
 
-        Each of the two kinds is entitled to half of the memory available for evictable keys.
+        Only evictable keys count. Each kind's share is half of the memory available for such keys.
         """
         own, other = self._evictable(eventual=eventual), self._evictable(eventual=not eventual)
         return max(own - max(own + other - self._above, 0) // 2, 0)
@@ -215,9 +216,11 @@ class MemoryBudget:
 
     @property
     def eventual_headroom(self) -> int:
-        """The bytes that eventual databases may still use under a limit; negative when their writes are rejected.
+        """The bytes that eventual databases may still add under ``maxmemory``. If this is negative, their writes are
+        rejected.
 
-        If they have nothing to evict, a small allowance gives the leader time to evict linearizable keys.
+        If they have no key to evict, they may exceed the limit slightly, which gives the leader time to evict
+        linearizable keys.
         """
         if self.eventual_can_evict:
             return max(self.limit - self.used, 0) + self.slack
@@ -276,10 +279,11 @@ class MemoryBudget:
         return groups, victims
 
     def _renew_ceiling(self, version: int) -> list[Group]:
-        """Return a control command that updates how much the data may grow while entries are applied (the ceiling of
-        :mod:`raftkv.machine.growth`). Return an empty list if the current ceiling is close enough.
+        """Return a control command for the log that updates the growth ceiling, or an empty list if the current ceiling
+        is close enough.
 
-        The ceiling is too high while the sizes of some keys have not been measured yet.
+        The ceiling limits how much the data may grow while entries are applied (:mod:`raftkv.machine.growth`). It is
+        too high as long as some keys have not been measured.
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom

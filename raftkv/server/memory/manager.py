@@ -92,7 +92,9 @@ class MemoryManager(Component):
         self._schedule()
 
     def step(self) -> None:
-        """Update usage, send the report and log warnings. Called ten times a second."""
+        """Update the memory usage, send peers this node's limit and recently read keys, and log warnings. Called ten
+        times a second.
+        """
         self._work(ELEMENTS_PER_STEP)
         if self._budget.accounting_enabled:
             self._report()
@@ -152,7 +154,9 @@ class MemoryManager(Component):
                 self._raft.send_application(peer, data)
 
     def on_message(self, peer: str, data: bytes) -> None:
-        """Handle a peer's report. Raises ProtocolError if it is malformed."""
+        """Handle a peer's report of its memory limit and recently read keys. Raises ProtocolError if the report is
+        malformed.
+        """
         try:
             report = _decode(data[len(MEMORY_MARK) :])
         except msgspec.DecodeError as error:

@@ -31,7 +31,10 @@ class Event(Generic[P]):
 
 
 class GroupEvents:
-    """What happens in one Raft group. Listeners run inside the replica or the state machine and must not reenter it."""
+    """The events of one Raft group that components can subscribe to, such as a leader change.
+
+    Listeners are called from inside the replica or the state machine, and must not call back into their caller.
+    """
 
     def __init__(self) -> None:
         self.link_changed: Event[[str, bool]] = Event("peer")

@@ -52,8 +52,10 @@ class _Batch:
 
 
 class _Placeholder(PendingRequest):
-    """Stands in for a request that the leader has already completed, when the rest of its batch completes
-    from the log.
+    """Replaces a request that the leader has already answered, so that its client is not answered twice.
+
+    It is used when this node produces the remaining replies of a forwarded batch by applying the batch from its own
+    log.
     """
 
     __slots__ = ("encoded", "group")
@@ -133,7 +135,10 @@ class ForwardSession:
         self._open.update(dict.fromkeys(range(first, first + len(requests)), batch))
 
     def route(self, leader: str, term: int) -> None:
-        """Set the currently reachable leader, and send it the pending batches that it may not have."""
+        """Record the currently reachable leader and its term, and send the batches that are waiting to be sent.
+
+        If the leader or the term has changed, every pending batch is sent again.
+        """
         if self._route != (leader, term):
             self._route = (leader, term)
             self._unsent = deque(self.pending.values())
@@ -158,7 +163,10 @@ class ForwardSession:
             self._resend_all()
 
     def _resend_all(self) -> None:
-        """Resend at the next :meth:`route`, not now, to avoid a tight loop with a node that rejects everything."""
+        """Mark every pending batch to be sent again at the next call of :meth:`route`.
+
+        Resending at once would cause a tight loop with a node that rejects everything.
+        """
         self._route = ("", 0)
 
     # ------------------------------------------------------------ outcomes
@@ -207,10 +215,13 @@ class ForwardSession:
         self._on_finished()
 
     def expire(self, now: float, refusal: RaftKVError | None, *, stranded: bool) -> None:
-        """Fail the batches whose deadline has passed.
+        """Fail the forwarded batches whose deadline has passed. Two arguments make batches fail earlier.
 
-        ``refusal`` says why this node expects no leader; batches that were definitely not applied fail with it at once.
-        A node is ``stranded`` if neither a leader nor its own log can provide the outcome any more.
+        ``refusal`` is an error that says why this node expects no leader. If it is given, batches that were definitely
+        not applied fail with it at once.
+
+        ``stranded`` means that this node has halted and lost the leader. Batches that may have been applied then fail
+        at once with an unknown outcome.
         """
         for batch in list(self.pending.values()):
             is_late = batch.deadline <= now

@@ -41,7 +41,11 @@ def has_valid_footer(payload: bytes) -> bool:
 
 
 def decode_payload(payload: bytes) -> Any:
-    """Decode a payload that passed :func:`has_valid_footer` into a value or a ``Replay``. Raises PayloadError."""
+    """Decode a DUMP payload that passed :func:`has_valid_footer`. Raises PayloadError.
+
+    Return the value. For a type that only command handlers can build, return a ``Replay``, which supplies the commands
+    that create the value.
+    """
     reader = RdbReader(Source(io.BytesIO(payload[:-_FOOTER_BYTES]), "the payload"))
     try:
         value_type, elements = reader.value(reader.source.take(1)[0])
