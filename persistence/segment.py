@@ -32,7 +32,7 @@ _SALT = Struct("<Q")
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """The state of the log when the segment was created."""
+    """The header of a log segment file. It records the state of the log at the time the segment was created."""
 
     number: int
     first_segment: int
@@ -78,10 +78,12 @@ def segment_number(name: str) -> int | None:
 
 
 def marker_of(number: int, salt: int) -> int:
-    """Return the value that starts every record of segment ``number``. It is never 0, so zeros are never a record.
+    """Return the marker that starts every record of segment ``number``. It is never 0, so zeroed bytes are never
+    mistaken for a record.
 
-    Each segment of a log has a different marker, and a client cannot forge a record without knowing ``salt``. Otherwise
-    a record embedded in a stored value could, after a torn write, appear to prove that earlier bytes were durable.
+    Each segment of a log has a different marker, and a client cannot compute it without ``salt``. Without the salt, a
+    client could store a value that looks like a record. After a torn write, recovery could take that value as proof
+    that the bytes before it had been synced, and so report corruption.
     """
     salted = _SALT.pack(salt) if salt else b""
     return crc32c(number.to_bytes(8, "little") + salted, 0x5EED) or 1
@@ -147,10 +149,11 @@ def walk(content: memoryview, marker: int) -> Iterator[Record]:
 
 
 def find_proof_of_damage(content: bytes, marker: int, end: int) -> Record | None:
-    """Find a valid record written by a group commit that began after offset ``end``.
+    """Return a record that proves that the invalid bytes at offset ``end`` are corruption and not a torn write, or
+    None.
 
-    Such a record proves that the invalid bytes at ``end`` were once durable, so they are corruption and not a torn
-    write.
+    The proof is a valid record from a group commit that began after ``end``. A group commit begins only once all
+    earlier bytes are durable, so the bytes at ``end`` were once complete on disk.
     """
     view = memoryview(content)
     for offset in marker_offsets(content, marker, end):

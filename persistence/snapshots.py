@@ -144,7 +144,9 @@ class SnapshotStore:
     def __init__(
         self, directory: str, files: Files | None = None, keep: int = 2, reserve: Reserve | None = None
     ) -> None:
-        """The disk space in ``reserve`` is released if a snapshot from another node would not fit otherwise."""
+        """Open the store in ``directory``. ``reserve`` is disk space set aside for emergencies. It is released if a
+        snapshot received from another node would not fit otherwise.
+        """
         if keep < 1:
             raise ValueError(f"keep must be at least 1, not {keep}")
         self.directory = directory
@@ -312,7 +314,10 @@ class SnapshotStore:
                 self.remove_part(part)
 
     def replace(self, path: str, info: SnapshotInfo) -> None:
-        """Publish a snapshot and move all snapshots that are not newer to :attr:`replaced_path`. Raises OSError."""
+        """Install the file at ``path`` as a snapshot that replaces the existing ones, to repair a diverged state.
+
+        Existing snapshots are moved to :attr:`replaced_path`, unless they are newer than this one. Raises OSError.
+        """
         self.files.rename(path, join(self.directory, info.name + REPLACING_SUFFIX))
         self._finish_replacing()
         self._verified[info.name] = info

@@ -25,7 +25,7 @@ _WITNESSES_MAX: Final = 4
 
 @dataclass(slots=True)
 class _Job:
-    """A job that was certainly in the queue."""
+    """A queue element that is known to have been pushed, with bounds on when it entered and left the queue."""
 
     push: Operation
     pushed_by: float
@@ -140,8 +140,10 @@ def _check(key: str, history: Sequence[Operation], read: Operation | None) -> It
 def _deliver(
     key: str, history: Sequence[Operation], read: Operation | None, jobs: dict[Hashable, _Job]
 ) -> Iterator[Violation]:
-    """Record in ``jobs`` how each job was removed. Yield jobs that are unexpected, duplicated or reordered within one
-    reply.
+    """Match each element that a pop or the final read returned to its entry in ``jobs``, and record the operation
+    there.
+
+    Yield a violation for an element that was never pushed, was returned twice, or is out of order within one reply.
     """
     replies = [(operation, _taken(operation)) for operation in history if operation.action != "push"]
     for operation, values in replies if read is None else [*replies, (read, read.result)]:

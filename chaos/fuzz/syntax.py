@@ -18,7 +18,7 @@ Node: TypeAlias = "bytes | str | Choice"
 
 
 class Choice(NamedTuple):
-    """A bracketed part of a syntax: a choice between several sequences."""
+    """A bracketed part of a command's syntax, such as ``[NX | XX]``. Each option is a sequence of syntax nodes."""
 
     options: tuple[tuple[Node, ...], ...]
     optional: bool
@@ -26,7 +26,10 @@ class Choice(NamedTuple):
 
 
 def parse(syntax: str) -> Choice:
-    """Parse a syntax into a single choice. Raise ValueError if its brackets do not match."""
+    """Parse a command's syntax string, such as ``key [NX | XX]``, into a tree whose root is a :class:`Choice`.
+
+    Raise ValueError if the brackets do not match.
+    """
     return _bracket(iter([*_TOKEN.findall(syntax), ""]), "")
 
 

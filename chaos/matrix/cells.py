@@ -52,7 +52,7 @@ class Scenario(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Failpoint:
-    """The ``number``-th mutating call of a scenario."""
+    """A point at which a fault can be injected: the ``number``-th call in a test scenario that modifies the disk."""
 
     number: int
     name: str
@@ -63,7 +63,7 @@ class Failpoint:
 
 @dataclass(slots=True)
 class Cell:
-    """One combination of failpoint and fault, with its outcome."""
+    """One test of the crash matrix: one fault injected at one disk call of a scenario, and the outcome."""
 
     scenario: str
     point: Failpoint
@@ -120,7 +120,9 @@ def _sample(points: Sequence[Failpoint]) -> list[Failpoint]:
 
 
 def run_cell(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> Cell:
-    """Run a cell, and return it with its outcome filled in."""
+    """Run one test of the crash matrix: inject the fault, recover, and verify the data. Return ``cell`` with its
+    outcome filled in.
+    """
     try:
         if cell.fault.during_recovery:
             _run_with_recovery_faults(cell, make, full=full)
@@ -160,8 +162,10 @@ def _verify(cell: Cell, disk: CellDisk, scenario: Scenario) -> None:
 
 
 def _run_with_recovery_faults(cell: Cell, make: Callable[[], Scenario], *, full: bool) -> None:
-    """Rerun the cell with a second power cut during recovery: at the first disk call of the recovery, then at the
-    second, and so on, until a recovery finishes before the cut.
+    """Test a crash during recovery: inject the fault of ``cell``, then cut the power while the code is recovering.
+
+    The test is repeated with the cut at the first disk call of the recovery, then at the second, and so on. It stops
+    when a recovery finishes before the cut, or at a limit on the number of repeats.
     """
     number = 0
     while number < (RECOVERY_FAULTS_MAX if full else SAMPLED_RECOVERY_FAULTS):

@@ -38,7 +38,8 @@ class CellDisk(Disk):
 
     def power_cut(self, seed: int | None = None, survival: Survival | None = None) -> None:
         """Simulate a power cut. ``survival`` selects which unsynced changes remain, and defaults to ``self.survival``.
-        The default ``seed`` is independent of earlier random draws.
+
+        Without ``seed``, the random choices depend only on this disk's seed and on the number of power cuts so far.
         """
         self.cuts += 1
         super().power_cut(self._seed + self.cuts if seed is None else seed, survival or self.survival)
@@ -68,7 +69,9 @@ class CellDisk(Disk):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """A fault to inject. Several faults can share one ``column`` of the table."""
+    """A disk fault or crash to inject. ``column`` is its column in the results table, which several faults
+    may share.
+    """
 
     column: str
     name: str

@@ -24,7 +24,7 @@ def format_request(one: OperationRecord) -> str:
 
 
 def format_result(one: OperationRecord, at: int | None = None) -> str:
-    """Format an operation's result. For a list, ``at`` is the index to show."""
+    """Format an operation's result. If the result is a long list, it is shortened to the part around index ``at``."""
     if one.outcome == "ok":
         return "ok" if one.result is None and one.argument is not None else format_value(one.result, at)
     return "failed" if one.outcome == "fail" else "indeterminate"

@@ -110,9 +110,10 @@ def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory
 
 
 def _attached(options: RunOptions, nemeses: list[Nemesis]) -> tuple[Target | None, list[Nemesis]]:
-    """Return the existing cluster that the options name, or None for a dev cluster, and the nemeses that it supports.
+    """Return (cluster, nemeses): the existing cluster named in ``options``, and those of ``nemeses`` that it supports.
 
-    Raise ConfigError if it supports none of the requested nemeses.
+    If the run is to start its own dev cluster, return None and all the nemeses. Raise ConfigError if nemeses were
+    requested and the existing cluster supports none of them.
     """
     if options.cluster == "dev":
         return None, nemeses

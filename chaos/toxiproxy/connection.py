@@ -135,8 +135,10 @@ class Stream:
         self.update_flow_control()
 
     def _flush_removed(self, before: dict[str, Stage]) -> None:
-        """Move the data buffered in removed toxics to the next remaining toxic, or else to the first new toxic or the
-        sink.
+        """Pass on the data that is still buffered in toxics that were just removed. ``before`` is the old chain.
+
+        The data goes to the next toxic of the old chain that is still in use. If there is none, it goes to the first
+        newly added toxic, or else to the destination socket.
         """
         new = (stage.pipe for name, stage in self._stages.items() if name not in before)
         following: Sink = next(new, self._sink)
@@ -164,7 +166,9 @@ class Stream:
         self._tasks = []
 
     def update_flow_control(self) -> None:
-        """Pause reading from the source while the next sink is full, and resume it otherwise."""
+        """Apply backpressure: pause reading from the source socket while the toxic or socket that it feeds is full, and
+        resume otherwise.
+        """
         self._source.set_reading(not self._source.next_sink.full)
 
 

@@ -124,8 +124,10 @@ class _RowCursor:
 
 
 def _matches(a: bytes, b: bytes) -> list[tuple[int, int]]:
-    """Return the matched positions in (a, b), last first. The shorter string indexes the rows, to need fewer
-    integers.
+    """Return the longest common subsequence as pairs (offset in ``a``, offset in ``b``), last pair first.
+
+    Each row of the dynamic programming matrix is one big integer. The shorter string is used for the rows, so that
+    there are fewer of them.
     """
     if len(a) <= len(b):
         return _traceback(a, b, _rows(a, b), prefer_row=False)

@@ -90,8 +90,10 @@ def _ignore(*_: object) -> None:
 class JournalAdapter(Journal):
     """Implements pysyncobj's log storage interface, ``Journal``, on a WriteAheadLog.
 
-    pysyncobj addresses entries by their offset from the first entry. Entries below ``view_first``, which are retained
-    for slow followers, are hidden from it, because it recognises a matching snapshot by where the log starts.
+    pysyncobj addresses entries by their offset from the first entry. To pysyncobj, the log appears to start at index
+    ``view_first``. The real log may start earlier, because old entries are retained for slow followers. Those entries
+    are hidden while a snapshot is loaded: pysyncobj accepts that the log continues a snapshot only if the log starts
+    where the snapshot ends.
     """
 
     def __init__(self, log: WriteAheadLog, snapshot_index: int) -> None:
@@ -135,8 +137,9 @@ class JournalAdapter(Journal):
         return self.log.entries(index + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
 
     def _first_entry(self) -> Entry:
-        """Return the first log entry, which is cached because pysyncobj reads it constantly and its payload may only be
-        on disk.
+        """Return the first log entry that pysyncobj can see.
+
+        The entry is cached, because pysyncobj reads it constantly and each read might otherwise go to disk.
         """
         index = self.view_first
         if self._first[1] != index or self._first[2] != self.log.term_at(index):

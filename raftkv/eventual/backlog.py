@@ -19,9 +19,11 @@ OPERATION_OVERHEAD_BYTES: Final = 250
 
 
 class ReplicationBacklog:
-    """The most recent local and remote operations, in the order in which this node applied them.
+    """The most recent CRDT operations, local and remote, kept for sending to peers. They are in the order in which this
+    node applied them.
 
-    ``floor`` holds each shard's version vector from just before the oldest operation kept.
+    ``floor`` has one version vector per shard (a range of hash slots). It covers the operations that are older than the
+    backlog.
     """
 
     def __init__(self) -> None:

@@ -18,10 +18,12 @@ from raftkv.eventual.timestamps import Timestamp, replica_of
 def capture_fast(
     mark: Cell | Entry, value: Any, before: dict[bytes, bytes | None] | None, stamp: Timestamp
 ) -> Part | None:
-    """Convert a command's change to a key into replicable CRDT changes, and apply them to the key's metadata ``mark``.
+    """Turn a local command's change to one key into CRDT changes that can be replicated.
 
-    Return None, changing nothing, if the general path (:mod:`raftkv.eventual.capture`) is needed. ``value`` is the
-    key's current value. ``before`` is given for an increment, and has the previous value of a string.
+    ``mark`` is the key's CRDT metadata, which is updated too. ``value`` is the key's value after the command.
+    ``before`` is None unless the command was an increment; for a string key it then holds the previous value.
+
+    Return None and change nothing if the case needs the general code in :mod:`raftkv.eventual.capture`.
     """
     if isinstance(mark, Cell):
         if not before or type(value) is not bytes:
@@ -74,10 +76,11 @@ def _capture_elements(content: CrdtValue, stamp: Timestamp) -> list[Change] | No
 def _capture_increment(
     cell: Cell, numbers: NumberCodec, element: bytes, old: Payload | None, new: Payload | None, stamp: Timestamp
 ) -> Change | None:
-    """Add an integer increment to this replica's running total in ``cell``, and return the change to replicate.
+    """Add the increment ``new - old`` to this replica's running total in the CRDT counter ``cell``. Return the change
+    to replicate.
 
-    Return None if the replica has no running total there, a value is not an integer, or the total is too long to
-    encode.
+    Return None if this replica has no running total in ``cell`` yet, if ``old`` or ``new`` is not an integer, or if the
+    total is too long to encode.
     """
     base, total = (None if item is None else numbers.read(item) for item in (old, new))
     if not isinstance(base, int) or not isinstance(total, int):

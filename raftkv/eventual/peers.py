@@ -96,9 +96,11 @@ class Peer:
     restore_gap_s: float = RESTORE_FIRST_S
 
     def require(self, shard: int, stamps: Iterable[Timestamp]) -> None:
-        """Queue a full sync of a shard, to give the peer the operations with the timestamps ``stamps``.
+        """Schedule sending a whole shard (a range of hash slots) to this peer, which lacks the operations with the
+        timestamps ``stamps``.
 
-        The sync is cancelled if the peer gets these operations, and those of earlier calls, from another member.
+        Repeated calls add to the set of missing operations. The transfer is cancelled if the peer gets all of them from
+        another member first.
         """
         lacks = self.full_sync.setdefault(shard, {})
         if lacks is not None:

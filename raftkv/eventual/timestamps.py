@@ -69,7 +69,9 @@ class HybridClock:
         """The time of the newest timestamp: milliseconds since the epoch, followed by the logical counter."""
 
     def next(self) -> Timestamp:
-        """Issue a timestamp later than all that were issued or observed, and than the last read of :attr:`now_ms`."""
+        """Issue a new timestamp. It is later than every timestamp issued or observed so far, and later than the time
+        that :attr:`now_ms` last returned.
+        """
         self.time += 1
         return self.time.to_bytes(TIME_BYTES, "big") + self.replica
 

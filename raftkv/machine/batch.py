@@ -70,7 +70,7 @@ COMMAND_BYTES_MIN: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class WatchedKey:
-    """A key that must not have changed since the entry ``index`` registered the watch."""
+    """A key under WATCH. The transaction aborts if the key changed after log entry ``index``, which began the watch."""
 
     database: int
     key: bytes
@@ -89,8 +89,9 @@ class SessionRequest:
 
 
 class Group(NamedTuple):
-    """A group of commands: the unit of which a log entry is a batch. ``commands`` counts the RESP commands in
-    ``data``.
+    """One item of a log entry, such as a transaction or a run of independent commands. An entry holds a list of these.
+
+    ``commands`` is the number of RESP commands in ``data``.
     """
 
     kind: int
@@ -115,8 +116,10 @@ def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
 
 
 def encode_group(group: Group) -> bytes:
-    """Encode a group of commands for a log entry. A session request (``group.run`` is set) is wrapped in a
-    RUN group.
+    """Encode one item of a log entry, such as a transaction.
+
+    If ``group.run`` is set, the commands belong to a client session. The item is then encoded with kind RUN, which adds
+    the session ID and sequence number so that a retry is not executed twice.
     """
     head = _encode_head(group)
     kind = group.kind

@@ -145,7 +145,7 @@ class BlockedClientListener(Protocol):
     """Receives events about blocked clients while an entry is applied. It must not change any replicated state."""
 
     def on_reply(self, blocked: BlockedCommand) -> None:
-        """Handle a blocking command that got its reply, or whose reply the client's node has requested again."""
+        """Called when a blocking command gets its reply, and again if the client's node retries the command."""
         ...
 
     def on_origin_dropped(self, origin: bytes) -> None:
@@ -153,7 +153,9 @@ class BlockedClientListener(Protocol):
         ...
 
     def replaced(self) -> None:
-        """Handle the replacement of the whole state, which may have skipped replies."""
+        """Called when the whole state is replaced, for example by a snapshot. The listener may have missed some
+        replies.
+        """
         ...
 
 
@@ -194,10 +196,9 @@ class BlockedClients:
 
     # ------------------------------------------------------------ entries
     def apply(self, context: Context, commands: Sequence[Argv], ordinal: int) -> int:
-        """Apply a logged request to block a client, unblock it, or drop clients that have disconnected (a WAITING
-        group).
+        """Apply a request from the Raft log to block a client, to unblock one, or to drop disconnected clients.
 
-        Return the log index for a request to block, and otherwise the number of clients affected.
+        For a request to block, return the index of the log entry. Otherwise return the number of clients affected.
         """
         name, origin, *args = commands[0]
         if name == ASK:
@@ -212,8 +213,8 @@ class BlockedClients:
         return self._apply_over(context, origin, int(args[0]), _sequences(args[1:]))
 
     def is_retry(self, args: Argv) -> bool:
-        """Return whether the logged request ``args`` retries a blocking command that is already blocked or
-        has a reply.
+        """Return whether ``args``, a request from the Raft log, repeats an earlier blocking command. The earlier
+        command may still be blocked, or may already have its reply.
         """
         if args[0] != ASK:
             return False
@@ -255,9 +256,10 @@ class BlockedClients:
             self.listener.on_reply(blocked)
 
     def _resume(self, blocked: BlockedCommand, run: SessionRequest, now_ms: int) -> bool:
-        """Attach a retried session request to its first attempt, as the client may have reconnected to another node.
+        """Handle a blocking command that a client retried within its session, possibly through another node.
 
-        Return False if there was no earlier attempt.
+        The retry takes over the first attempt: either its place in the queue or its stored reply. ``run`` holds the
+        session ID and sequence number that identify the command. Return False if there was no earlier attempt.
         """
         try:
             answer = self._sessions.find(run, now_ms)
@@ -376,7 +378,11 @@ class BlockedClients:
         return True
 
     def _complete(self, blocked: BlockedCommand, reply: Reply, argv: Argv | None = None) -> None:
-        """Give a blocked command its reply. ``argv`` is the command that took elements, if any did."""
+        """Give a blocked command its reply and remove it from the queues of its keys.
+
+        If the reply comes from running a command, ``argv`` is that command. It is used to record how to put the popped
+        elements back, in case the reply is never delivered.
+        """
         self._toggle_checksum(blocked)
         self._dequeue(blocked)
         blocking = None if argv is None else lookup(argv).blocking
@@ -404,7 +410,10 @@ class BlockedClients:
 
     # ------------------------------------------------------------ bookkeeping
     def _toggle_checksum(self, blocked: BlockedCommand) -> None:
-        """XOR a command into the checksum. Call this before a change to remove it, and afterwards to add it again."""
+        """XOR the hash of ``blocked`` into the checksum of all blocking commands.
+
+        Call this twice around each change to ``blocked``: first to remove the old hash, then to add the new one.
+        """
         self.checksum ^= xxh3_64_intdigest(msgspec.msgpack.encode(blocked.packed()))
 
     def _register(self, blocked: BlockedCommand) -> None:
@@ -502,8 +511,9 @@ def _blocking(argv: Argv) -> Blocking:
 
 
 def _run_of(args: Argv) -> SessionRequest | None:
-    """Return the session request in the arguments ``client seq ms [session sequence acked]`` of a logged ASK,
-    or None.
+    """Extract the client session fields from the arguments of a request to block, or return None if there are none.
+
+    ``args`` is ``client seq ms [session sequence acked]``. The optional fields let a retry be recognised.
     """
     return SessionRequest(args[3], int(args[4]), int(args[5])) if len(args) > 3 else None
 
@@ -527,8 +537,9 @@ def block_group(
     argv: Argv,
     run: SessionRequest | None = None,
 ) -> Group:
-    """Build the log record that runs a blocking command for a client of node ``origin``, or retries it to learn its
-    outcome.
+    """Build the log record that runs a blocking command for a client that is connected to the node ``origin``.
+
+    Proposing the same record again is safe, and is how the node learns an outcome that it missed.
     """
     numbers = [b"%d" % number for number in (client, sequence, timeout_ms)]
     session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
@@ -536,8 +547,9 @@ def block_group(
 
 
 def leave_group(origin: bytes, client: int, sequence: int) -> Group:
-    """Build the log record that reports that a client has disconnected after receiving the replies up to
-    ``sequence``.
+    """Build the log record that says that a client has disconnected.
+
+    ``sequence`` is the number of the last blocking command whose reply the client received.
     """
     return _control_group(LEAVE, origin, client, sequence)
 
@@ -556,9 +568,10 @@ def origin_unreachable_group(origin: bytes, unsent: Iterable[tuple[int, int]]) -
 
 
 def origin_exited_group(origin: bytes, index: int, delivered: Iterable[tuple[int, int]]) -> Group:
-    """Build the log record that drops the blocked clients of the node ``origin``, which has exited.
+    """Build the log record that drops the blocked clients of the node ``origin``, whose process has exited.
 
-    Of the replies produced after log entry ``index``, ``delivered`` lists those that the node delivered to its clients.
+    ``delivered`` lists, as (client, sequence), the replies that the node passed on to its clients. It covers only
+    replies produced after log entry ``index``.
     """
     return _control_group(OVER, origin, index, *(number for item in delivered for number in item))
 

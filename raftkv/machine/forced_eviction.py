@@ -1,8 +1,9 @@
-"""Chooses keys to evict when an entry outgrows ``maxmemory`` while it is applied (:mod:`raftkv.machine.growth`).
+"""Chooses keys to evict when applying a log entry would exceed ``maxmemory`` (:mod:`raftkv.machine.growth`).
 
-LRU and LFU statistics are local to each node, so only evictions that the leader proposes can use them. These victims
-depend on replicated state alone: the keys that expire soonest under a ``volatile-`` policy, and otherwise the keys of
-consecutive hash slots from a random start.
+Every replica must choose the same keys, so the choice uses only replicated state. LRU and LFU statistics are local to
+each node; only the ordinary evictions, which the leader proposes, can use them. Under a ``volatile-`` policy this
+module picks the keys that expire soonest. Otherwise it picks the keys of consecutive hash slots, starting at a random
+slot.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from raftkv.store.slots import SLOTS
 
 
 def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[dict[int, list[bytes]], int]:
-    """Return victims by database that total at least ``wanted`` bytes (or all evictable keys), and their size."""
+    """Choose keys to evict that free at least ``wanted`` bytes, or all evictable keys if those free less.
+
+    Return the keys by database number, and their total size. With ``expiring``, only keys with a TTL are evictable.
+    """
     databases = context.keyspace.databases
     victims: dict[int, list[bytes]] = {}
     freed = 0

@@ -33,11 +33,11 @@ _EXPIRY_OPTIONS: Final = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 
 
 def translate_command(argv: Argv, database: Database) -> _Translation:
-    """Yield raftkv commands with the same effect as the Redis command ``argv``, and a Skipped for each effect that is
-    unsupported.
+    """Yield raftkv commands that have the same effect as the Redis command ``argv``. For each effect that raftkv does
+    not support, yield a ``Skipped`` record.
 
-    Run each command on ``database`` before requesting the next. What is skipped does not depend on the database's
-    contents. Raises CommandError.
+    A translation may read ``database``, so the caller must run each yielded command on it before taking the next. The
+    ``Skipped`` records do not depend on the database's contents. Raises CommandError.
     """
     translate = _TRANSLATIONS.get(argv[0].upper())
     if translate is None:
@@ -102,7 +102,10 @@ def _hgetdel(argv: Argv, _: Database) -> _Translation:
 
 
 def _hpexpireat(argv: Argv, _: Database) -> _Translation:
-    """Skip a hash field expiry. Redis propagates all of them as HPEXPIREAT, and sends HDEL when the field expires."""
+    """Skip HPEXPIREAT, because raftkv has no TTLs on hash fields.
+
+    Redis replicates every command that sets a field's TTL as HPEXPIREAT. It also sends HDEL when the field expires.
+    """
     yield Skipped(FIELD_DEADLINES, printable_arg(argv[1]))
 
 

@@ -43,8 +43,9 @@ def _may_touch_other_keys(command: Command) -> bool:
 
 @dataclass(slots=True)
 class MirrorBatch:
-    """What must be sent to the cluster for a sequence of commands from Redis: commands to forward, and keys
-    to rewrite.
+    """The updates to send to the raftkv cluster for a stretch of the Redis replication stream.
+
+    They consist of commands to forward, and of keys whose whole value must be written again.
     """
 
     soon_ms: int
@@ -166,7 +167,9 @@ class Mirror:
         return wrote
 
     def _can_forward(self, named: set[tuple[int | None, bytes]], absent: list[bytes], batch: MirrorBatch) -> bool:
-        """Return whether the command that just ran will see the same data in the cluster as it saw in the mirror."""
+        """Return whether the command that just ran on the in-memory copy of Redis can be forwarded to the cluster as it
+        is. That requires the command to find the same data in the cluster as it found in the copy.
+        """
         changed = self._changed
         return changed <= named and batch.rewrites.isdisjoint(named) and {key for _, key in changed}.issuperset(absent)
 
@@ -225,10 +228,10 @@ class MirrorUnion:
                 (self.duplicates if ref in seen else seen).add(ref)
 
     def reconcile(self, source: Mirror, batch: MirrorBatch) -> None:
-        """Adjust a batch from the mirror ``source`` for keys that another Redis master also holds, as during slot
-        migration.
+        """Adjust ``batch``, the updates from one Redis master (``source``), for keys that exist on several masters.
 
-        If there are any such keys, the batch rewrites all its changed keys in full instead of forwarding commands.
+        This happens during slot migration. A forwarded command could then find another master's value in the cluster.
+        So while such keys exist, the batch writes the whole value of each changed key instead of forwarding commands.
         """
         others = [mirror for mirror in self.mirrors if mirror is not source]
         shared = {ref for mirror in others for ref in batch.changed if ref in mirror}

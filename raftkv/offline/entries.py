@@ -128,7 +128,9 @@ def _configuration(configuration: Configuration) -> dict[str, Any]:
 
 
 def members(configuration: Configuration) -> dict[str, Any]:
-    """Return a configuration's voters, learners and removed disks as a JSON-ready dict."""
+    """Return the voters, the learners and the disk ids of removed members in a Raft configuration, as a JSON-ready
+    dict.
+    """
     return {
         "voters": [_member(configuration, voter) for voter in configuration.voters],
         "learners": [_member(configuration, item) for item in configuration.ids if item not in configuration.voters],
@@ -165,8 +167,8 @@ def all_lines(found: dict[str, Any]) -> list[str]:
 
 
 def _flat(found: dict[str, Any]) -> list[dict[str, Any]]:
-    """Return the command groups of a decoded log entry as a flat list: each forwarded batch, then the groups
-    inside it.
+    """Return the items of a decoded log entry as a flat list. A batch that a follower forwarded is one item with others
+    nested in it; the batch is listed first, followed by its nested items.
     """
     return [item for group in found["groups"] for item in (group, *group.get("groups", ()))]
 

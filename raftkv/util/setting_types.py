@@ -194,7 +194,7 @@ class YesNo:
 
 @dataclass(frozen=True, slots=True)
 class TriState:
-    """A boolean that may also be ``optional``. An empty value means that it is derived from other settings."""
+    """A setting that is ``yes``, ``no`` or ``optional``. If it is left empty, other settings determine its value."""
 
     choice: Choice = Choice(("no", "optional", "yes"))
 

@@ -21,10 +21,10 @@ def divergence(key: str, reads: Sequence[Operation]) -> Iterator[Violation]:
 def unwritten(
     key: str, shown: Iterable[tuple[Operation, Hashable]], written: Iterable[tuple[Operation, Hashable]]
 ) -> Iterator[Violation]:
-    """Yield a violation for the first reply that contains a value although no write of that value had been invoked yet.
-    Even a stale replica cannot return such a value.
+    """Yield a violation for the first reply that returned a value before any client had begun to write that value.
 
-    ``shown`` pairs operations with the values that they returned, and ``written`` with the values that they wrote.
+    Even a stale replica cannot return such a value. ``shown`` pairs operations with the values that they returned, and
+    ``written`` pairs operations with the values that they wrote.
     """
     since: dict[Hashable, float] = {}
     for operation, value in written:
@@ -60,7 +60,8 @@ class Register:
     def survivors(self, hides: Callable[[Any, Any], bool]) -> Iterator[Write]:
         """Yield the acknowledged writes that no other write can have overwritten.
 
-        ``hides(shown, value)`` returns whether a node that shows ``shown`` may also hold the concurrent ``value``.
+        A replica may hold several concurrent values but returns only one. ``hides(shown, value)`` tells whether a
+        replica that returned ``shown`` might also have held ``value``.
         """
         for write in self.writes:
             if write.operation.outcome != "ok" or write.value is None or write.value in self.replaced:

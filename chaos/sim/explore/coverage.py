@@ -1,8 +1,12 @@
-"""Fault coverage of a search: which kinds of fault hit a node in which role and phase.
+"""Measures which situations the faults of many simulation runs have covered.
 
-A cell is (fault kind, role, phase). A node in several phases at once counts for each. The possible cells are limited by
-the roles that a fault targets and the phases that a role has. The share of visited cells measures how thorough a search
-was, and unvisited cells show where a profile is missing.
+Each fault is counted in a *cell*: (fault kind, Raft role of the node that was hit, phase). The *phase* is what the node
+was doing, such as electing or receiving a snapshot. An example cell is ("kill_leader", "leader", "sending snapshot"). A
+node in several phases at once counts for each.
+
+Some cells are impossible, because a fault targets only certain roles and a role has only certain phases. The share of
+possible cells that were hit shows how thorough the runs were. A cell that was never hit shows that a new mix of faults
+(a simulation profile) is needed.
 """
 
 from __future__ import annotations
@@ -51,7 +55,7 @@ TARGET_ROLES: Final[dict[str, tuple[str, ...]]] = {
 
 # -- observing
 def observe(world: SimCluster) -> dict[str, State]:
-    """Return the current state of every node."""
+    """Return each node's Raft role and current activities as (role, phase) pairs, such as ("follower", "electing")."""
     leader = world.leader()
     return {member.id: _state(member, leader) for member in world.members.values()}
 
@@ -94,7 +98,9 @@ def _following(member: SimMember, leader: SimMember | None) -> Iterator[str]:
 
 # -- reporting
 def cells(kinds: Iterable[str]) -> list[Cell]:
-    """Return every cell that faults of these kinds can visit, ordered by kind, role and phase."""
+    """Return every possible (fault kind, Raft role, phase) combination for these kinds of fault, ordered by kind, role
+    and phase. A phase is what a node is doing when the fault hits, such as receiving a snapshot.
+    """
     return [
         (kind, role, phase)
         for kind in sorted(set(kinds))
@@ -106,7 +112,10 @@ def cells(kinds: Iterable[str]) -> list[Cell]:
 
 
 def matrix(visits: Counter[Cell], kinds: Iterable[str]) -> str:
-    """Render the hit count of each cell. ``--`` marks an unvisited cell, and a blank an impossible one."""
+    """Render a table of how often each kind of fault hit a node in each Raft role and phase (such as electing).
+
+    ``--`` marks a combination that never occurred, and a blank marks an impossible one.
+    """
     possible = cells(kinds)
     rows = dict.fromkeys((kind, role) for kind, role, _ in possible)
     heads = [phase.split() for phase in PHASES]

@@ -65,7 +65,10 @@ def _failure(member: SimMember, how: str) -> BaseException:
 
 @dataclass
 class BuggyRequest:
-    """SIM.BUG between two INCRs, as a pipeline or as a transaction."""
+    """A request of three commands: INCR, the deliberately failing command SIM.BUG, and another INCR.
+
+    It is sent as a transaction if ``atomic`` is set, and otherwise as a pipeline.
+    """
 
     key: bytes
     when: str
@@ -84,7 +87,9 @@ class BuggyRequest:
         leader.propose(group, lambda result, error: self.outcome.append(error or result))
 
     def check(self, member: SimMember) -> None:
-        """Check that the state of ``member`` matches the reply and contains no partial command or transaction."""
+        """Raise Violation unless the keys on ``member`` agree with the reply to this request. No command or transaction
+        may be partly applied.
+        """
         keys = [self.key + suffix for suffix in (b":first", b":1", b":2", b":last")]
         found = member.query([b"MGET", *keys], member.machine.stamp_ms)
         whole, nothing, skipped = [b"1"] * 4, [None] * 4, [b"1", None, None, b"1"]

@@ -41,7 +41,7 @@ class Task:
 
 
 class Operator:
-    """Runs membership tasks and manages the reserve of node ids."""
+    """Adds, removes and replaces the nodes of a simulated cluster. ``reserve`` holds the unused ids for new nodes."""
 
     def __init__(self, world: OperatorEnvironment, reserve: list[str]) -> None:
         self._world = world
@@ -69,7 +69,7 @@ class Operator:
 
     # -- nodes
     def join(self, *, promote: bool = True) -> SimMember | None:
-        """Start a node from the reserve and add it to the cluster. Return None if the reserve is empty."""
+        """Start a new node under an unused id and add it to the cluster. Return the node, or None if no id is free."""
         if not self.reserve:
             return None
         member = self._new()
@@ -81,7 +81,7 @@ class Operator:
         return member
 
     def replace(self, victim: str) -> SimMember:
-        """Destroy ``victim`` and replace it with a node from the reserve, which must not be empty."""
+        """Destroy the node ``victim`` and replace it with a new node. An unused id must be available in ``reserve``."""
         world = self._world
         world.ids.remove(victim)
         world.shut_down(world.members[victim])
@@ -113,7 +113,7 @@ class Operator:
         self.submit(Task(node, Remove(node), lambda now: now.get(node) is None, then))
 
     def retire(self, node: str) -> None:
-        """Shut down a removed node and return its id to the reserve."""
+        """Shut down a node that was removed from the cluster, and make its id available for a new node."""
         world = self._world
         world.ids.remove(node)
         self.reserve.append(node)
@@ -136,7 +136,10 @@ class Operator:
 
     # -- cluster health
     def steady_voters(self) -> list[str]:
-        """Return the voters if the cluster is healthy and not changing, so that one may be destroyed; otherwise []."""
+        """Return the ids of the voters if it is safe to destroy one of them, and otherwise an empty list.
+
+        It is safe if the cluster is healthy, has enough voters, and has no membership change in progress.
+        """
         leader = self._world.leader()
         if leader is None or self.tasks:
             return []
@@ -179,7 +182,7 @@ def _is_voter(configuration: Configuration, node: str) -> bool:
 
 
 def _ignored(_result: object, _error: object) -> None:
-    """Ignore the result, because the task reads the outcome from the configuration."""
+    """Discard the reply to a membership change. The operator checks the committed configuration instead."""
 
 
 def _nothing() -> None:

@@ -26,7 +26,9 @@ ROT_ENTRIES: Final = 3
 
 @dataclass(slots=True)
 class Walk:
-    """The commands and outcome of a completed walk."""
+    """The result of one random simulation run: the script commands that it executed and the violations that
+    it found.
+    """
 
     commands: list[str]
     violations: list[str]
@@ -37,7 +39,10 @@ class Walk:
 
 
 class Walker:
-    """Picks random commands. The caller skips those that are not valid at the moment."""
+    """Generates random commands for a simulation script, such as delivering a message or crashing a node.
+
+    The caller skips the commands that are not valid at the moment.
+    """
 
     def __init__(self, script: Script, rng: Random) -> None:
         self.script = script
@@ -63,7 +68,7 @@ class Walker:
             self.moves |= {self.rot: 30, self.bridge: 6}
 
     def next(self) -> str:
-        """Return the next command, or an empty string."""
+        """Return a random script command, or an empty string if the chosen action has nothing to do."""
         if len(self.script.stage.network.flights) > IN_FLIGHT_MAX:
             return "drop"
         return self.rng.choices(list(self.moves), list(self.moves.values()))[0]()
@@ -79,7 +84,9 @@ class Walker:
         return name if name != "none" else self.node()
 
     def message(self) -> str:
-        """Return a selector for a random message in flight, usually the oldest on its link."""
+        """Pick a random message in flight, usually the oldest on its link. Return the text that names the message in a
+        script command, such as ``n1->n2 nth=1``.
+        """
         flights = self.script.stage.network.flights
         if not flights:
             return "none->none"

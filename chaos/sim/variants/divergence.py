@@ -71,10 +71,12 @@ class VerifyingMember(SimMember):
 
 
 class DivergenceSimulation(Simulation):
-    """A simulation that also writes an unlogged key to a fixed minority of the replicas."""
+    """A simulation that makes a fixed minority of the replicas diverge, by writing a key that bypasses the Raft log."""
 
     def __init__(self, seed: int, profile: Profile, nodes: int, *, diverges: bool = True) -> None:
-        """Without ``diverges``, the run checks that identical replicas are never reported as different."""
+        """Set up the simulation. If ``diverges`` is false, no replica is corrupted, and the run checks that no node
+        falsely reports a divergence.
+        """
         super().__init__(seed, profile, nodes)
         self._divergence_rng = Random(f"{self.label}/divergence")  # noqa: S311 -- seeded on purpose
         self._victims = self._divergence_rng.sample(self.ids, (nodes - 1) // 2) if diverges else []
@@ -98,8 +100,9 @@ class DivergenceSimulation(Simulation):
     def _drain(self) -> None:
         """Wait until every diverged replica is repaired, and raise Violation if that takes too long.
 
-        The snapshot of a diverged leader may spread the stray key to all nodes, which also ends the wait. If the nodes
-        cannot resolve a divergence themselves, start the repair as an operator would.
+        A replica diverges by getting an extra key outside the Raft log. A diverged leader may copy that key to all
+        nodes in a snapshot, which also ends the wait. If the nodes cannot resolve a divergence themselves, start the
+        repair as an operator would.
         """
         deadline = self.scheduler.now + REPAIRED_WITHIN_S
         while diverged := self._diverged():

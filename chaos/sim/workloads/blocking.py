@@ -54,7 +54,11 @@ class Delivery:
     """Whether the delivering node could reach all its peers."""
 
     def may_be_redelivered(self) -> bool:
-        """Return whether the node crashed before its peers could learn of the delivery."""
+        """Return whether a second delivery of this element is allowed.
+
+        It is allowed if the delivering node could not reach all its peers at the time and has crashed since. The peers
+        may then never have learned of the delivery.
+        """
         return not self.was_connected and self.member.incarnation != self.incarnation
 
 

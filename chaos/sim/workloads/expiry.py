@@ -47,7 +47,9 @@ class ExpiringKey:
     """The earliest and latest allowed expiry time of each generation."""
 
     def learn(self, state: int) -> None:
-        """Record an acknowledged or observed state."""
+        """Record that the key has reached ``state``: 2n while its n-th SET is live, and 2n + 1 once that has
+        expired.
+        """
         self.known = max(self.known, state)
 
 
@@ -222,10 +224,12 @@ class ExpiryWriter(SequentialClient):
         self._write([b"SET", key.name, b"%d" % (generation + 1), b"XX"], done)
 
     def _check_write(self, generation: int, known: int, *, was_there: bool) -> None:
-        """Check and record whether a write found the key as set by its ``generation``-th SET. Raise Violation if it did
-        although the key had already been seen as expired.
+        """Check the reply to a write that tells whether the key still existed (``was_there``) after SET number
+        ``generation``.
 
-        ``known`` is the value of :attr:`ExpiringKey.known` when the write was sent.
+        Raise Violation if the key existed although a client had already seen it expired. If the key was gone, record
+        that it has expired. ``known`` is what clients had seen of the key when the write was sent
+        (:attr:`ExpiringKey.known`).
         """
         if was_there and known > 2 * generation:
             raise Violation(
@@ -236,8 +240,10 @@ class ExpiryWriter(SequentialClient):
             self.key.learn(2 * generation + 1)
 
     def _write(self, argv: list[bytes], done: Callable[[Any, int], None]) -> None:
-        """Send a write, retrying until it succeeds. ``done`` gets the reply, and the value of :attr:`ExpiringKey.known`
-        when the write was sent.
+        """Send a write, and retry it after each definite failure. If the outcome is unknown, switch to a new key.
+
+        On success, ``done`` gets the reply and what clients had seen of the key when the write was sent
+        (:attr:`ExpiringKey.known`).
         """
         asked = self.member()
         member = asked and self.world.members.get(asked.replica.core.engine.leader_id)

@@ -45,7 +45,7 @@ WIDE_SCRIPT: Final = b"redis.call('SETRANGE', KEYS[1], ARGV[1], 'x') return redi
 
 
 class MemoryChecks:
-    """Gives each node incarnation a memory budget, and checks every entry that the node applies."""
+    """Enforces ``maxmemory`` on each simulated node, and checks the node's memory use after every entry it applies."""
 
     def __init__(self, world: SimCluster) -> None:
         self.world = world
@@ -58,7 +58,7 @@ class MemoryChecks:
         """For each index: the node that applied the entry first, and the resulting state."""
 
     def clients(self) -> list[SequentialClient]:
-        """Return the cache clients, or an empty list if the profile has no memory limit."""
+        """Return the clients that fill the cache, or an empty list if this simulation runs without ``maxmemory``."""
         count = 2 if self.world.profile.maxmemory else 0
         return [CacheClient(self.world, f"cache-{number}", self) for number in range(count)]
 
@@ -142,7 +142,7 @@ class CacheClient(SequentialClient):
         leader.later(0.0, self._propose, leader, *self._planned.pop()(), self._requests)
 
     def _read(self) -> None:
-        """Read a key on a random node, creating an access that only that node knows about."""
+        """Read a key on a random node. Only that node records the access, so the nodes' LRU/LFU data differ."""
 
         def done(_value: object, error: RaftKVError | None) -> None:
             self.world.history.reads += error is None

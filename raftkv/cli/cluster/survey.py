@@ -101,11 +101,10 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
 
 
 def _confirm(connection: Connection, own: Report, deadline: float) -> bool | None:
-    """Return whether the cluster can commit: a read barrier passes, and the node's whole log is committed by
-    ``deadline``.
+    """Return whether the cluster can commit writes, or None if the user lacks the permission to check.
 
-    Return None if the user may not run a read barrier. The commit check detects followers with stalled disks, which
-    still confirm a read barrier.
+    There are two checks. First, a read barrier must succeed. Second, the queried node's log must be fully committed by
+    ``deadline``. The second check detects followers with stalled disks, since those still answer a read barrier.
     """
     reply = connection.call("RAFT.TOKEN")
     if isinstance(reply, ErrorText):

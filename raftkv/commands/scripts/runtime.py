@@ -252,10 +252,10 @@ def _is_too_new(ctx: Context, name: bytes) -> bool:
 
 
 def _exists_in(command: Command, version: int) -> bool:
-    """Return whether ``command`` exists for a script in a log entry of cluster version ``version``.
+    """Return whether a script may see ``command`` when its log entry has cluster version ``version``.
 
-    A command introduced in a later version must appear unknown, as it is on a node that has not been upgraded. Commands
-    of versions 1 to 3 always pass this check; :data:`_UNKNOWN` and :func:`_is_too_new` restrict those instead.
+    A command from a later version must appear unknown, as it would on a node that has not been upgraded. Commands from
+    versions 1 to 3 always pass this check. They are restricted separately, by :data:`_UNKNOWN` and :func:`_is_too_new`.
     """
     return command.version <= max(version, V3)
 

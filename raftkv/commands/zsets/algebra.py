@@ -45,7 +45,7 @@ class Form(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A parsed command. ``inputs`` and ``weights`` are parallel lists."""
+    """The parsed arguments of a command such as ZUNION or ZINTER. ``weights[i]`` is the weight of ``inputs[i]``."""
 
     inputs: list[Mapping[bytes, float]]
     weights: list[float]

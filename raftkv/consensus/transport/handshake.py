@@ -28,7 +28,9 @@ class HandshakeError(RaftKVError):
 
     @property
     def is_transient(self) -> bool:
-        """Whether the error resolves itself, because a member with a corrupted disk is about to be readmitted."""
+        """Whether the handshake was refused only temporarily: a member's disk was corrupted, and the member is about to
+        be readmitted.
+        """
         return self.refusal == REPAIRING
 
 
@@ -65,8 +67,11 @@ async def read_message(
 ) -> dict[str, Any]:
     """Read one JSON handshake message. Raises HandshakeError if the message reports an error.
 
-    With ``with_proof``, an error message that also carries a proof of the peer secret is returned instead. A refusal to
-    admit this node can halt it, so the refusal is passed on only if the peer has ``proven`` that it knows the secret.
+    If ``with_proof`` is set and the error message includes a proof of the shared secret, return the message instead, so
+    that the caller can verify the proof.
+
+    ``proven`` means that the peer has already proved that it knows the secret. Only then does the exception carry the
+    peer's reason for refusing this node, because such a refusal can make this node halt.
     """
     (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
     if length > HANDSHAKE_BYTES_MAX:

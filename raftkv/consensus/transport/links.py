@@ -211,7 +211,11 @@ class Links:
             self._update_dialler(peer)
 
     def _update_dialler(self, peer: str) -> None:
-        """Start or stop dialling ``peer``. Members are dialled, as are non-members that dialled in and need replies."""
+        """Start or stop the task that keeps an outbound connection to ``peer``.
+
+        This node connects to every member. It also connects to a non-member that has connected to it, because replies
+        travel only on outbound connections.
+        """
         wanted = "member" if peer in self._members else "back" if peer in self._callers else ""
         purpose, task = self._diallers.get(peer, ("", None))
         if wanted == purpose:
@@ -452,7 +456,11 @@ class Links:
     async def _handshake_inbound(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[str, str, bool]:
-        """Run the acceptor's handshake. Return (node id, boot id, whether the peer dialled only to reply)."""
+        """Run the handshake on an accepted connection. Return (node id, boot id, reply only).
+
+        The last value is True if the peer opened this connection only to send replies, because it does not count this
+        node as a member.
+        """
         magic = await reader.readexactly(len(MAGIC))
         if magic[0] == HANDSHAKE_BYTE:
             msg = "it connected with TLS, and this node has tls_peers = no"

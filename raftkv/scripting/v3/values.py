@@ -101,7 +101,11 @@ def to_integer(value: float) -> int:
 
 
 def from_lua(row: Iterator[Any]) -> Reply:
-    """Decode the next reply from a sequence of values in which tables are flattened."""
+    """Convert the next value of a script's result into a reply.
+
+    ``row`` is the result as a flat sequence. A Lua table appears in it as ``True``, a type tag and a count, followed by
+    the table's contents.
+    """
     value = next(row)
     if value is not True:
         if value is False or value is None:

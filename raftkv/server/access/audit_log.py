@@ -117,8 +117,9 @@ class AuditLog:
 
     # ------------------------------------------------------------ refusals
     def record_refusal(self, new: AclLogEntry, address: str, kept_max: int) -> None:
-        """Count a denial in ACL LOG. Of identical denials, only the 1st, 10th, 100th and so on are written to
-        the file.
+        """Record an access denial in ACL LOG and in the audit file.
+
+        When the same denial repeats, only its 1st, 10th, 100th and so on occurrences are written to the file.
         """
         now, new.what = self._clock.monotonic(), new.what[:ARGUMENT_BYTES_MAX]
         kind = (new.reason, new.context, new.what, new.user)

@@ -186,9 +186,9 @@ class Accounting:
             self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
 
     def count_rejected(self, argv: Argv, command: Command | None) -> None:
-        """Count a command that was rejected before it ran. ``command`` is None if it could not be resolved.
+        """Count a command that was rejected before it ran. ``command`` is None if the lookup of ``argv`` failed.
 
-        A subcommand counts as its container.
+        A subcommand is counted under its parent command, for example CONFIG SET under CONFIG.
         """
         found = TABLE.get(argv[0].upper()) if command is None or command.parent else command
         if found is not None:

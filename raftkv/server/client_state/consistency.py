@@ -23,7 +23,11 @@ BOUND_MS_MAX: Final = 2**31 - 1
 
 @dataclass(frozen=True, slots=True)
 class Consistency:
-    """A consistency level. ``number`` is the staleness bound in milliseconds, or the token."""
+    """The consistency level of a client's reads.
+
+    In mode ``bounded``, ``number`` is the maximum staleness in milliseconds. In mode ``at least``, it is the log index
+    that the node must have applied before it reads.
+    """
 
     mode: Literal["linearizable", "local", "bounded", "at least"] = "linearizable"
     number: int = 0

@@ -1,5 +1,6 @@
-"""Keeps an exception in an observer, which reports data changes to clients, from failing the log entry being
-applied.
+"""Catches exceptions in observers, so that they cannot fail the log entry being applied.
+
+An observer is a hook that runs while an entry is applied and reports data changes to clients.
 """
 
 from __future__ import annotations
@@ -16,10 +17,11 @@ if TYPE_CHECKING:
 
 
 class ContainedObserver:
-    """An :class:`Observer` that never raises.
+    """Wraps an :class:`Observer`, a hook that reports data changes to clients, and catches its exceptions.
 
-    Only some replicas have a given observer, so its exception would fail an entry there that succeeds on the others.
-    ``on_failure`` runs in the middle of a command: it must not touch the state machine.
+    An observer may be active on only some replicas. An uncaught exception would fail a log entry on those replicas
+    while the entry succeeds on the rest. ``on_failure`` runs in the middle of a command, so it must not touch the state
+    machine.
     """
 
     def __init__(self, observer: Observer, on_failure: Callable[[], None] = lambda: None) -> None:

@@ -33,9 +33,10 @@ class ResolvedCommand:
 
 
 def resolve(argv: Argv, *, nested: bool = False) -> ResolvedCommand | CommandError:
-    """Look up a command. Return the error for an unknown command or a wrong number of arguments.
+    """Look up the declaration of a command. For an unknown command or a wrong number of arguments, return the error.
 
-    A ``nested`` command is not unwrapped in turn, so a client cannot cause unbounded recursion.
+    ``RAFT.SESSION RUN`` wraps another command, which is looked up too, with ``nested`` set. Only one level is
+    unwrapped, so a client cannot cause unbounded recursion.
     """
     try:
         command = lookup(argv)

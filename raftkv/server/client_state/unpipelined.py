@@ -64,8 +64,9 @@ class UnpipelinedBatch:
 
     # ------------------------------------------------------------ run
     def run(self, runner: Runner, context: Context) -> tuple[list[bytes], int]:
-        """Execute commands until one needs the general path. Return the replies so far and the number of nil
-        replies.
+        """Execute the batch on the fast path, stopping at the first command that the fast path cannot handle.
+
+        Return the encoded replies so far, and how many of them are nil.
         """
         context.db_index = self.database
         return runner.run_unpipelined(context, self.rows, self.proto, writes=self.writes)

@@ -70,9 +70,11 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
 
 
 async def _eventual_part(node: Node) -> tuple[OpenSnapshot | None, dict[bytes, Reply]]:
-    """Write a snapshot of the eventual databases, and return it with the reply fields that describe it.
+    """Write a snapshot of the eventual databases for a backup. Return the snapshot and the reply fields that describe
+    it.
 
-    None is written below cluster version 4, where backups must stay readable by the previous release.
+    Return (None, {}) if there are no eventual databases or the cluster version is below 4. Below that version, backups
+    must stay readable by the previous release.
     """
     if node.eventual is None or not node.eventual.store.views or node.machine.cluster_version < V4:
         return None, {}

@@ -53,7 +53,9 @@ def changes_nothing(node: Node, values: dict[str, str]) -> bool:
 
 
 async def replicate_settings(node: Node, values: dict[str, str]) -> None:
-    """Replicate the values to all members and wait until they are applied here. Raises the same errors as a write."""
+    """Commit new memory settings through Raft, and wait until this node has applied them. Raises the same errors as a
+    write.
+    """
 
     def submit(done: Applied) -> None:
         node.forwarder.submit(PendingGroup(settings_group(values), [], 2, done))

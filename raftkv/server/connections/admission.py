@@ -59,9 +59,9 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
 
 
 def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
-    """Return whether ``rights`` permit a data command and the command can join a batch as it is.
+    """Return whether a data command can be batched unchanged: its arity is valid and the ACL ``rights`` permit it.
 
-    A script cannot, because it must first be wrapped with the user's permissions.
+    Always False for a script, which must first be wrapped with the user's permissions.
     """
     try:
         command.check_arity(argv)
@@ -80,7 +80,8 @@ def ends_transaction(resolved: ResolvedCommand) -> bool:
 def needs_leader(client: Client, resolved: ResolvedCommand) -> bool:
     """Return whether the command cannot complete without a leader.
 
-    Such a command can wait for this node to fetch the latest ACL from the leader, at no cost in availability.
+    Before running such a command, this node can afford to fetch the latest ACL from the leader. That costs no
+    availability, because the command needs the leader anyway.
     """
     if not client.authenticated:
         return False

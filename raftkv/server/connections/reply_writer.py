@@ -126,7 +126,10 @@ class ReplyWriter(asyncio.Protocol):
         return self.node.settings.client_output_buffer_limit
 
     def check_replies(self, result: EncodedReplies) -> bytes:
-        """Count the errors and return the encoded replies. If they exceed the limit, disconnect and return nothing."""
+        """Add the error replies in ``result`` to the statistics, and return the encoded replies.
+
+        If the replies exceed the output size limit, disconnect the client and return empty bytes.
+        """
         try:
             if result.errors:
                 self.node.account.record_errors(result.errors)

@@ -83,7 +83,10 @@ class Routing(Component):
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:
-        """Recompute :attr:`slow_path_only` after a change of leader, alarms or ``settings``."""
+        """Recompute whether commands must bypass the fast path because they may be redirected, paused or rejected.
+
+        Call this after a change of leader, alarms or ``settings``.
+        """
         self._settings = settings or self._settings
         redirects = self._settings.redirect == "moved" and not self._raft.is_leader
         self.slow_path_only = redirects or bool(self._paused_until) or self._machine.refusal is not None

@@ -99,7 +99,10 @@ class SaveTracker(Component):
         self.base_bytes = min(self.base_bytes, self._replicator.disk().log_bytes)
 
     def on_written(self, _index: int, size_bytes: int, seconds: float) -> None:
-        """Record that a snapshot, from any source, was written or failed (size 0)."""
+        """Update the statistics after an attempt to write a snapshot, whether automatic or requested by a command.
+
+        ``size_bytes`` is 0 if the attempt failed.
+        """
         self.last_seconds = round(seconds)
         if not self.running:  # a command-initiated snapshot records its own outcome
             self.last_ok = size_bytes > 0

@@ -30,12 +30,13 @@ REMEDY: Final = "see the node's log; ask another node, or back up with --no-even
 
 
 async def catch_up(exchange: EventualReplicator, calls: PeerCalls) -> list[str]:
-    """Wait until this node has every write to eventual databases that its peers had when this was called. Return the
-    peers that it did not catch up with.
+    """Wait until this node has received all the eventual-database writes that its peers hold at the time of the call.
+    Return the names of the peers whose writes may still be missing.
 
-    A peer includes its clock in a message only when it has sent all its writes. This function sends each peer a
-    request, and after the reply waits for a new clock value from that peer. Links are ordered, so the peer read that
-    value after it received the request. The clocks of two nodes are never compared.
+    A peer puts its clock reading in a replication message only when it has no writes left to send. So this function
+    sends each peer a request, waits for the reply, and then waits for a new clock reading from that peer. Messages
+    arrive in order, so the peer took that reading after it received the request. The clocks of two nodes are never
+    compared.
     """
 
     async def received(name: str) -> bool:

@@ -103,7 +103,9 @@ class EventualDatabases:
         calls: PeerCalls,
         publish: Publish,
     ) -> None:
-        """``submit`` sends a write to the Raft leader. ``replayed`` returns whether startup log replay has finished."""
+        """Create the service. ``submit`` sends a write to the Raft leader. ``replayed`` returns whether the node has
+        finished replaying its Raft log after startup.
+        """
         self._settings = settings
         self._storage = storage
         self._raft = raft
@@ -158,7 +160,9 @@ class EventualDatabases:
         return number in self.store.views or number in self._wanted
 
     def open(self) -> None:
-        """Open the databases that the cluster has committed as eventual, and retry the requests that waited."""
+        """Open each database that the Raft log has marked as eventually consistent. Then retry the requests that were
+        waiting for such a database.
+        """
         for number in self._machine.eventual:
             if number not in self.store.views:
                 self.store.open(number)
@@ -192,7 +196,9 @@ class EventualDatabases:
         return True
 
     def _expire_deferred(self, now: float) -> None:
-        """Fail the deferred requests that have timed out or whose database will not become eventual."""
+        """Fail requests that are waiting for their database to become eventually consistent, if they have timed out or
+        the database is no longer going to switch.
+        """
         late = [request for request in self._deferred if request.until <= now or request.database not in self]
         self._deferred = [request for request in self._deferred if request not in late]
         for request in late:
@@ -204,7 +210,9 @@ class EventualDatabases:
             request.fail(BusyError(f"database {request.database} {why}; nothing was done"))
 
     def _propose_modes(self, now: float) -> None:
-        """Propose that the configured databases become eventual, once there is a leader."""
+        """Propose Raft entries that switch databases to eventual consistency, as this node's settings request. Does
+        nothing while there is no leader.
+        """
         if self._wanted and now - self._proposed_s > PROPOSE_RETRY_S and self._raft.leader_id:
             self._proposed_s = now
             for number in sorted(self._wanted):
@@ -218,8 +226,8 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ lifecycle
     def start(self) -> None:
-        """Start the thread that syncs the log of the eventual databases, and the check that refuses writes on a removed
-        node (:class:`WriteFence`).
+        """Start the thread that fsyncs the log of the eventual databases. Also start the :class:`WriteFence`, which
+        refuses writes if this node has been removed from the cluster.
         """
 
         def failed(error: Exception) -> None:
@@ -283,7 +291,9 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ leaving
     def prepare_removal(self, done: Callable[[], None]) -> None:
-        """Prepare for this node's removal: refuse further writes, and call ``done`` once a peer has all its data."""
+        """Prepare to remove this node from the cluster. Refuse further writes to eventual databases, and call ``done``
+        once a peer has received all of this node's writes.
+        """
         now = self._clock.monotonic()
         self._fence.announce_removal()
         self._process_requests()
@@ -331,7 +341,10 @@ class EventualDatabases:
         self._process_requests()
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Return the key under which unpipelined commands are batched, or None until the database is eventual."""
+        """Return the dict key that groups the unpipelined commands of different clients into one batch.
+
+        There is one key per database and RESP version. Return None if ``database`` is not eventually consistent yet.
+        """
         if database not in self.store.views:
             return None
         return self._lanes.setdefault((database, proto), (database, proto, True))
@@ -487,7 +500,10 @@ class EventualDatabases:
             requests[0].complete(results)
 
     def _run_group(self, request: PendingRequest, started: float) -> None:
-        """Run a transaction or a session request. A transaction is atomic here, but peers may see it partly applied."""
+        """Run a MULTI/EXEC transaction, or a request that a client sent through RAFT.SESSION.
+
+        A transaction is atomic on this node, but other nodes may see it partly applied.
+        """
         assert request.group is not None
         try:
             reply = self._reply_to(request.group)

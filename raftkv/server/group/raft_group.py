@@ -48,7 +48,10 @@ if TYPE_CHECKING:
 
 
 class RaftGroup(Component):
-    """This node's member of one Raft group. It uses its process only through :class:`ProcessServices`."""
+    """All the components that make this node a member of one Raft group.
+
+    Process-wide resources, such as the clock, metrics and logger, are reached only through :class:`ProcessServices`.
+    """
 
     def __init__(
         self,
@@ -60,7 +63,9 @@ class RaftGroup(Component):
         recovery: Progress,
         bootstrap_users: BootstrapUsers,
     ) -> None:
-        """The group takes ownership of ``directory``, ``disk`` and ``eventual``, and completes ``recovery``."""
+        """Build the components. This object takes ownership of ``directory``, ``disk`` and the eventual databases'
+        storage ``eventual``. It reports the rest of the startup progress to ``recovery``.
+        """
         self._process = process
         self._directory = directory
         self._loop = asyncio.get_running_loop()

@@ -1,8 +1,8 @@
-"""Keeps one publisher's messages in order when some travel through the log and others directly.
+"""Keeps one publisher's messages in order when some travel through the Raft log and others directly between nodes.
 
 A PUBLISH inside MULTI is delivered when a node applies the transaction. A plain PUBLISH goes straight to the other
-nodes, and can arrive before they have applied a transaction that the same client sent earlier. So it carries the index
-of that transaction, and a node that is behind holds it back.
+nodes, so it can overtake a transaction that the same client sent earlier. The plain message therefore carries the log
+index of that transaction. A receiving node holds the message until it has applied that index.
 """
 
 from __future__ import annotations
@@ -49,10 +49,11 @@ class HeldMessages:
         self._start_timer()
 
     def before_logged_message(self) -> None:
-        """Keep publish order before a message from the log entry being applied is delivered.
+        """Preserve publish order. Call this just before delivering a message that the current log entry published.
 
-        Held messages that wait for an earlier entry are delivered now. Those that wait for this entry are delivered
-        after it.
+        Some messages came directly from a peer and are held until a given log entry is applied. Those that wait for an
+        earlier entry are delivered now. Those that wait for the current entry are delivered after that entry's own
+        messages.
         """
         if self._heap:
             self._release(self._applied() - 1)

@@ -202,14 +202,14 @@ class PubSub(Component):
 
     # ------------------------------------------------------------ cluster-wide subscriber counts
     def channels(self, kind: SubscriptionType) -> dict[bytes, int]:
-        """Return the subscriber count of each name."""
+        """Return the cluster-wide subscriber count of each channel or pattern of type ``kind``."""
         found = self.peers.counts(kind)
         for name, clients in self._subscribers.by_type[kind].items():
             found[name] = found.get(name, 0) + len(clients)
         return found
 
     def count(self, kind: SubscriptionType, name: bytes) -> int:
-        """Return the subscriber count of one name."""
+        """Return the cluster-wide subscriber count of the channel or pattern ``name``."""
         return self._count(kind, name) + self.peers.count(kind, name)
 
 

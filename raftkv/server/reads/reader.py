@@ -93,7 +93,9 @@ class Reader:
         self._batches.append(batch)
 
     def lane(self, database: int, proto: int) -> Lane:
-        """Return the batching key for unpipelined reads with this database and protocol version."""
+        """Return the dict key that groups the unpipelined reads of different clients into one batch. There is one key
+        per database and RESP version.
+        """
         return self._lanes.setdefault((database, proto), (database, proto, False))
 
     def _flush(self) -> None:
@@ -136,9 +138,11 @@ class Reader:
                 self._account.record_unpipelined(batch, started)
 
     def _run_later(self, requests: list[PendingRequest], batches: list[UnpipelinedBatch], started: float) -> None:
-        """Rerun reads that saw a key as expired before any applied log entry had a timestamp that late.
+        """Run reads again after a new log entry has advanced the state machine's time.
 
-        They wait until a new entry is applied, and then evaluate expiry at the timestamp of the last applied entry.
+        These reads found a key expired by the clock, but no applied entry had a timestamp past the key's deadline yet.
+        A reply may reveal an expiry only once the log implies it. The second run uses the timestamp of the last applied
+        entry as the current time.
         """
 
         def passed(error: RaftKVError | None) -> None:
@@ -153,10 +157,11 @@ class Reader:
             _abandon(requests, batches, error)
 
     def _run(self, context: Context, requests: list[PendingRequest], ahead: list[PendingRequest]) -> None:
-        """Execute read requests and complete them, except for those that must be rerun, which are added to ``ahead``.
+        """Execute read requests and send their replies. Requests that must run again later are added to ``ahead``
+        instead.
 
-        A read must be rerun if it saw a key as expired before any applied log entry had a timestamp that late. So must
-        the later reads of the same client, to keep their order.
+        A read must run again if it found a key expired by the clock, but no applied log entry has a timestamp past the
+        key's deadline yet. Later reads of the same client are postponed too, to keep them in order.
         """
         machine, keyspace = self._machine, context.keyspace
         behind = {later for request in self._ahead for later in request.successors()} if self._ahead else set()
@@ -224,10 +229,9 @@ def _fail(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error
 
 
 def _abandon(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: Exception) -> None:
-    """Fail reads with an internal error.
+    """Fail the reads in ``requests`` and ``batches`` with an internal error, and empty both lists.
 
-    The lists are emptied, because a pending read barrier may still call back with them and must then find nothing to
-    run.
+    A pending read barrier may still hold these lists. Emptying them keeps its callback from running the failed reads.
     """
     containment.handle("read", error)
     _fail(requests, batches, InternalError())

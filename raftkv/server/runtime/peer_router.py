@@ -1,4 +1,4 @@
-"""Routes the messages that share a peer link with Raft to their components, by their first byte."""
+"""Dispatches the non-Raft messages that arrive from peers. The first byte of a message selects its handler."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ Handler: TypeAlias = Callable[[str, bytes], None]
 
 
 class PeerRouter:
-    """The message handlers of one Raft group. ``on_failure`` is called after a handler's exception was contained."""
+    """Dispatches the non-Raft messages from peers to handlers, by the first byte of each message.
+
+    ``on_failure`` is called after an unexpected exception in a handler has been caught and reported.
+    """
 
     def __init__(self, on_failure: Callable[[], None]) -> None:
         self._on_failure = on_failure
@@ -35,7 +38,11 @@ class PeerRouter:
         self._default = handler
 
     def dispatch(self, peer: str, data: bytes) -> None:
-        """Pass a message to its handler. Only ProtocolError escapes, and it closes the link."""
+        """Pass a peer's message to its handler.
+
+        A ProtocolError from the handler propagates, which closes the link to the peer. Any other exception is caught
+        and reported.
+        """
         try:
             self._handlers.get(data[:1], self._default)(peer, data)
         except ProtocolError:

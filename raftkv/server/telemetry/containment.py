@@ -1,11 +1,12 @@
 """Keeps an unexpected exception from spreading beyond the request, connection or step that raised it.
 
-Code that works for many clients at once, or that the replica or the state machine calls, puts a boundary around each
-piece of work. The boundary reports the exception (:mod:`raftkv.server.telemetry.internal_errors`) and its owner makes
-sure that no client is left waiting.
+Some code serves many clients at once, or is called by the Raft replica or the state machine. Such code wraps each unit
+of work in an error boundary (:class:`contain`). The boundary catches the exception and reports it
+(:mod:`raftkv.server.telemetry.internal_errors`). The code that set up the boundary must make sure that no client is
+left waiting.
 
-One kind of exception is not contained. If it unwound a frame of the consensus layer, Raft's state may be half updated,
-so the node halts, whichever boundary caught it.
+If the exception passed through consensus code, Raft's state may be half updated. The node then halts, whichever
+boundary caught the exception.
 
 Boundaries take effect once a node has called :func:`enable`. Unit tests and the simulator run components without a
 node, and see every exception.
@@ -37,11 +38,12 @@ def enable(halt: Callable[[str], None]) -> None:
 
 
 def handle(where: Where, error: BaseException) -> None:
-    """Report an unexpected exception, and halt the node if it came through the consensus layer. Before :func:`enable`,
-    re-raise it.
+    """Report an unexpected exception, and halt the node if the exception passed through consensus code.
 
-    Hot paths call this from their own ``except`` clause, which unlike :class:`contain` costs nothing when there is no
-    exception.
+    If :func:`enable` has not been called, re-raise the exception instead.
+
+    Hot paths call this function from their own ``except`` clause. Unlike the :class:`contain` context manager, such a
+    clause costs nothing when there is no exception.
     """
     if _halt is None:
         raise error

@@ -1,6 +1,7 @@
-"""Keeps requests that need a higher cluster version out of the log, without affecting the requests around them.
+"""Refuses commands that are too new for the current cluster version, before they reach the Raft log.
 
-A transaction is refused as a whole. In a pipeline only the commands that are too new get the error; the others run.
+A transaction with such a command is refused as a whole. In a pipeline only the commands that are too new get the error;
+the others run. Other requests are not affected.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ from raftkv.versions import LATEST
 def screen(
     request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
 ) -> PendingRequest | None:
-    """Return the part of ``request`` that cluster version ``version`` allows.
+    """Return ``request`` without the commands that are too new for cluster version ``version``. Those get errors.
 
-    If nothing is allowed, complete the request with errors and return None.
+    A transaction is allowed or refused as a whole. If nothing is allowed, complete the request with errors and return
+    None.
     """
     if version == LATEST:
         return request
@@ -47,7 +49,9 @@ def screen(
 
 
 def unscreened(request: PendingRequest) -> PendingRequest:
-    """Return the request as it was before :func:`screen`, to retry it with another leader."""
+    """Return the original request, including any commands that :func:`screen` removed as too new for the cluster
+    version. Used to retry the request with another leader.
+    """
     return request.whole if isinstance(request, _Remainder) else request
 
 
@@ -73,7 +77,10 @@ def _refuse_group(request: PendingRequest, group: Group, error: RaftKVError) -> 
 
 
 class _Remainder(PendingRequest):
-    """The allowed commands of a pipeline. Their replies are merged with the refusals of the others."""
+    """What remains of a pipeline after removing the commands that are too new for the cluster version.
+
+    The replies to the remaining commands are merged with the errors for the removed ones.
+    """
 
     __slots__ = ("_refused", "client", "whole")
 

@@ -48,13 +48,12 @@ def payload(value: Any) -> bytes:
 def dump(
     databases: Iterable[Database], aux_fields: dict[str, str], functions: Iterable[bytes] = (), *, modules: bool = True
 ) -> Iterator[bytes]:
-    """Yield an RDB file in chunks of about CHUNK_BYTES, or one large value. ``aux_fields`` become the file's AUX
-    metadata.
+    """Yield an RDB file in chunks of about CHUNK_BYTES. A large value can make a chunk bigger.
 
-    Function libraries require Redis 7 or later; older versions reject a file that contains any.
+    ``aux_fields`` become the file's AUX metadata. Keys that have expired by their database's clock are omitted. If
+    ``modules`` is false, JSON documents are written as strings.
 
-    Keys that have expired by their database's clock are omitted. If ``modules`` is false, documents are written as
-    strings.
+    ``functions`` holds the source of function libraries. Redis versions before 7 reject a file that contains any.
     """
     checksum = 0
     pending: list[bytes] = [b"%s%04d" % (MAGIC, VERSION)]
@@ -84,8 +83,10 @@ def _databases(databases: Iterable[Database], *, modules: bool) -> Iterator[byte
 
 
 def _slot(database: Database, slot: int, now_ms: int, *, modules: bool) -> bytes:
-    """Serialize the keys of a slot from a copy, since reading the slot directly in a forked child would trigger
-    copy-on-write.
+    """Serialize the unexpired keys of one hash slot in RDB format.
+
+    The keys are read from a copy of the slot's dict. In a forked child, reading the originals would update their
+    reference counts and so trigger copy-on-write.
     """
     expiries, rows = database.expiries, []
     for key, value in copy_without_refcounts(database.bucket(slot)).items():

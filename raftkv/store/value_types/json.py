@@ -34,7 +34,7 @@ def _read(reader: Reader) -> Iterator[bytes]:
 
 
 class JsonType(ValueType[Document]):
-    """A document's only element is its JSON text."""
+    """The value type of JSON documents. Where other types list their elements, a document gives one: its JSON text."""
 
     name = _NAME
     command_group = "json"

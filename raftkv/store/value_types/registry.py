@@ -61,8 +61,9 @@ def unregister(value_type: ValueType[Any]) -> None:
 
 
 def _entries(value_type: ValueType[Any]) -> Iterator[tuple[dict[Any, Any], str, Any, Any]]:
-    """Yield (table, what the table is indexed by, lookup key, value) for each registry entry that a value
-    type needs.
+    """Yield the lookup-table entries that registering ``value_type`` adds.
+
+    Each is (table, description of the key, key, value). An example description is ``"RDB type"``.
     """
     yield BY_CLASS, "class", value_type.value_class, value_type
     yield LENGTH_PER_WORK_UNIT, "class", value_type.value_class, value_type.length_per_work_unit
@@ -85,5 +86,5 @@ def value_type_of(value: Any) -> ValueType[Any]:
 
 
 def newest_snapshot_version() -> int:
-    """Return the version of :mod:`raftkv.store.dump` that can hold every type."""
+    """Return the snapshot format version (:mod:`raftkv.store.dump`) needed to store all registered value types."""
     return max(value_type.snapshot_version for value_type in BY_NUMBER.values())

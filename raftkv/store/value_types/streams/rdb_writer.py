@@ -42,7 +42,9 @@ def parts(stream: Stream) -> list[bytes]:
 
 
 def node(block: Block) -> bytes:
-    """Encode a block as a listpack, with IDs stored as deltas from the block's first ID."""
+    """Encode a block of consecutive stream entries as a Redis listpack. IDs are stored as deltas from the block's first
+    ID.
+    """
     first = struct.unpack(">QQ", block.first)
     rows = [integer(block.live), integer(0), integer(len(block.fields)), *map(element, block.fields), integer(0)]
     for entry_id, pairs in block.entries(0, block.live):
