@@ -120,7 +120,9 @@ class Cluster:
         self.start(node)
 
     def start_patched(self, node: int, patch: str) -> None:
-        """Start a node that is down, applying ``patch`` for this start only (see :attr:`patches`)."""
+        """Start a node that is down. The Python code ``patch`` runs in its process before the server does, to inject a
+        bug or fault. Later starts do not use this patch.
+        """
         usual = self.patches.pop(node, "")
         self.patches[node] = patch
         self.start(node)

@@ -50,7 +50,10 @@ class Promise(NamedTuple):
 
 
 class ApplyProgress:
-    """Reads and writes the fields in ``buffer``; ``sync`` makes them durable. By default they are kept in memory."""
+    """Records how far a replica has got in applying log entries, so that it can tell after a crash which entry failed.
+
+    The record is stored in ``buffer``, and ``sync`` makes it durable. Without them, it is kept only in memory.
+    """
 
     def __init__(self, buffer: bytearray | mmap.mmap | None = None, sync: Callable[[], object] = lambda: None) -> None:
         self._buffer = bytearray(EMPTY) if buffer is None else buffer
@@ -87,10 +90,10 @@ class ApplyProgress:
         _STEP.pack_into(self._buffer, _STEP_AT, index, group, command)
 
     def interrupted(self) -> tuple[int, tuple[int, int] | None]:
-        """Return the index of the entry during whose first apply the previous process was killed, or 0 if there is
-        none.
+        """Return (log index, command position) at which the previous process was killed while applying an entry.
 
-        The second result is the position of the command that was running, if :meth:`step` recorded it.
+        The index is 0 if no entry was being applied, or if the entry had been applied successfully before. The position
+        is the (group, command) that :meth:`step` recorded for this entry, or None.
         """
         (started,) = _INDEX.unpack_from(self._buffer, _STARTED_AT)
         if started <= self.finished:

@@ -39,7 +39,11 @@ class RestoreRange:
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """The way to restore a point: load ``base`` (None: start empty), then apply the later entries of ``run``."""
+    """A plan for a point-in-time restore: load the base backup ``base``, then apply the archived log entries in ``run``
+    that follow it.
+
+    If ``base`` is None, the restore starts from an empty state.
+    """
 
     run: Run
     cluster_id: str
@@ -152,7 +156,10 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
 
 
 def _cluster_of(run: Run, files: Files) -> str:
-    """Return the cluster id in the run's first entries file, or empty if that file is corrupt."""
+    """Return the cluster id of ``run``, a gapless sequence of archived log entries.
+
+    The id is read from the first file of entries. Return an empty string if that file is corrupt or unreadable.
+    """
     try:
         return header_of(files, run.entries[0].path).cluster_id
     except (CorruptionError, OSError):

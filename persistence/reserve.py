@@ -76,9 +76,9 @@ class Reserve:
     def allocate(self) -> bool:
         """Create the file that reserves disk space. Return False if space is short; no partial file is left behind.
 
-        If the disk has been full, a probe file of the same size must also fit, because that is the only way to check a
-        quota. This may be slow on a file system that must write blocks to allocate them. Raises OSError for other
-        errors.
+        After the disk has been full, also create and delete a second file of the same size, to test that there is room
+        again. Only such a test can detect an exhausted quota. Allocation may be slow on a file system that must write
+        blocks to allocate them. Raises OSError for errors other than a full disk.
         """
         with self._lock:
             if not self.size_bytes:
@@ -132,6 +132,9 @@ class Reserve:
             return released
 
     def record_shortage(self, error: OSError, what: str) -> None:
-        """Record a full-disk ``error`` of the optional operation ``what``, without releasing the reserve."""
+        """If ``error`` means that the disk is full, record that the operation described by ``what`` ran out of space.
+
+        The reserved disk space is not released, so this suits operations that the node can do without.
+        """
         if is_disk_full(error):
             self.shortage = f"{what}: {os.strerror(error.errno or 0)}"

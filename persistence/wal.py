@@ -190,8 +190,9 @@ class Log:
 
     @property
     def salt(self) -> int:
-        """The random value from which the log derives its record markers, as stored in the newest segment; 0 if there
-        is none.
+        """The random number that identifies this log, or 0 if there is none yet.
+
+        It is stored in the segment headers. The marker bytes with which each record starts are derived from it.
         """
         return self._writer.state.salt
 

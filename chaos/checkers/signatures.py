@@ -34,7 +34,9 @@ def excerpt(value: Any) -> str:
 
 
 class Shape(NamedTuple):
-    """A test for a value, and its description in an error message."""
+    """The expected form of a value in a history event. ``matches`` tests a value, and ``name`` describes the form in
+    error messages.
+    """
 
     name: str
     matches: Callable[[Any], bool]
@@ -85,7 +87,9 @@ FIELDS: Final = Shape(
 
 
 class Signature(NamedTuple):
-    """The shapes of an action's argument and of its successful reply."""
+    """The expected forms of the argument and of the successful reply for one kind of operation in a history, such as a
+    read.
+    """
 
     argument: Shape
     reply: Shape

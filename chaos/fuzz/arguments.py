@@ -17,7 +17,9 @@ _U64: Final = 2**64 - 1
 
 
 class Pool(NamedTuple):
-    """The ordinary and boundary values for a placeholder."""
+    """The values, ordinary and boundary, that the fuzzer may use for one placeholder in a command's syntax, such as
+    ``count``.
+    """
 
     ordinary: Values
     boundary: Values

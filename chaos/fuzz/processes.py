@@ -18,10 +18,11 @@ from raftkv.admin.children import PYTHON, search_path
 
 
 def run(steps: Sequence[Step], release: Path | None = None) -> None:
-    """Apply the steps in both processes. Raise CheckError if replies or digests differ.
+    """Apply the log entries ``steps`` in this process and in a child process. Raise CheckError if replies or digests
+    differ.
 
-    ``release`` is the source tree of an earlier release. Entries that halt that release were never acknowledged, so
-    they are skipped.
+    If ``release`` is given, the child runs the earlier release in that source tree. An entry that halts the earlier
+    release could never have been acknowledged by it, so both processes skip that entry.
     """
     log = [(step.position, step.entry()) for step in steps]
     environment = {

@@ -130,7 +130,11 @@ class Replicas:
         ]
 
     def check_round_trips(self, source: StateMachine, *, in_place: bool = False) -> None:
-        """Replace the follower's state by a snapshot of ``source``, and pass that state through Redis' formats."""
+        """Check that the state of ``source`` survives being saved and loaded: as a snapshot, as an RDB file, and
+        through DUMP and RESTORE.
+
+        The snapshot replaces the follower's state.
+        """
         for machine in (self.leader, self.observed, self.follower):
             check_digest_cache(machine)
         check_same_full_state("the follower's full digest differs", source, self.follower)
@@ -149,7 +153,10 @@ class Replicas:
 
 
 def run(steps: Sequence[Step]) -> None:
-    """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
+    """Apply the generated log entries ``steps`` to three replicas, and compare their replies and states.
+
+    Raises CheckError if a check fails. Exceptions from the code under test propagate.
+    """
     replicas = Replicas()
     for step in steps:
         replicas.apply(step)

@@ -57,7 +57,10 @@ class CheckedKeyspace:
 
 
 def run(steps: Sequence[Step]) -> None:
-    """Run the steps. Raise CheckError, or any exception of the code under test, on a failure."""
+    """Run the commands of the generated log entries ``steps`` on one keyspace, and check each command's behaviour.
+
+    Raises CheckError if a check fails. Exceptions from the code under test propagate.
+    """
     checked = CheckedKeyspace()
     for step in steps:
         checked.keyspace.now_ms = step.timestamp_ms

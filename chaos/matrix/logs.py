@@ -186,8 +186,9 @@ class LogScenario:
         return "survived"
 
     def _reported_durable(self) -> int:
-        """Return the index in ``states``, the list of all states that the log has been in, of the newest state that the
-        log reports as durable.
+        """Return the position in ``states`` of the newest state that the log reports as durable.
+
+        ``states`` lists every state (entries, term and vote) that the log has been in, oldest first.
         """
         return self._opened_at + (self._log.durable_sequence if self._log else 0)
 
@@ -242,7 +243,9 @@ class FullDiskScenario(LogScenario):
         self._reserve(disk, 0)
 
     def _restart(self, disk: CellDisk, reserve_bytes: int) -> PreparingLog:
-        """Lift the capacity limit and reopen the log with a smaller reserve."""
+        """Remove the simulated disk's capacity limit, then close and reopen the log with only ``reserve_bytes`` of disk
+        space reserved for emergencies.
+        """
         disk.capacity_bytes = None
         self._reserve(disk, RESERVE_BYTES)
         self._current().close()

@@ -56,7 +56,7 @@ class NodeUnderTest(ScriptedMember):
 
 @dataclass(slots=True)
 class MatrixStage(ScriptedCluster):
-    """A simulated cluster whose last node uses the cell's disk."""
+    """A simulated cluster for the crash matrix. Its last node runs on ``disk``, into which the fault is injected."""
 
     disk: Disk = field(default_factory=Disk)
 
@@ -218,10 +218,11 @@ class NodeScenario:
         return "survived"
 
     def _serve(self, *, damaged: bool) -> None:
-        """Run the cluster until it commits a write and all nodes apply it. Raises DataLossError.
+        """Run the cluster until it commits a write and all nodes apply it. Raises DataLossError if that never happens.
 
-        After a bit flip, the node under test may have lost entries that it acknowledged. Only a new leader resends
-        those.
+        ``damaged`` means that a bit was flipped on the disk of the node under test, which may therefore have lost
+        entries that it acknowledged. Only a new leader resends such entries, so an election is forced if the node does
+        not catch up.
         """
         members = list(self.stage.members.values())
         self.stage.network.partition([])
@@ -295,7 +296,9 @@ class SingleNodeScenario(NodeScenario):
 
 
 class FollowerScenario(NodeScenario):
-    """One node of three that leads briefly, has entries overwritten, receives a snapshot and restarts."""
+    """A crash matrix scenario with three nodes. The node under test leads briefly, has its uncommitted entries
+    overwritten by a new leader, receives a snapshot and restarts.
+    """
 
     nodes = 3
 

@@ -19,7 +19,9 @@ LOSSES_SHOWN: Final = 20
 
 @dataclass(slots=True)
 class Matrix:
-    """The results of a run: its cells and the call sites that it reached."""
+    """The results of a crash matrix run: the outcome of each combination of failpoint and fault, and the file
+    operations in the source code that the run reached.
+    """
 
     results: list[Cell] = field(default_factory=list)
     call_sites: set[tuple[str, int, str]] = field(default_factory=set)
@@ -27,7 +29,7 @@ class Matrix:
 
     @property
     def lost(self) -> list[Cell]:
-        """The cells that lost data."""
+        """The combinations of failpoint and fault that lost data."""
         return [cell for cell in self.results if cell.outcome == "LOST"]
 
     @property
@@ -52,7 +54,11 @@ def _label(outcomes: Counter[str]) -> str:
 
 
 def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = None) -> Matrix:
-    """Run the cells of the named scenarios, optionally for one ``call`` only. ``jobs`` does not affect the result."""
+    """Run the crash matrix: inject each kind of fault at each failpoint of the scenarios in ``names``.
+
+    If ``call`` is given, use only the failpoint with that number. ``jobs`` is the number of worker processes, and does
+    not affect the result.
+    """
     matrix = Matrix()
     work: list[tuple[Cell, bool]] = []
     for name in names:
@@ -99,7 +105,9 @@ def summary(matrix: Matrix) -> str:
 
 
 def losses(lost: Iterable[Cell]) -> list[str]:
-    """Describe each cell that lost data, with the command that reproduces it."""
+    """Describe the combinations of failpoint and fault that lost data, each with the command that reproduces it. At
+    most LOSSES_SHOWN are listed.
+    """
     shown = [
         f"LOST {cell}: {cell.reason}\n  raftkv matrix --scenario {cell.scenario} --call {cell.point.number}"
         for cell in lost

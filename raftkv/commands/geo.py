@@ -220,7 +220,12 @@ class _Search:
             raise CommandError(f"{name} is not compatible with WITHDIST, WITHHASH and WITHCOORD options")
 
     def _measure(self, shape: Shape) -> DistanceFunction:
-        """Choose the distance function. Stored results must match on all replicas, so they use slower, exact math."""
+        """Return the function that gives a location's distance from the search centre, or None for a location outside
+        ``shape``.
+
+        A search that stores its result, such as GEOSEARCHSTORE, must give the same result on every replica, so it uses
+        slower, exact arithmetic.
+        """
         if self.target is None:
             return lambda location: shape.distance_to(location, FAST)
         if self.stores_distance or (self.count and not self.any):
@@ -255,7 +260,9 @@ def _matches_in_cells(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: 
 
 
 def _search_reply(ctx: Context, search: _Search, zset: ZSet | None) -> Reply:
-    """Run a search and return the matching members, or their count if they are stored."""
+    """Run a geospatial search and return the matching members. If the search has a destination key, store the members
+    there and return their count.
+    """
     if search.any and not search.count:
         raise CommandError("the ANY argument requires COUNT argument")
     if search.target is None:

@@ -75,6 +75,9 @@ def _distinct(rng: Random, size: int, count: int) -> list[int]:
 
 
 def check_repeated(count: int, parts: Iterable[bytes]) -> None:
-    """Raise CommandError if ``count`` is negative and the drawn ``parts`` total more than REPEATED_BYTES_MAX."""
+    """Limit the reply size of a draw with replacement (a negative ``count``), as in ``SRANDMEMBER key -5``.
+
+    Raise CommandError if the drawn byte strings, ``parts``, total more than REPEATED_BYTES_MAX bytes.
+    """
     if count < 0 and sum(map(len, parts)) > REPEATED_BYTES_MAX:
         raise CommandError("value is out of range")

@@ -177,7 +177,10 @@ def _is_on(name: str, one: RawSetting) -> bool:
 
 
 def _merge_address(name: str, given: Mapping[str, RawSetting], translated: dict[str, RawSetting]) -> None:
-    """Merge a host or port alias into the address from a lower-precedence source, or into the default address."""
+    """Apply the aliases that set only the host or only the port of the address setting ``name``.
+
+    The other half of the address comes from a lower-precedence source, or else from the default.
+    """
     whole = translated.get(name)
     for part in _PARTS[name]:
         setting = given.get(part)

@@ -295,8 +295,10 @@ class Replica:
         self._run_callbacks()
 
     def advance(self) -> None:
-        """Commit, apply and run callbacks. This is the latency-critical part of :meth:`tick`, and can replace it while
-        ``core.changed`` is false.
+        """Commit and apply entries, and run the callbacks that are due.
+
+        This is the latency-critical part of :meth:`tick`. It may be called instead of :meth:`tick` while
+        ``core.changed`` is false, which means that no other work is pending.
         """
         core = self.core
         core.may_commit = False
@@ -317,10 +319,10 @@ class Replica:
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
 
     def on_durable(self) -> None:
-        """Handle an advance of the log's durable index.
+        """Handle the news that more log entries have become durable on this node's disk.
 
-        The call is needed only if ``core.awaits_disk`` is set or the log's sync thread could not send a held reply
-        (:meth:`DurabilityGuard.release_replies`).
+        The caller may skip this call, except in two cases: ``core.awaits_disk`` is set, or the log's sync thread failed
+        to send an AppendEntries reply that was waiting for the sync (:meth:`DurabilityGuard.release_replies`).
         """
         if self.stall.waits_s:
             self.stall.update()

@@ -54,7 +54,8 @@ class ValueContext:
 class CrdtValue:
     """Base class of the CRDT value types.
 
-    ``marks`` maps each element to its metadata: a timestamp if the element has a single write, otherwise a cell.
+    ``marks`` maps each element to its CRDT metadata. For an element with a single write and no increments, that is the
+    write's timestamp. Otherwise it is a :class:`Cell`, which holds all the element's writes and increments.
     """
 
     if not TYPE_CHECKING:  # each subclass declares the slots, in addition to those of its plain type
@@ -92,7 +93,11 @@ class CrdtValue:
 
     # ------------------------------------------------------------ cells
     def cell(self, element: bytes) -> Cell:
-        """Return the CRDT state of an element, without any change by a command that is not yet part of an operation."""
+        """Return the CRDT state of an element: its timestamped writes and increments.
+
+        If a local command has changed the element but the change has not yet been turned into a replicated operation,
+        return the state from before the change.
+        """
         mark = self.marks.get(element)
         if type(mark) is not bytes:
             return mark if isinstance(mark, Cell) else Cell({}, {})
@@ -101,7 +106,7 @@ class CrdtValue:
         return Cell({mark: value}, {})
 
     def put(self, element: bytes, cell: Cell) -> None:
-        """Store the cell of an element and update the element's visible value."""
+        """Store ``cell`` as the CRDT state of ``element``, and update the value that commands see for that element."""
         value = visible_value(cell, self.numbers)
         if value is None:
             self._hide(element)
@@ -113,7 +118,11 @@ class CrdtValue:
             self.set_mark(element, cell if cell.writes or cell.sums else None)
 
     def set_mark(self, element: bytes, mark: Timestamp | Cell | None) -> None:
-        """Store the metadata of an element. Every change to ``marks`` goes through here, to keep the indexes current."""
+        """Store an element's CRDT metadata, a timestamp or a :class:`Cell`, in ``marks``. None removes the metadata.
+
+        Every change to ``marks`` must go through this method, which also updates the digest and the indexes of
+        incremented and recently written elements.
+        """
         marks = self.marks
         old = marks.get(element)
         if old is not None:
@@ -151,7 +160,9 @@ class CrdtValue:
             cell.queued = frozenset(dead)
 
     def counted_cells(self) -> list[tuple[bytes, Cell]]:
-        """Return (element, CRDT state) for each element that has increment totals, including cancelled ones."""
+        """Return (element, CRDT state) for each element that holds counter increments, even if they have all been
+        cancelled.
+        """
         return [(element, self.cell(element)) for element in self.counted or ()]
 
     def wiped(self, context: VersionVector) -> CrdtValue:
@@ -190,7 +201,7 @@ class CrdtValue:
         yield from drain(self.counted or {})
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
-        """Yield every element with its cell."""
+        """Yield (element, CRDT state) for every element."""
         for element in self.marks:
             yield element, self.cell(element)
 
@@ -241,7 +252,10 @@ def _journal(recency: WriteJournal, element: bytes, mark: Timestamp | Cell, size
 
 
 class CrdtString(CrdtValue):
-    """A CRDT string: a single :class:`Cell`, stored under the empty element name. Commands see only ``value``."""
+    """A CRDT string: a last-writer-wins register with a counter. Commands see only ``value``.
+
+    To share code with the container types, the string is treated as a container with one element, named ``b""``.
+    """
 
     __slots__ = (*_SLOTS, "value")
     kind = TEXT
@@ -393,11 +407,13 @@ def _inverted(stamp: Timestamp) -> bytes:
 
 
 def position_between(left: bytes, right: bytes, stamp: Timestamp) -> bytes:
-    """Return a new position identifier between ``left`` and ``right``. An empty bound means the end of the list.
+    """Return a new position identifier for a list element between ``left`` and ``right``. An empty bound means the end
+    of the list.
 
-    A position is a sequence of path components and compares as bytes. A component with a later timestamp lies further
-    out: to the right after a 1 byte, to the left after a 0 byte. So positions from different nodes never collide, and a
-    run of elements that one node inserts is not interleaved with others.
+    Positions compare as bytes. The new position is ``left`` followed by a direction byte and the timestamp ``stamp``.
+    After a 1 byte, later timestamps sort further right. After a 0 byte, the timestamp is inverted, so later ones sort
+    further left. Positions from different nodes therefore never collide, and a run of elements that one node inserts is
+    not interleaved with others.
     """
     if right.startswith(left) and right:
         return left + b"\x00" + _inverted(stamp)

@@ -1,9 +1,9 @@
-"""Digests for anti-entropy.
+"""Digests that replicas of the eventually consistent databases compare for anti-entropy.
 
-A shard's digest has two parts. The first is the XOR of the hashes of the timestamps of all live writes, sums, container
-creations and deadlines. It is updated with every change (:meth:`CrdtValue.set_mark`, :meth:`EventualDatabase.set_mark`). The second
-is computed on demand from a bounded sample of the values that commands see, so it also detects a value that changed
-without a write.
+Each shard (a range of hash slots) has a digest in two parts. The first part covers the CRDT metadata: it hashes the
+timestamp of every live write, counter, container creation and TTL, and XORs the hashes. It is updated with every change
+(:meth:`CrdtValue.set_mark`, :meth:`EventualDatabase.set_mark`). The second part is computed on demand from a bounded
+sample of the values that commands see, so it also detects a value that changed without a write.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ SAMPLE_BYTES: Final = 256
 
 
 def sample(number: int, view: EventualDatabase, shard: int, sample_round: int) -> int:
-    """Hash the values and deadlines in some hash slots of a shard, for anti-entropy. ``sample_round`` selects the first
-    slot.
+    """Hash the values and expiry times of a sample of the keys in ``shard`` (a range of hash slots), for anti-entropy.
+
+    ``number`` is the number of the database ``view``. ``sample_round`` selects the slot at which the sample starts, so
+    that different rounds cover different keys.
     """
     slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
     for offset in range(slots if view.entries[shard] else 0):

@@ -41,12 +41,16 @@ class Component(Protocol):
         ...
 
     def restore(self, packed: bytes, keyspace: Keyspace, /) -> None:
-        """Load the output of :meth:`packed` along with ``keyspace``. Raise InvariantError if it is damaged."""
+        """Load this component's state from the output of :meth:`packed`. ``keyspace`` is the keyspace of the same
+        snapshot. Raise InvariantError if the data is damaged.
+        """
         ...
 
 
 def control_group(component: bytes, *args: bytes, database: int = 0) -> Group:
-    """Build the log record (an ORDER group) that carries a command to the named component of the replicated state."""
+    """Build the log record that sends the command ``args`` to ``component``, a named piece of replicated state outside
+    the keyspace.
+    """
     return Group(ORDER, database, 1, encode_command([component, *args]))
 
 

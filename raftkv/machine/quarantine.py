@@ -83,7 +83,11 @@ class Quarantine:
         self.checksum = 0
 
     def strike(self, argv: Argv, now_ms: int) -> None:
-        """Count the abort of ``argv`` against every class of similar commands that it belongs to."""
+        """Record that the command ``argv`` was aborted because it failed during apply.
+
+        This raises the abort count of each class of similar commands (:data:`CLASSES`), such as "same command on the
+        same keys". A class with too many aborts is refused for a while.
+        """
         name, hashes = _classes(argv)
         for width, key in enumerate(hashes):
             strikes = self.strikes.setdefault(key, Strikes(name, width))
@@ -112,15 +116,20 @@ class Quarantine:
         return min((strikes.until_ms for strikes in self.strikes.values()), default=None)
 
     def expect_records(self, index: int, count: int) -> None:
-        """Note that ``count`` commands of entry ``index`` were skipped as aborted. The records that abort them come
-        later in the log.
+        """Note that ``count`` commands of log entry ``index`` were skipped because they had been aborted.
+
+        Each abort is also logged as a record in a later entry. :meth:`confirm` checks those records off as they are
+        applied.
         """
         self._unconfirmed[index] = count
         self._changed()
 
     def confirm(self, index: int) -> bool:
-        """Match a logged abort record with a command that was skipped in entry ``index``. Return False if there is
-        none.
+        """Account for one abort record, a log record that orders replicas to skip a failing command of the earlier
+        entry ``index``.
+
+        Return True if this replica did skip a command of that entry and was still expecting its abort record (see
+        :meth:`expect_records`).
         """
         left = self._unconfirmed.pop(index, 0)
         if left > 1:

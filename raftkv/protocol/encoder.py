@@ -160,7 +160,9 @@ _ENCODERS: Final[dict[int, dict[type, _Encode]]] = {
 
 
 def _find(kind: type, table: dict[type, _Encode]) -> _Encode:
-    """Return the encoder of the nearest base class of a type that is not in the table, and cache it."""
+    """Return the encoder for ``kind``, a type that ``table`` lacks. Use the encoder of its nearest base class, and
+    cache that in ``table``.
+    """
     for base in kind.__mro__:
         if base in table:
             table[kind] = table[base]
@@ -203,8 +205,8 @@ def encode_command(argv: Sequence[bytes]) -> bytes:
 def encode_commands(commands: Iterable[Sequence[bytes]]) -> bytes:
     """Encode commands back to back, as a client sends them. Raise TypeError if an argument is not bytes.
 
-    This runs on the server's hot path, so every piece but the first begins with the CRLF of the previous piece, which
-    takes two appends per argument instead of three.
+    This runs on the server's hot path. To append two byte strings per argument instead of three, the CRLF that ends an
+    argument is joined to the header that follows it.
     """
     parts: list[bytes] = []
     headers, cached = _NEXT_BULK, _CACHED

@@ -393,8 +393,9 @@ class Database:
         return KEY_BYTES if self.ledger is None else KEY_BYTES + ACCOUNTING_BYTES
 
     def weigh(self, key: bytes, value: Any, samples: int = 0) -> int:
-        """Return the bytes that a key and its value use in this process, excluding :attr:`key_bytes` (see
-        :mod:`raftkv.store.memory`).
+        """Return the bytes of memory that a key and its value use in this process (see :mod:`raftkv.store.memory`).
+
+        The bookkeeping overhead per key, :attr:`key_bytes`, is not included.
         """
         return weigh((key,)) + value_type_of(value).measure_memory(value, samples)
 
@@ -532,12 +533,18 @@ class Keyspace:
         return self.databases[index]
 
     def mark_used(self, value_type: ValueType[Any]) -> None:
-        """Record that a value of this type was created, so that releases without the type refuse the snapshots."""
+        """Record that a value of ``value_type`` was created, by raising the keyspace's snapshot version to the one that
+        the type needs.
+
+        Older releases that lack the type then refuse to load snapshots of this keyspace.
+        """
         self.snapshot_version = max(self.snapshot_version, value_type.snapshot_version)
 
     def may_hold(self, value_type: ValueType[Any]) -> bool:
-        """Return whether this keyspace has ever used ``value_type``, or a type that needs at least the same snapshot
-        version.
+        """Return False only if this keyspace has certainly never held a value of ``value_type``.
+
+        The keyspace remembers only the highest snapshot version that its types have needed, so True may be a false
+        positive.
         """
         return self.snapshot_version >= value_type.snapshot_version
 
@@ -554,10 +561,10 @@ class Keyspace:
         return [database for database in self.databases if database._expires and database.due_keys(1)]
 
     def swap(self, a: int, b: int) -> None:
-        """Swap two databases (SWAPDB).
+        """Swap the contents of two databases (SWAPDB).
 
-        A watch refers to a key in a database *number*, so the callbacks stay with their numbers. They are notified of
-        every key that was or now is under that number.
+        Clients watch a key in a database *number*, so the watch callbacks are not swapped. The callbacks of both
+        databases are notified of every key in either database.
         """
         one, two = self[a], self[b]
         for database in (one, two):

@@ -288,7 +288,9 @@ def _sorted_entries(scores: Mapping[bytes, float]) -> list[tuple[float, bytes]]:
 
 
 class ZSet:
-    """A sorted set. Ranks count from 0 at the lowest score; spans are half-open and must lie in ``0..len``."""
+    """A sorted set. Ranks count from 0 at the lowest score. A *span* is a half-open range of ranks, and must lie in
+    ``0..len``.
+    """
 
     __slots__ = ("_index", "_scores")
 
@@ -333,7 +335,9 @@ class ZSet:
         return self._scores.get(member)
 
     def add(self, member: bytes, score: float) -> bool:
-        """Add ``member`` or update its score. Return True if it is new. O(log n), or O(1) without an index."""
+        """Add ``member`` or update its score. Return True if it is new. O(log n), or O(1) if the sorted index has not
+        been built yet.
+        """
         score += 0.0  # turns -0.0 into 0.0
         before = self._scores.get(member)
         self._scores[member] = score
@@ -349,7 +353,9 @@ class ZSet:
         return before is None
 
     def remove(self, member: bytes) -> bool:
-        """Remove ``member``. Return True if it was present. O(log n), or O(1) without an index."""
+        """Remove ``member``. Return True if it was present. O(log n), or O(1) if the sorted index has not been built
+        yet.
+        """
         score = self._scores.pop(member, None)
         if score is None:
             return False
@@ -386,7 +392,9 @@ class ZSet:
         return self._ordered().at(rank)
 
     def slice(self, start: int, stop: int, *, reverse: bool = False) -> list[tuple[bytes, float]]:
-        """Return the members and scores of a span, in descending order if ``reverse`` is set. O(log n + length)."""
+        """Return the members and scores at ranks ``start`` to ``stop`` (exclusive), in descending order if ``reverse``
+        is set. O(log n + number returned).
+        """
         if start >= stop:
             return []
         found = self._ordered().entries(start, stop)
@@ -395,7 +403,9 @@ class ZSet:
         return found
 
     def remove_span(self, start: int, stop: int) -> int:
-        """Remove a span and return the number of members removed. O(log n + length)."""
+        """Remove the members at ranks ``start`` to ``stop`` (exclusive) and return their number. O(log n + number
+        removed).
+        """
         if start >= stop:
             return 0
         self._pop_span(start, stop)
@@ -422,7 +432,9 @@ class ZSet:
 
     # ---------------------------------------------------------------- spans
     def span_of_scores(self, bounds: ScoreRange) -> tuple[int, int]:
-        """Return the span of the members whose scores lie in ``bounds``. O(log n)."""
+        """Return the half-open range of ranks, (start, stop), of the members whose scores lie in ``bounds``.
+        O(log n).
+        """
         if bounds.empty or not self._scores:
             return 0, 0
         index = self._ordered()
@@ -430,14 +442,15 @@ class ZSet:
         return start, index.rank_of_score(bounds.high, after=not bounds.high_open)
 
     def span_of_members(self, bounds: LexRange, *, reverse: bool = False, skip: int = 0) -> tuple[int, int]:
-        """Return the span of the members in ``bounds``, omitting the first ``skip`` of them (the last, if ``reverse``).
+        """Return the half-open range of ranks of the members in the lexicographic range ``bounds``.
 
-        This takes O(log n) when all scores are equal.
+        The first ``skip`` members are omitted, or the last ``skip`` if ``reverse`` is set. This takes O(log n) when all
+        scores are equal.
 
         With unequal scores the members are not in byte order, and Redis leaves the result unspecified. Replicas must
-        still agree, so the result is defined, in O(n), to match the compact encoding of Redis. It is the run from the
-        first member not below the range up to the first member above it. With ``reverse``, it is the run from the last
-        member not above the range down to the first member below it. Skipped members are not checked against the range.
+        still agree, so this method then does what Redis does for small sets, in O(n). It starts at the first member
+        that is not below ``bounds`` and stops before the next member that is above ``bounds``. With ``reverse``, it
+        does the same from the other end. Skipped members are not checked against ``bounds``.
         """
         if bounds.empty or not self._scores:
             return 0, 0

@@ -155,7 +155,7 @@ class SimMember:
 
     @property
     def former(self) -> tuple[str, ...]:
-        """The ids of the disks whose data this node has lost to corruption."""
+        """The ids of the data directories that this node used earlier and abandoned because they were corrupt."""
         return self.replica.core.former_disks
 
     @property
@@ -384,7 +384,11 @@ class SimMember:
         self._charged_s += seconds
 
     def simulate_long_command(self, entry: bytes) -> None:
-        """Make some entries slow to apply, the same ones on every node. The heartbeat thread runs meanwhile."""
+        """Simulate a long-running command by keeping the event loop busy while ``entry`` is applied.
+
+        A checksum of the entry decides whether it is slow, so the same entries are slow on every node. The heartbeat
+        thread keeps running meanwhile.
+        """
         profile = self.world.profile
         if not profile.toil or zlib.crc32(entry) >= profile.toil * 2**32:
             return
@@ -407,7 +411,10 @@ class SimMember:
         return self._charged_s - max(0.0, self.busy_until - self.scheduler.now)
 
     def run_in_background(self, work: Callable[[], None]) -> Callable[[], bool]:
-        """Simulate background work: it finishes one sync later, and the returned function re-raises its error."""
+        """Simulate running ``work`` on a background thread, by running it after a delay as long as one disk sync.
+
+        Return a function that reports whether the work has finished. That function re-raises any OSError from the work.
+        """
         ended: list[OSError | None] = []
 
         def run() -> None:
@@ -456,8 +463,10 @@ class SimMember:
         self.call(work, *args)
 
     def deliver(self, link: Link, epoch: int, incarnation: int, message: Message) -> None:
-        """Deliver a message to this node, unless the node has crashed or the connection has lost the message since it
-        was sent. ``incarnation`` and ``epoch`` identify the process and the connection at the time of sending.
+        """Deliver a message to this node.
+
+        ``incarnation`` and ``epoch`` identify this node's process and the connection at the time of sending. The
+        message is dropped if that process has crashed since, or if that connection has lost its messages in flight.
         """
         world = self.world
         if incarnation != self.incarnation or not self.up or epoch < link.lost_before:
@@ -507,7 +516,9 @@ class SimMember:
 
     @property
     def knows_time(self) -> bool:
-        """Whether, as leader, this node continues the previous leader's time instead of using its own wall clock."""
+        """Whether this node has learned a leader's time since it started. If not, it would start from its own wall
+        clock on becoming the leader.
+        """
         return self.serving.time.is_known
 
     def keep_time(self) -> None:
@@ -585,7 +596,7 @@ class SimMember:
             self._propose_own(encode_group(Group(DIGEST, 0, 0, b"", numbers=(index, digest))))
 
     def alarm(self, argv: list[bytes]) -> None:
-        """Propose an alarm change. Must be called on the leader."""
+        """Propose the command ``argv``, which raises or clears a cluster alarm. Must be called on the leader."""
         self._propose_own(encode_group(alarm_group(argv)))
 
     def _propose_own(self, group: bytes) -> None:

@@ -78,7 +78,9 @@ class Shrinker:
         return any(self._fails(plan) for plan in plans)
 
     def _keep_what_happened(self) -> None:
-        """Drop the faults that were never injected, which changes nothing and needs no run."""
+        """Remove from the plan the faults that the failing run never injected. That cannot change the outcome, so the
+        simulation is not run again.
+        """
         self.plan = replace(self.plan, faults=frozenset(self.result.done))
 
     def _fewer_clients(self) -> None:

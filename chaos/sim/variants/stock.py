@@ -67,7 +67,7 @@ class State(SyncObjConsumer):  # type: ignore[misc]  # the engine's classes are 
 
     @replicated  # type: ignore[untyped-decorator]  # as above
     def order(self, entry: bytes) -> Any:
-        """Apply one batch."""
+        """Apply one log entry to the raftkv state machine. pysyncobj calls this once the entry is committed."""
         index = self.member.view.applied + 1
         self.member.stock_checks.applies(self.member, index, entry)
         return self.member.machine.apply(index, entry)
@@ -105,7 +105,9 @@ class StockTransport(Transport):  # type: ignore[misc]  # as above
 
 @dataclass(slots=True)
 class ReplicaView:
-    """Adapts a bare engine to the attributes that the simulation reads from a replica, its core, log and snapshots."""
+    """Wraps an unmodified pysyncobj node so that the simulation can inspect it like a raftkv replica. The one object
+    also stands in for the replica's core, log and snapshot store.
+    """
 
     member: StockMember
     engine_: SyncObj
@@ -328,7 +330,11 @@ class StockTrace(Trace):
 
 
 def _short(value: object) -> str:
-    """Format a field without its payload, because a dump's payload contains a timestamp."""
+    """Format a field of a pysyncobj message for the trace.
+
+    Lists and bytes are shown only by their length, because snapshot data contains a timestamp that would make traces
+    differ between runs.
+    """
     if isinstance(value, list | tuple | bytes):
         return f"[{len(value)}]"
     return str(value)

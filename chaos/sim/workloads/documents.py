@@ -1,8 +1,8 @@
 """The JSON workload: clients write documents and query them through indexes on any node.
 
-Each document holds two copies of an increasing number. A query for documents with at least the acknowledged number must
-find it, whether the node maintained its index incrementally or rebuilt it from a snapshot. One of the two indexes is
-repeatedly dropped and recreated.
+Each document stores the same number in two indexed fields, and every write increases that number. Once the write of N
+is acknowledged, a query for "number >= N" must find the document. This must hold whether the node maintained its index
+incrementally or rebuilt it from a snapshot. One of the two indexes is repeatedly dropped and recreated.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def _number_found(member: SimMember, key: bytes, floor: int, known: KeyBounds, r
 
 
 class DocumentWorkload:
-    """The document clients and the known bounds on each document's number."""
+    """The JSON workload's clients, and the range in which the number stored in each document is known to lie."""
 
     def __init__(self, world: SimCluster) -> None:
         self.known: dict[bytes, KeyBounds] = {}
@@ -73,7 +73,9 @@ class DocumentWorkload:
 
 
 class DocumentClient(SequentialClient):
-    """Updates its own document and queries any document. Starts a new document after an unknown outcome."""
+    """A simulated client that updates its own JSON document and queries the documents of all clients. If the outcome of
+    a write is unknown, it continues with a new document.
+    """
 
     def __init__(self, world: SimCluster, name: str, known: dict[bytes, KeyBounds]) -> None:
         super().__init__(world, name)

@@ -159,7 +159,9 @@ class Upgrader(SequentialClient):
 
 
 class EarlyAdopter(SequentialClient):
-    """Sends commands of versions that the cluster may not have reached."""
+    """A simulated client that sends commands which need a newer cluster version, whether or not the cluster has been
+    upgraded that far.
+    """
 
     def __init__(self, world: SimCluster, name: str) -> None:
         super().__init__(world, name)
@@ -190,5 +192,7 @@ class EarlyAdopter(SequentialClient):
 
 
 def upgrade_clients(world: SimCluster) -> list[SequentialClient]:
-    """Return the upgrade clients, or an empty list unless the profile has mixed versions."""
+    """Return the simulated clients of the upgrade workload, or an empty list if this run does not simulate a rolling
+    upgrade.
+    """
     return [Upgrader(world, "upgrader"), EarlyAdopter(world, "early adopter")] if world.profile.mixed else []

@@ -47,7 +47,7 @@ class FunctionIndex:
 
 
 def get_function_index(library: Library, version: int) -> FunctionIndex:
-    """Return the index of the functions that a log entry of cluster version ``version`` can call."""
+    """Return the lookup table of the Lua functions that FCALL can run in a log entry of cluster version ``version``."""
     runtime = get_runtime(library, version)
     index: FunctionIndex | None = runtime.functions
     if index is None or index.libraries is not library.functions:

@@ -44,7 +44,11 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """Records the (node id, disk id, address) that members reported when they connected. Does not change the voters."""
+    """A configuration change that records the data directory id and the address that members reported when they
+    connected.
+
+    ``members`` holds (node id, data directory id, address) triples. The set of voters does not change.
+    """
 
     members: tuple[tuple[str, str, str], ...]
 
@@ -267,13 +271,19 @@ In older snapshots, ``extra`` holds only the payload of the snapshot's last log 
 
 
 def wrap(configuration: Configuration, payload: bytes) -> bytes:
-    """Encode a snapshot's ``extra`` field: the configuration as of its last entry, and that entry's payload."""
+    """Encode the ``extra`` field of a snapshot file. It holds the cluster configuration at the time of the snapshot,
+    and the payload of the last log entry that the snapshot covers.
+    """
     head = configuration.encode()
     return b"".join((_WRAPPED, len(head).to_bytes(4, "big"), configuration.index.to_bytes(8, "big"), head, payload))
 
 
 def unwrap(extra: bytes) -> tuple[Configuration | None, bytes]:
-    """Decode a snapshot's ``extra`` field into (configuration, last entry's payload). Older snapshots give None."""
+    """Decode the ``extra`` field of a snapshot file into (cluster configuration, payload of the last log entry that the
+    snapshot covers).
+
+    The configuration is None for an older snapshot that does not store one.
+    """
     if extra[:1] != _WRAPPED:
         return None, extra
     size, index = int.from_bytes(extra[1:5], "big"), int.from_bytes(extra[5:13], "big")

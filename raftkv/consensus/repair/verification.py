@@ -57,7 +57,9 @@ class Digester(Protocol):
         ...
 
     def poll(self) -> int | None:
-        """Return the digest once. Return None while it is being computed, or if the computation failed."""
+        """Return the digest if it has been computed and has not been returned before. Otherwise, or if the computation
+        failed, return None.
+        """
         ...
 
     @property
@@ -160,7 +162,9 @@ class DigestVerifier:
         return elapsed >= RETRY_S and (len(found) > 1 or None in found)
 
     def open_round(self) -> None:
-        """On the leader, start a comparison round now."""
+        """On the leader, start a comparison of state digests: ask every member for its digest as of the leader's last
+        log index.
+        """
         core = self._core
         self._opened += 1
         # No member can have applied more than the leader's log holds, and the request travels ahead of what follows.
@@ -186,7 +190,9 @@ class DigestVerifier:
             self.take_digest()
 
     def take_digest(self) -> None:
-        """Start the digest. The state machine must have applied exactly :attr:`due_index`."""
+        """Start computing the state digest that the leader requested. The last applied entry must be exactly the
+        requested one, :attr:`due_index`.
+        """
         self.due_index = 0
         if self._digester is not None and not self._digester.running and not self._core.apply_paused:
             self._own, self._is_unfinished = self._due, True

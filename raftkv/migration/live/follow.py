@@ -130,7 +130,11 @@ class Follower:
         return 0 if complete else EXIT_BEHIND
 
     def _on_signal(self, *_: object) -> None:
-        """Begin a graceful stop, or abort. Aborting is always safe, because the next run starts with a full sync."""
+        """Handle a stop signal by beginning a graceful stop. Abort instead if the import is not streaming changes yet
+        or is already stopping.
+
+        Aborting is always safe, because the next run starts with a full sync.
+        """
         if self._stop_requested_at is not None or not self._streaming:
             raise KeyboardInterrupt
         self._stop_requested_at = time.monotonic()
@@ -159,7 +163,9 @@ class Follower:
 
     # ------------------------------------------------------------ links and full syncs
     def _connect(self) -> None:
-        """Connect every shard. Nothing is written to the cluster until all full syncs have been read."""
+        """Connect to each Redis master that is not connected yet. The data of their full syncs is written to the raftkv
+        cluster only after all of it has been read.
+        """
         if self._view is not None:
             self._view = rediscover(self._view)
             self._assign(self._view.masters)
@@ -197,8 +203,8 @@ class Follower:
         self._show("receiving", text if self._view is None else f"a copy of the master {shard.remote.name}")
 
     def _warn_of_min_replicas(self) -> None:
-        """Warn that Redis counts the import as a replica for min-replicas-to-write, whatever offset the import
-        acknowledges.
+        """Warn if Redis has min-replicas-to-write enabled. Redis counts the import as one of the required replicas,
+        even if the import lags behind.
         """
         for shard in self._shards:
             if "min_slaves_good_slaves" in shard.info:

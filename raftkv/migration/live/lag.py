@@ -43,5 +43,7 @@ class Lag:
         return now - self._marks[0][0] if self._marks else 0.0
 
     def is_safe(self, now: float) -> bool:
-        """Return whether writes to Redis seem to have stopped and the cluster was recently caught up."""
+        """Return whether it looks safe to switch clients from Redis to raftkv: Redis has had no writes for QUIET_S
+        seconds, and the raftkv cluster recently had all of Redis's data.
+        """
         return self.complete_at - self._wrote_at >= QUIET_S and now - self.complete_at < QUIET_S / 2

@@ -81,7 +81,9 @@ class AclReplicator(Component):
 
     # ------------------------------------------------------------ synchronization
     def step(self) -> None:
-        """Start a catch-up or pending background work if needed. Called periodically."""
+        """Do the periodic work: refresh this node's ACL users if they may be stale, and start saving changed users or
+        committing the initial users in the background.
+        """
         if not (self._access.up_to_date or self._catching_up):
             self._catching_up = True
             self.catch_up(self._on_caught_up)
@@ -199,8 +201,8 @@ class AclReplicator(Component):
     async def _commit(self, actor: str, edit: Edit | None) -> int:
         """Commit the ACL change that ``edit`` computes, and return its log index, or 0 if there was nothing to commit.
 
-        Without ``edit``, commit only the initial users from this node's settings, unless another node has already done
-        so.
+        If ``edit`` is None, commit only the initial users from this node's settings. That is skipped if another node
+        has already committed the initial users.
         """
         async with self._change_lock:
             while True:

@@ -27,7 +27,7 @@ class Estimate(msgspec.Struct, array_like=True, gc=False):
     """An upper bound on further accesses that were discarded or fell between samples."""
 
     def add_sample(self, weight: int, write: bool) -> None:
-        """Add one sample."""
+        """Count one sampled access, which stands for ``weight`` accesses."""
         self.uses += weight
         self.samples += 1
         self.variance += weight * (weight - 1)

@@ -67,7 +67,7 @@ class Histories:
         """The coarsest sampling rate so far: one command in this many."""
 
     def add_sample(self, db_key: DbKey, weight: int, write: bool, now: float) -> None:
-        """Add one sample for a key."""
+        """Record one sampled access to a key. The sample stands for ``weight`` accesses."""
         history = self._keys.get(db_key)
         if history is None:
             history = self._keys[db_key] = _History(first=now, complete=self._complete)

@@ -1,10 +1,11 @@
-"""Delivers replies to blocked clients, on whichever node they are connected to (their origin).
+"""Delivers replies to blocked clients, on whichever node they are connected to (their *origin*).
 
 By the time an element is popped for a client, its connection or its whole node may be gone. The element must then be
-put back, unless the client did receive it. **A node therefore announces each delivery to all members just before it
-makes it.** Data that a process has sent still arrives after the process exits, so the deliveries of a dead node are
-known. A node that is merely silent may still deliver the replies that it was sent, but no others. If all the nodes that
-received a node's announcements have died too, every reply that may have been sent to it counts as delivered.
+put back, unless the client did receive it. **A node therefore tells all members just before it delivers a reply.**
+These announcements still arrive if the process exits right after sending them, so the members know which replies a dead
+node delivered. A node that is merely silent may still deliver the replies that it was sent, but no others. If the
+announcements are lost because all their recipients died too, every reply that may have been sent to the dead node
+counts as delivered.
 
 The leader sends the replies produced in its own term. If an origin may have missed a reply, it resubmits the request
 and takes the reply from the log.
@@ -227,7 +228,11 @@ class ReplyDispatcher:
             self._clients.deliver(reply.client, reply.sequence, reply.reply)
 
     def on_message(self, data: bytes) -> None:
-        """Handle a message from the leader or from an origin. Raises ProtocolError if it is malformed."""
+        """Handle a peer's :class:`Message`: record the replies that it announces as delivered, and deliver any replies
+        that it carries for this node's blocked clients.
+
+        Raises ProtocolError if the message is malformed.
+        """
         try:
             message = _decode(data[len(BLOCKING_MARK) :])
         except msgspec.DecodeError as error:
@@ -298,15 +303,18 @@ class ReplyDispatcher:
         self._propose(group, partial(self._cleanup_done, origin))
 
     def _cleanup_done(self, origin: bytes, _result: object, error: RaftKVError | None) -> None:
-        """Handle the outcome of proposing the entry that cancels the blocking commands of the node ``origin``.
+        """Handle the outcome of proposing the log entry that cancels the blocking commands of the node ``origin``.
 
-        The entry may be proposed again only if it definitely failed. Success is reported by the state machine instead.
+        If the proposal definitely failed, allow it to be made again. Success needs no handling here, because the state
+        machine reports it when it applies the entry.
         """
         if error is not None and error.definite:
             self._cleaning_up.discard(origin)
 
     def _prune_delivered(self, origin: bytes) -> None:
-        """Drop the delivery records of replies that the state machine no longer holds."""
+        """Forget which replies the node ``origin`` delivered to its blocked clients, once the state machine no longer
+        stores those replies.
+        """
         known = self._delivered[origin]
         for client, (sequence, index) in list(known.items()):
             if index <= self._machine.index and not self._holds_reply(origin, client, sequence):
@@ -315,13 +323,17 @@ class ReplyDispatcher:
             del self._delivered[origin]
 
     def _holds_reply(self, origin: bytes, client: int, sequence: int) -> bool:
-        """Return whether the state machine still holds this reply."""
+        """Return whether the state machine still stores the reply to blocking command number ``sequence`` of
+        ``client``, which is connected to the node ``origin``.
+        """
         wait = self._machine.blocked.by_origin.get(origin, {}).get(client)
         return wait is not None and wait.sequence == sequence and wait.reply is not None
 
 
 def node_of(origin: bytes) -> str:
-    """Return the node id from an origin name, which identifies one run of a node's process."""
+    """Return the node id in ``origin``, a name of the form ``<node id>/<suffix>`` that identifies one run of a node's
+    process.
+    """
     return origin.decode().rpartition("/")[0]
 
 

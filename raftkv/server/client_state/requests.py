@@ -168,8 +168,8 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
 
 
 def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
-    """Complete requests that were applied together, as one :class:`raftkv.machine.batch.Group` of a log entry, with the
-    result of applying them.
+    """Deliver to each request its share of ``result``. The requests were applied together, as one
+    :class:`raftkv.machine.batch.Group` of a log entry.
     """
     try:
         if type(result) is AbortedError:

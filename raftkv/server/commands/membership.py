@@ -106,7 +106,11 @@ def raft_members(context: ServerContext, _argv: Argv) -> Reply:
 
 
 def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[bytes, Reply]:
-    """Return the member's version fields. Both are 0 if it has not connected since this node started."""
+    """Return the highest cluster version that the member's release supports, and its ``max_cluster_version`` setting,
+    as reply fields.
+
+    Both are 0 if the member has not connected since this node started.
+    """
     if member.is_self:
         return {b"supported_version": LATEST, b"max_cluster_version": node.settings.max_cluster_version}
     peer = status.peers[member.node_id]

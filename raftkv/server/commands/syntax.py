@@ -122,7 +122,9 @@ def _append_optional(found: list[Argument], alternatives: list[tuple[Argument, .
 
 
 def _with_tokens(found: list[Argument]) -> tuple[Argument, ...]:
-    """Attach to each bare token the values that follow it."""
+    """Merge each keyword with the values that follow it, so that ``EX seconds`` becomes one argument with the token
+    ``EX``.
+    """
     merged: list[Argument] = []
     at = 0
     while at < len(found):

@@ -251,8 +251,8 @@ class Archiver(Component):
         """Return the snapshot to archive as a base backup, or None if no base backup is due or no suitable snapshot
         exists yet.
 
-        A missing snapshot is requested, except that the first base backup waits for the node to take a snapshot of its
-        own accord.
+        If a base backup is due and the newest snapshot is too old, ask the node for a new one. If there is neither a
+        base backup nor any snapshot yet, wait for the node to take one on its own.
         """
         if self._clock.wall_ms() - view.base_taken_ms < self._options.base_s * 1000:
             return None

@@ -90,9 +90,10 @@ class Gates:
         self._replicator.await_applied(index, lambda error: done(self._now_ms, error))
 
     def advance_log_time(self, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` once an entry created after this call is applied locally. Concurrent callers share one entry.
+        """Advance the state machine's time by committing an empty log entry, and call ``done`` once this node has
+        applied it. Concurrent callers share one entry.
 
-        ``done`` is also called if no entry could be committed. Reading at the state machine's own time is still
+        ``done`` is also called if no entry could be committed. A read at the state machine's unchanged time is still
         correct, although keys that are due to expire may still be visible.
         """
 

@@ -47,10 +47,11 @@ class RedisReplicas(Component):
         eventual: Callable[[], Mapping[int, Database]],
         json_as: str,
     ) -> None:
-        """``eventual`` returns the eventual databases, which are outside the state machine.
+        """``eventual`` is a function that returns the eventually consistent databases, which are outside the state
+        machine.
 
-        Those databases are sent only to clients that want just an RDB file, because their changes are not streamed to
-        replicas.
+        Changes to those databases are not streamed to Redis replicas. The databases are therefore sent only to clients
+        that want just an RDB file.
         """
         self._eventual = eventual
         self._modules = json_as == "module"

@@ -152,7 +152,7 @@ class CommandStat:
 
     @property
     def micros(self) -> int:
-        """Latency of all calls together."""
+        """The total latency of all calls, in microseconds."""
         return round(self.latency.total * 1e6)
 
     def statistics(self) -> CommandStatistics:
@@ -223,7 +223,9 @@ class Metrics:
 
     # ---------------------------------------------------------------- hot path
     def stat(self, command: Command) -> CommandStat:
-        """The counters of ``command``, always the same object for the same declaration."""
+        """Return the counters of ``command``. Every call with the same ``command`` object returns the same counters
+        object.
+        """
         found = self._stats.get(id(command))
         if found is None:
             found = self._stats[id(command)] = CommandStat(command)

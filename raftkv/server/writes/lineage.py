@@ -1,9 +1,12 @@
-"""Remembers that a cluster ran release 7ed8c9e, which decides what EVALSHA means in its entries of version 1.
+"""Remembers whether the cluster ever ran release 7ed8c9e, because that decides how old EVALSHA log entries are applied.
 
-Both earlier releases log EVALSHA under version 1, byte for byte alike, and execute it differently: for the ``Lock.extend``
-of redis-py 8.2 release 7ed8c9e answers NOSCRIPT, and release 412f4ba extends the lock. The log cannot tell them apart, so
-this is the one input of apply that comes from outside it. A node learns it from a voter that supports only version 1, or
-from any peer that knows. That is in time, because a node applies nothing before it has a link to another member.
+Releases 7ed8c9e and 412f4ba write identical log entries for EVALSHA, marked as cluster version 1, but execute them
+differently. For the ``Lock.extend`` script of redis-py 8.2, 7ed8c9e replies NOSCRIPT, while 412f4ba extends the lock.
+The log does not show which release wrote an entry, so this flag is the only input to apply that does not come from the
+log.
+
+A node sets the flag when it connects to a voter that supports only version 1, or to any peer that has the flag set.
+That is early enough, because a node applies nothing before it has connected to another member.
 """
 
 from __future__ import annotations

@@ -37,7 +37,11 @@ class PayloadError(RaftKVError):
 
 
 class Replay(NamedTuple):
-    """A decoded value that only command handlers can validate and build. RESTORE runs them in a scratch keyspace."""
+    """A value decoded from a DUMP payload, expressed as the commands that create it.
+
+    This is for types that only their command handlers can validate and build. RESTORE runs the commands in a scratch
+    keyspace.
+    """
 
     commands: Callable[[bytes, int], Iterable[list[bytes]]]
     """Returns the commands that create the value, given a key and the cluster version of the log entry."""
@@ -115,11 +119,15 @@ class ValueType(ABC, Generic[T]):
         return len(value) if self.is_scalar else 0
 
     def element_bytes(self, _value: T, /) -> int:
-        """Return the part of a container's size that :meth:`direct_bytes` omits."""
+        """Return the part of a container's size, in bytes, that can be found only by visiting its elements.
+        :meth:`direct_bytes` returns the rest.
+        """
         return 0
 
     def estimate_memory(self, value: T, _samples: int, /) -> int:
-        """Return the reply of MEMORY USAGE inside a log entry, where it must be the same on every replica."""
+        """Return the size that MEMORY USAGE reports when it runs as part of a log entry. The result must be the same on
+        every replica.
+        """
         return self.direct_bytes(value) + self.element_bytes(value)
 
     # ------------------------------------------------------------ actual memory use (see raftkv.store.memory)
@@ -130,7 +138,9 @@ class ValueType(ABC, Generic[T]):
     # ------------------------------------------------------------ elements
     @abstractmethod
     def elements(self, value: T, /) -> list[Any]:
-        """Convert a value to its elements."""
+        """Return the contents of ``value`` as a list, for RDB imports and the offline tools. Each item is a byte
+        string, or a tuple of byte strings and numbers such as (member, score).
+        """
 
     @abstractmethod
     def from_elements(self, elements: list[Any], /) -> T | Replay:
