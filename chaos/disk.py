@@ -113,7 +113,9 @@ class Inode:
                 self.unsynced[number] = (start, new)
 
     def fail_to_sync(self, rng: Random, newest: int) -> None:
-        """Simulate a failed sync of the last ``newest`` writes. Some reach the disk; the rest stay cached but clean."""
+        """Simulate a failed sync of the last ``newest`` writes. A random subset of them reaches the disk. The others
+        stay readable in the page cache but are marked clean, so no later sync writes them.
+        """
         share = rng.choice((0.0, 0.0, 0.5))
         kept = len(self.unsynced) - newest
         for offset, data in self.unsynced[kept:]:

@@ -133,7 +133,10 @@ def _differs(field: str, end: _Event, found: Any, invoked: _Event, expected: Any
 
 
 def _unwrap_transaction(invoked: _Event, end: _Event | None) -> None:
-    """Turn a transaction of one micro-operation into that operation, with its key in front of the value."""
+    """Rewrite, in place, the events of a Jepsen transaction that has a single micro-operation as a plain operation.
+
+    For example, ``:txn [[:append k v]]`` becomes ``:append [k v]``.
+    """
     if invoked.f != "txn":
         raise invoked.error(f"field f is {excerpt(invoked.f)} in a history of transactions")
     for event in (invoked, end) if end is not None and end.type == "ok" else (invoked,):
@@ -189,13 +192,17 @@ def _split(event: _Event) -> tuple[Any, Any]:
 
 
 def _key_name(key: Any) -> str:
-    """Return a name that is distinct for distinct keys: 1, "1" and :1 are three registers."""
+    """Convert a Jepsen key to a string, such that different keys get different strings. For example, the keys 1, "1"
+    and :1 must remain three separate registers.
+    """
     return key if type(key) is str and key.isidentifier() and key not in {"None", "True", "False"} else repr(key)
 
 
 def _operations(model: Model, keyed: bool, invoked: _Event, end: _Event | None) -> Iterator[Operation]:
-    """Yield the operation for an event pair. A drain that returns a set has no order, so it becomes concurrent pops and
-    one empty pop.
+    """Convert a Jepsen invocation and its completion to the checkers' :class:`Operation`, and yield it.
+
+    A queue drain that returns a set says nothing about order. It therefore yields several concurrent operations: one
+    pop per element, and one pop that finds the queue empty.
     """
     action = _ACTIONS[model][invoked.f]
     key, argument = _split(invoked) if keyed else (model, invoked.value)

@@ -144,8 +144,8 @@ class LogWriter:
             self.sync()
 
     def has_room(self, items: Sequence[LogItem]) -> bool:
-        """Return whether ``items`` are all entries and fit in the current segment, so writing needs no rollover or
-        sync.
+        """Return whether ``items`` can be appended without starting a new segment or syncing. This requires that they
+        fit in the current segment and that all are log entries, not control records such as a truncation.
         """
         if self._should_roll_early or any(isinstance(item, ControlRecord) for item in items):
             return False
@@ -154,7 +154,9 @@ class LogWriter:
 
     @property
     def _should_roll_early(self) -> bool:
-        """Whether the current segment was not preallocated and a preallocated spare is now ready."""
+        """Whether to start the next segment before the current one is full. This is done if the current segment file
+        was not preallocated and a preallocated file is now ready.
+        """
         return not self._preallocated and self._spares.ready and self._offset > DATA_START
 
     def sync(self) -> None:
@@ -230,7 +232,9 @@ class LogWriter:
                 self._positions.compact_to(index)
 
     def _first_segment_after(self, kind: int, index: int) -> int:
-        """Return the oldest segment needed after dropping the entries below ``index`` (all entries, for a clear)."""
+        """Return the number of the oldest segment that is still needed once the entries below ``index`` are dropped. If
+        ``kind`` is CLEAR, all entries are dropped, and only the newest segment is needed.
+        """
         newest = self.segments[-1].number
         if kind == CLEAR:
             return newest

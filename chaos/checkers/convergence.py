@@ -16,9 +16,10 @@ _SUM_BITS_MAX: Final = 10_000_000
 
 
 def final_reads(history: Sequence[Operation]) -> list[Operation]:
-    """Return the last read of each process that read after all writes.
+    """Return each client process's last read, considering only the reads that began after all writes.
 
-    Raise UndecidedError if there is no such read, or if one of them failed, because that node's state is then unknown.
+    Raise UndecidedError if there is no such read. Also raise it if one of the final reads failed, because the state of
+    the node that it queried is then unknown.
     """
     writes = [operation for operation in history if operation.action != "read" and operation.outcome != "fail"]
     quiet = max(

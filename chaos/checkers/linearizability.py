@@ -150,7 +150,9 @@ def check(operations: Iterable[Operation]) -> Verdict:
 
 
 def require_well_formed(history: Iterable[Operation]) -> None:
-    """Raise UndecidedError unless every operation matches its signature."""
+    """Raise UndecidedError if an operation is malformed: its outcome is unrecognized, or its action, argument or reply
+    does not fit its model (register, list and so on).
+    """
     for operation in history:
         problem = mismatch(operation.model, operation.action, operation.argument, is_reply=False)
         if operation.outcome == "ok":
@@ -162,7 +164,9 @@ def require_well_formed(history: Iterable[Operation]) -> None:
 
 
 def observes(one: Operation) -> bool:
-    """Return whether an operation reveals any state, so that it could contradict the others."""
+    """Return whether an operation's reply reveals something about the key's state, as a successful read does. Only such
+    an operation can contradict the rest of the history.
+    """
     signature = SIGNATURES.get(one.model, {}).get(one.action)
     if one.outcome != "ok" or signature is None or not signature.observes:
         return False
@@ -170,9 +174,11 @@ def observes(one: Operation) -> bool:
 
 
 def check_key(key: str, history: Sequence[Operation], until: float = NEVER) -> list[Violation]:
-    """Check the operations on one key, which must match their signatures.
+    """Check the operations on one key for linearizability, and return the violations. The operations must have passed
+    :func:`require_well_formed`.
 
-    Raises UndecidedError beyond CONFIGURATIONS_MAX, or when ``time.monotonic()`` passes ``until``.
+    Raises UndecidedError if the search needs more than CONFIGURATIONS_MAX states, or when ``time.monotonic()`` passes
+    ``until``.
     """
     models = {operation.model for operation in history}
     if len(models) > 1:
@@ -260,10 +266,11 @@ def _sequence_task(one: Operation) -> _Task:
 
 
 def _expiring_task(one: Operation) -> _Task:
-    """Build the task of an operation on a value with a TTL.
+    """Return the operation ``one``, on a key with a TTL, paired with its state transition for the linearizability
+    search.
 
-    The state is None or an :class:`_ExpiringValue`. The search expires the value; no operation can observe it after its
-    latest expiry time.
+    The model state is an :class:`_ExpiringValue`, or None if the key is absent. Expiry is a separate step that the
+    search takes. No operation may observe a value after the latest time at which it can expire.
     """
     if one.action == "read":
         wanted = frozen(one.result)
@@ -357,7 +364,9 @@ def _list_tasks(
 
 
 def _needed_beyond(history: Sequence[Operation], length: int) -> bool:
-    """Return whether an append was acknowledged at a position beyond the longest read."""
+    """Return whether an acknowledged append reported a list length greater than ``length``, the length of the longest
+    read.
+    """
     return any(
         operation.action == "append" and operation.outcome == "ok" and (operation.result or 0) > length
         for operation in history

@@ -68,7 +68,9 @@ class CheckResult:
 
     @property
     def note(self) -> str:
-        """The first undecided keys with their reasons; empty if there are none."""
+        """A note for the report that names the first few keys that could not be checked, and why. Empty if every key
+        was checked.
+        """
         shown = [f"{key} ({self.reasons.get(key, 'not checked')})" for key in self.undecided[:_UNDECIDED_SHOWN]]
         more = len(self.undecided) - len(shown)
         return f"undecided: {', '.join(shown)}{f' and {more} more' if more else ''}" if shown else ""
@@ -163,7 +165,9 @@ def _reads(history: Sequence[Operation]) -> list[Operation]:
 
 
 def _require_final_read(history: Sequence[Operation], writes: Iterable[Operation]) -> None:
-    """Raise UndecidedError unless a read began after all these acknowledged writes."""
+    """Raise UndecidedError unless some read in ``history`` began after all the acknowledged ``writes`` had completed.
+    Without such a read, a lost write could go unnoticed.
+    """
     last = max((operation.invoked for operation in _reads(history)), default=-NEVER)
     if unread := sum(operation.completed > last for operation in writes):
         raise UndecidedError(f"there is no final read after {unread} acknowledged writes")
@@ -283,7 +287,10 @@ def _check_fenced(key: str, history: Sequence[Operation], until: float = NEVER) 
 
 
 def _check_block(key: str, history: Sequence[Operation], until: float = NEVER) -> Iterator[Violation]:
-    """Check that no read sees a partial transaction, and that the keys together behave as one linearizable register."""
+    """Check a group of keys that every transaction writes together, all with the same value.
+
+    No read may see a partial transaction, and the group must behave as one linearizable register.
+    """
     for operation in _reads(history):
         if isinstance(operation.result, list):
             yield Violation(key, f"a read saw a partial transaction: {operation.result[:WITNESSES_MAX]}", (operation,))

@@ -75,12 +75,12 @@ class CaseGenerator:
         self._session = bytes.fromhex(Sessions().open(1, 0, _SESSION_TTL_MS, arguments.START_MS).decode())
 
     def log(self, commands: int, version: int | None = None) -> list[Step]:
-        """Generate log entries with about ``commands`` commands in total, mixing all kinds of request
+        """Generate random log entries with about ``commands`` commands in total, mixing all kinds of request
         (:class:`raftkv.machine.batch.Group`).
 
-        ``version`` is the cluster version of the entries. Without it, some logs begin at version 3 and upgrade partway.
-        Those logs have no boundary-value arguments before the upgrade, because version 3 replicas disagree on a few
-        such arguments and old logs must keep their meaning.
+        ``version`` is the cluster version of the entries. If it is None, some logs begin at version 3 and upgrade
+        partway. Before the upgrade, those logs avoid boundary values as arguments. Version 3 replicas disagree on a few
+        such values, and that cannot be fixed because old logs must keep their meaning.
         """
         rng, boundary_share = self._rng, self._generator.boundary_share
         upgrade_at = commands // 4 if rng.random() < 0.1 else 0
@@ -101,8 +101,10 @@ class CaseGenerator:
         return steps
 
     def _with_failures(self, step: Step, previous: Step) -> Step:
-        """Return the step, randomly marked as a batch that a follower forwarded, as a duplicate of the ``previous``
-        forwarded batch, or as an entry whose first command the cluster aborted.
+        """Return ``step``, one log entry, with random marks that exercise failure handling.
+
+        The entry may be marked as a batch that a follower forwarded, or as a duplicate of the batch forwarded in the
+        ``previous`` step. It may also be marked so that its first command is aborted.
         """
         rng = self._rng
         groups = [quarantine.clear_group(), *step.groups] if previous.abort and rng.random() < 0.7 else step.groups
@@ -201,8 +203,8 @@ class CaseGenerator:
         return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
-        """Occasionally insert into ``groups``, the requests of one log entry, a record that declares memory or a disk
-        full. The next call inserts the record that lifts this limit.
+        """Occasionally add a control record to ``groups``, the requests of one log entry. The record sets a memory
+        limit, declares memory full, or declares a disk full. The next call adds the record that undoes it.
         """
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
         if self._end_of_limit is not None:
@@ -228,15 +230,18 @@ def _is_divisible(group: Group) -> bool:
 
 
 def size_of(steps: Sequence[Step]) -> int:
-    """Count the items of a test case that shrinking can keep or drop with :func:`select`: single commands, requests
-    that cannot be split, reads and faults.
+    """Return the number of items in a fuzz case that the shrinker can remove one by one (see :func:`select`).
+
+    An item is a single command, a request that cannot be split into commands, a read or an injected fault.
     """
     groups = sum(group.commands if _is_divisible(group) else 1 for step in steps for group in step.groups)
     return groups + sum(len(step.reads) + step.fault for step in steps)
 
 
 def select(steps: Sequence[Step], kept: Container[int]) -> list[Step]:
-    """Return the case reduced to the items whose numbers, starting at 1, are in ``kept``."""
+    """Return a smaller fuzz case that has only the items listed in ``kept``. The case's items (commands, indivisible
+    requests, reads and faults) are numbered in order from 1.
+    """
     numbers = count(1)
     found = []
     for step in steps:

@@ -68,8 +68,8 @@ def check_digest_cache(machine: StateMachine) -> None:
 def _content(value: Any) -> object:
     """Return the part of a value that must survive a round trip through RDB and DUMP.
 
-    Those formats do not preserve a stream's blocks, consumer times, counters beyond 63 bits or deliveries of deleted
-    entries.
+    For a stream, this omits what such a round trip does not preserve: the internal block layout, the consumers'
+    timestamps, counters beyond 63 bits, and pending entries that were deleted from the stream.
     """
     if isinstance(value, Stream):
         groups = {

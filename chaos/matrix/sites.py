@@ -106,7 +106,9 @@ class Site(NamedTuple):
 
 
 class CallLocation(NamedTuple):
-    """The file and line from which a call was made, and the phase that the code was in."""
+    """The file and line of a disk call in the production code, and the activity that the call was part of (``phase``),
+    such as ``roll`` for starting a new log segment.
+    """
 
     path: str
     line: int
@@ -141,7 +143,10 @@ def _calls(path: Path) -> list[tuple[tuple[int, int], str]]:
 
 
 def _bypasses_files(function: ast.Attribute, operation: str) -> bool:
-    """Return whether a call bypasses Files, like ``os.rename``. CLI tools do so outside a node's data directory."""
+    """Return whether a call such as ``os.rename`` acts on files directly instead of through the ``Files`` interface.
+
+    CLI tools make such calls on files outside a node's data directory.
+    """
     value = ast.unparse(function.value).rpartition(".")[2]
     return operation in ("rename", "unlink", "truncate", "lock") and value not in ("files", "_files", "file", "_file")
 
@@ -152,11 +157,11 @@ def reached(site: Site, call_sites: set[tuple[str, int, str]]) -> bool:
 
 
 def location_of(frame: FrameType | None) -> CallLocation:
-    """Return the file and line of the innermost production code on the stack of ``frame``, and the phase (such as
-    ``roll``) that labels the failpoint.
+    """Return where the production code made a disk call, given the call's stack ``frame``.
 
-    The phase is that of the innermost function listed in :data:`PHASES`, or else the name of the innermost production
-    function.
+    The file and line are those of the innermost production function. The phase is a label for the activity in progress,
+    such as ``roll`` for starting a new log segment. It comes from the innermost function listed in :data:`PHASES`. If
+    no listed function is on the stack, it is the name of the innermost production function.
     """
     where: tuple[str, int] | None = None
     phase = own = ""

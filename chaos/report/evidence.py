@@ -17,8 +17,8 @@ CHOSEN_MAX: Final = 7
 
 
 def add_writers(violations: Sequence[Violation], operations: Iterable[Operation]) -> tuple[Violation, ...]:
-    """Add context to each violation: the writes of the values that the offending operations returned. These writes may
-    be much earlier in the history.
+    """Return the violations with extra context: for each value that an offending operation returned, the operation that
+    wrote that value. That write may be much earlier in the history.
     """
     missing: dict[tuple[str, str], Operation | None] = {}
     for violation in violations:

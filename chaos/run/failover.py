@@ -25,9 +25,10 @@ def applies(nemeses: Sequence[Nemesis], nodes: int) -> bool:
 def violations(
     indeterminate: Iterable[tuple[float, IndeterminateResult]], faults: Sequence[Fault], names: Mapping[str, str]
 ) -> list[str]:
-    """Describe each indeterminate result, except broken connections to a node that had been killed.
+    """Return a message for each indeterminate result that a client saw, since a failover should cause none.
 
-    ``names`` maps the nodes' addresses to their names.
+    A broken connection is excused if the client's own node had been killed. ``names`` maps the nodes' addresses to
+    their names.
     """
     return [
         f"at {time:.2f} s a client of {names[result.address]} got {result.error}"

@@ -224,7 +224,7 @@ class Lock(Workload):
 
 
 class Expiry(Workload):
-    """Operates on keys whose TTL is as short as a few operations."""
+    """A workload on keys with very short TTLs, so that keys often expire between one operation and the next."""
 
     name = "expiry"
     about = "keys with a TTL: none expires early or late, and none reappears"
@@ -299,7 +299,9 @@ class Blocks(Workload):
 
 
 def distinct(reply: Any) -> Any:
-    """Return the common value of all keys, or the list of distinct values if they differ."""
+    """Reduce the reply of a multi-key read to a single value if all keys have that value. Otherwise return the list of
+    distinct values.
+    """
     found = list(dict.fromkeys(texts(reply)))
     return found[0] if len(found) == 1 else found
 

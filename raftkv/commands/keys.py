@@ -342,7 +342,9 @@ def dbsize(ctx: Context, _argv: Argv) -> Reply:
 
 
 def _check_flush(argv: Argv) -> None:
-    """Validate the option of a flush. ASYNC and SYNC behave alike, because the dicts are dropped in one step."""
+    """Validate the ASYNC or SYNC option of FLUSHDB and FLUSHALL. Both options behave alike, because a flush drops all
+    keys in one step.
+    """
     if len(argv) > 2 or (len(argv) == 2 and argv[1].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()
 

@@ -62,7 +62,7 @@ class EngineTransport(Transport):
 
 
 def configuration(*, heartbeat_s: float, fallback_s: float, snapshot_file: str | None) -> SyncObjConf:
-    """Return engine settings that disable its thread, sockets and timers."""
+    """Return the pysyncobj settings that disable pysyncobj's own thread, sockets and timers."""
     conf = SyncObjConf(
         autoTick=False,
         appendEntriesUseBatch=True,  # False would add a pipe and a write for each proposal
@@ -140,7 +140,9 @@ class Engine(SyncObj):
         self._SyncObj__raftLastApplied = index
 
     def use_voters(self, others: Iterable[str], now: float) -> None:
-        """Set the other voters, bypassing the engine's own membership code (consensus.md, fault 7)."""
+        """Tell pysyncobj which other nodes are voters. This bypasses pysyncobj's own membership changes, which are
+        unsafe (defect 7 in docs/internals/consensus.md).
+        """
         before = self.otherNodes
         voters = [self.nodes[peer] for peer in others]
         self._SyncObj__updateClusterConfiguration(voters)

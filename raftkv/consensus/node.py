@@ -45,7 +45,9 @@ UNKNOWN_PEER: Final = PeerInfo()
 
 
 class CommittedLog(WriteAheadLog, Protocol):
-    """A log with a group-commit thread."""
+    """The write-ahead log interface that :class:`RaftNode` needs: a log whose background thread syncs writes in batches
+    (group commit).
+    """
 
     torn_bytes: int
 
@@ -157,9 +159,11 @@ class RaftNode:
 
     # ------------------------------------------------------------ lifecycle
     async def start(self, cpu_time: Callable[[], float]) -> None:
-        """Run the first tick, which adopts the snapshot, then listen and dial. Raises OSError if the address is in use.
+        """Start the node: run a first tick, which adopts the loaded snapshot, then listen for peers and connect to
+        them.
 
-        ``cpu_time`` returns the event loop thread's CPU time, and is called from the heartbeat thread.
+        Raises OSError if the listen address is in use. ``cpu_time`` returns the CPU time of the event loop's thread,
+        and is called from the heartbeat thread.
         """
         self._loop = loop = asyncio.get_running_loop()
         core, durability = self.replica.core, self.replica.durability
@@ -210,11 +214,11 @@ class RaftNode:
             self._loop.call_soon(self._process_batch)
 
     def _process_batch(self) -> None:
-        """Commit and apply after the peer messages of one event loop iteration. Run a full tick only if other state has
-        changed.
+        """Commit and apply log entries, once all peer messages of this event loop iteration have been handled. If other
+        Raft state has changed too, run a full tick instead.
 
-        Client requests that follow the resulting replies are read before the next log entry is built, so they are
-        batched into that entry.
+        Applying entries sends replies, and clients respond with new requests. Those requests are read before the next
+        log entry is built, so they are batched into it.
         """
         if self.replica.core.changed or self._stopped:
             self._tick()

@@ -65,7 +65,11 @@ class StallGuard:
         self.stalled = 0.0 < core.timing.stall_s <= self.waits_s
 
     def tick(self) -> None:
-        """On a stalled leader, transfer leadership to a voter that holds the stalled entries, unless in cooldown."""
+        """If this node is the leader and its disk has stalled, transfer leadership to a voter that has the entries
+        still waiting for that disk.
+
+        No transfer starts within ``COOLDOWN_S`` of becoming leader or of the previous attempt.
+        """
         core = self._core
         now, leads = core.monotonic(), core.is_leader
         if leads and not self._was_leader:

@@ -36,9 +36,10 @@ class Entry:
 
     @classmethod
     def from_string(cls, mark: Timestamp | Cell, value: bytes, at_ms: int) -> Entry:
-        """Expand the compact metadata of a string (see :attr:`simple`) into an entry.
+        """Build the full CRDT state of a string key from the compact form in which it is stored (see :attr:`simple`).
 
-        If ``mark`` is a timestamp, ``value`` is the string's only write and ``at_ms`` is its deadline (0 for none).
+        ``mark`` is either a :class:`Cell` with the string's writes and increments, or the timestamp of its only write.
+        In the second case, ``value`` is the value written and ``at_ms`` is its expiry time (0 for none).
         """
         entry, text = cls(), CrdtString()
         entry.contents[TEXT] = text
@@ -97,10 +98,11 @@ class Entry:
 
     @property
     def identity(self) -> list[Timestamp]:
-        """The timestamps that identify the key's current value.
+        """The timestamps that distinguish the key's current value from earlier, replaced values of the same key.
 
-        For a container, these are the operations that created it. For a string, they are its surviving writes and the
-        first increment of each replica's total that is not fully cancelled.
+        For a container, these are the timestamps of the operations that created it. For a string, they are the
+        timestamps of its surviving writes, plus one for each replica whose increments still count: that of the first
+        increment in the replica's running total.
         """
         text = self.contents.get(TEXT)
         if text is None:
@@ -110,22 +112,29 @@ class Entry:
 
     @property
     def needs_key_ttls(self) -> bool:
-        """Whether the entry has container creation timestamps or a TTL on the whole key, which need format 2
-        or later.
+        """Whether storing this entry needs version 2 or later of the CRDT data format (``KEY_TTLS``).
+
+        It does if the entry records when its container was created, or has a TTL that is attached to the whole key
+        rather than to particular writes.
         """
         return bool(self.births) or any(WHOLE_KEY in anchors for _, anchors in self.deadlines.values())
 
     @property
     def orphaned(self) -> bool:
-        """Whether creation timestamps or deadlines remain although the key has no value."""
+        """Whether the key has no live value but still has leftover metadata: expiry times, or the timestamps at which
+        its container was created.
+        """
         return bool(self.births or self.deadlines) and not any(content.alive for content in self.contents.values())
 
     @property
     def simple(self) -> Timestamp | Cell | None:
-        """The compact metadata of a string, or None if the full entry must be kept.
+        """A compact form of this key's CRDT metadata, or None if the key needs a full :class:`Entry`. Only strings have
+        a compact form.
 
-        This is a timestamp if the string has a single write (and at most the deadline written with it). Otherwise it is
-        the string's cell, provided that there is no deadline.
+        * A string with a single write is represented by the timestamp of that write. It may have a TTL only if the same
+          write set it.
+        * Any other string without a TTL is represented by its :class:`Cell`, which holds its concurrent writes and its
+          increments.
         """
         text = self.contents.get(TEXT)
         if text is None or len(self.contents) > 1 or self.births:
@@ -134,22 +143,26 @@ class Entry:
         return mark if not self.deadlines or (len(self.deadlines) == 1 and mark in self.deadlines) else None
 
     def holds(self, anchor: Anchor) -> bool:
-        """Return whether the write that a deadline is anchored to still exists."""
+        """Return whether the key still contains the write ``anchor``, given as (element, timestamp). A TTL refers to
+        such writes to identify the value for which it was set.
+        """
         element, stamp = anchor
         marks = [content.marks.get(element) for content in self.contents.values()]
         return any(mark.holds(stamp) if isinstance(mark, Cell) else mark == stamp for mark in marks)
 
     @property
     def counted(self) -> bool:
-        """Whether any element of the key has per-replica increment totals, including cancelled ones."""
+        """Whether any part of the key's value holds CRDT counter state, as INCR or HINCRBY leaves. Increments that an
+        overwrite or delete has cancelled count too.
+        """
         return any(
             content.counted_cells() if kind == TEXT else content.counted for kind, content in self.contents.items()
         )
 
     def hashed(self) -> int:
-        """Return the entry's contribution to the shard's digest, excluding tombstones.
+        """Return this key's contribution to its shard's digest, which replicas compare. Tombstones are excluded.
 
-        For a string, the result equals the contribution of its compact metadata (:attr:`simple`).
+        A string key contributes the same hash whether it is stored as a full entry or in compact form (:attr:`simple`).
         """
         total = 0
         for content in self.contents.values():
@@ -166,7 +179,9 @@ class Entry:
 
     # ------------------------------------------------------------ applying operations
     def apply(self, operation: Operation, home: ValueContext) -> None:
-        """Apply a remote operation, or a local one that was just captured."""
+        """Apply a CRDT operation to this key. The operation comes from another replica, or from a command that has just
+        run on this node.
+        """
         context = {replica_of(stamp): stamp for stamp in operation.context}
         if operation.purges:
             self.wipe(context)
@@ -203,23 +218,26 @@ class Entry:
             self.deadlines[stamp] = (ttl.at_ms, ttl.anchors)
 
     def wipe(self, context: VersionVector) -> None:
-        """Remove all writes, creation timestamps and deadlines that the version vector ``context`` covers."""
+        """Remove everything in this key's state that the version vector ``context`` covers: writes, expiry times, and
+        the records of when the container was created.
+        """
         self.births = tuple(birth for birth in self.births if not covers(context, birth))
         self.contents = {kind: content.wiped(context) for kind, content in self.contents.items()}
         self.deadlines = {stamp: deadline for stamp, deadline in self.deadlines.items() if not covers(context, stamp)}
 
     def has_dead_sum(self, kind: int, element: bytes, epoch: Timestamp, cut_stamp: Timestamp) -> bool:
-        """Return whether a replica's increment total still exists with no increment later than ``cut_stamp``.
+        """Return whether ``element`` still stores a replica's increment total whose increments have all been cancelled.
 
-        ``epoch`` identifies the total. An overwrite or delete has cancelled its increments up to ``cut_stamp``.
+        ``epoch``, the timestamp of the first increment, identifies the total. An overwrite or delete cancelled the
+        increments up to timestamp ``cut_stamp``. The result is False if the total is gone or has a later increment.
         """
         content = self.contents.get(kind)
         cell = None if content is None else content.marks.get(element)
         return isinstance(cell, Cell) and epoch in cell.sums and cell.sums[epoch].stamp <= cut_stamp
 
     def forget_sum(self, kind: int, element: bytes, epoch: Timestamp) -> None:
-        """Remove the tombstone of a replica's cancelled increments to ``element``, which began at timestamp
-        ``epoch``.
+        """Remove a counter tombstone from ``element``: one replica's total of increments, all of which have been
+        cancelled. ``epoch``, the timestamp of the first increment, identifies the total.
         """
         content = self.contents[kind]
         cell = content.cell(element)
@@ -227,8 +245,10 @@ class Entry:
         content.put(element, cell)
 
     def prune(self) -> None:
-        """Drop deadlines that were attached only to writes that no longer exist, and values that have no
-        metadata left.
+        """Discard this key's obsolete CRDT state.
+
+        An expiry time is dropped if all the writes for which it was set are gone. A value is dropped if it has neither
+        elements nor tombstones left.
         """
         if self.deadlines:
             self.deadlines = {

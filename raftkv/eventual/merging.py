@@ -167,10 +167,12 @@ class ShardMerge:
     def _rebuild(
         self, head: KeyRow, pieces: Iterator[KeyRow], local_vector: VersionVector, missing: list[Operation]
     ) -> Work:
-        """Merge a key's received state (``pieces``) with its local state into a new value, then swap that value in.
+        """Build a new value for a key by merging the state received in a full sync with the local state, then swap it
+        in.
 
-        Clients see the old value until the swap. ``head`` is the first of ``pieces``. ``missing`` has the operations
-        that came with the transfer and that this node has not applied.
+        Clients see the old value until the swap. ``pieces`` are the messages that hold the key's received state, and
+        ``head`` is the first of them. ``missing`` lists operations that came with the full sync and that this node has
+        not applied yet.
         """
         store, number, key = self._store, head.database, head.key
         view = store.views[number]
@@ -210,9 +212,11 @@ class ShardMerge:
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]
     ) -> Iterator[tuple[bytes, Cell, Cell] | None]:
-        """Yield (element, local state, received state) for each element of the local or the received value.
+        """Yield (element, local CRDT state, received CRDT state) for each element that is in either copy of a key's
+        value.
 
-        A local element that is already in ``merged`` yields None instead.
+        ``merged`` holds the elements that the caller has merged so far. When the scan of the local copy reaches one of
+        them, None is yielded instead of a tuple.
         """
         view, empty = self._store.views[number], Cell({}, {})
 

@@ -82,9 +82,11 @@ class MemoryAccounting:
         row.container = type(value) is not bytes
 
     def use(self, key: bytes, local: bool, /) -> None:
-        """Record an access. ``local`` means that the command runs on no other node.
+        """Update a key's LRU time and LFU counter for an access. ``local`` means that the command runs only on this
+        node, as a read does.
 
-        Consecutive accesses with the same key object belong to one command and count once.
+        Consecutive calls with the same ``bytes`` object as the key are taken to come from one command, and count as one
+        access.
         """
         row = self._rows.get(key)
         if row is None:
@@ -152,7 +154,9 @@ class MemoryAccounting:
         return keys, bytes(self._count(self._rows[key]) if key in self._rows else 0 for key in keys)
 
     def merge_reads(self, keys: list[bytes], counts: bytes, /) -> None:
-        """Merge another node's :meth:`take_reads`: mark the keys as just accessed, and keep the higher counter."""
+        """Record the reads that another node served, as reported by its :meth:`take_reads`. Each key is marked as just
+        accessed, and gets the higher of the two nodes' LFU counters.
+        """
         for key, count in zip(keys, counts, strict=False):
             row = self._rows.get(key)
             if row is not None:

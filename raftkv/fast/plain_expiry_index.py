@@ -72,7 +72,9 @@ class ExpiryIndex:
         return [key for _, key in takewhile(lambda item: item[0] <= now_ms, items)]
 
     def key_at(self, share: float, /) -> bytes:
-        """Return the key at roughly the fraction ``share`` (0 <= share < 1) of the order. Raise IndexError if empty."""
+        """Return the key at roughly the relative position ``share`` (0 <= share < 1) in deadline order. For example,
+        0.5 gives a key near the middle. Raise IndexError if the index is empty.
+        """
         number, rest = divmod(share * len(self._blocks), 1)
         block = self._blocks[int(number)]
         return block[int(rest * len(block))][1]

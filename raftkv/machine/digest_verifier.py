@@ -52,9 +52,10 @@ class DigestVerifier:
         return index // self.interval if self.interval else 0
 
     def restart(self, digest: StateDigest, index: int) -> None:
-        """Resume digesting after a state was loaded at log index ``index``.
+        """Resume computing state digests after the state was replaced by one loaded at log index ``index``.
 
-        The current interval of entries produces no digest, because its start was missed.
+        Each digest is accumulated over a round of ``interval`` entries. The round in progress produces no digest,
+        because its start was missed.
         """
         self._digest = digest
         self._round = self.round_of(index)

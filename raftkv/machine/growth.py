@@ -42,11 +42,11 @@ _KeyRef: TypeAlias = tuple[Database, bytes]
 
 
 def tracked_commands() -> dict[bytes, Growth]:
-    """Return the commands whose memory use is not proportional to their arguments, by upper-case name, with how each
-    grows.
+    """Return the commands whose effect on memory cannot be estimated from the size of their arguments, such as
+    ``SETBIT``, ``COPY`` and ``RENAME``. The result maps each upper-case name to its :class:`Growth` category.
 
-    A command is included if any of its subcommands qualifies. None of them may run in :mod:`raftkv.fast`, which does
-    not count added bytes.
+    A command is included if any of its subcommands qualifies. None of these commands may run on the fast path
+    (:mod:`raftkv.fast`), which does not count added bytes.
     """
     return {
         name: command.growth
@@ -82,8 +82,9 @@ class GrowthLimit:
         """The bytes that entry ``_index`` has added to each key. They are refunded if the key was only temporary."""
 
     def set_ceiling(self, ceiling: int | None, evict: Evict | None = None) -> None:
-        """Set the limit for :attr:`grown`, the bytes that commands have added (None for no limit), and how to evict
-        above it.
+        """Set the limit on the total bytes that commands may add (:attr:`grown`). None removes the limit.
+
+        ``evict`` is called to free memory when the limit is exceeded. None means that no key may be evicted.
         """
         self.ceiling, self._evict = ceiling, evict
         self._charges.clear()
@@ -100,9 +101,10 @@ class GrowthLimit:
 
     # ------------------------------------------------------------ between commands
     def admit(self, context: Context, commands: Sequence[Argv]) -> None:
-        """Free memory before a command or transaction that may add a lot of data.
+        """Enforce the memory limit before a command or transaction that may add a lot of data, such as ``COPY``.
 
-        Other commands evict nothing. They leave eviction to the leader, which knows which keys are in use.
+        If the limit is exceeded, evict keys or mark memory as full. Ordinary commands never trigger eviction here. For
+        them the leader chooses what to evict, because it knows which keys are in use.
         """
         if self._is_above(context, commands):
             self._enforce(context)
@@ -125,9 +127,10 @@ class GrowthLimit:
         return replies
 
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Return whether the data has outgrown its limit, and one of the commands is of a kind that enforces the limit.
+        """Return whether the memory limit is exceeded and must be enforced for these commands.
 
-        Only commands in :func:`tracked_commands` enforce it, because another replica may run the rest on the fast path.
+        Only the commands in :func:`tracked_commands` trigger enforcement. Another replica may run any other command on
+        the fast path, which has no such check, and the replicas would then diverge.
         """
         if (
             self.ceiling is None
@@ -227,8 +230,9 @@ class GrowthLimit:
 
 
 class _CountingGate:
-    """Routes the commands that a script calls to :meth:`GrowthLimit.measure`. Used if ``context.runner`` is not set
-    already.
+    """A command runner that counts the bytes added by each command that a script calls, using
+    :meth:`GrowthLimit.measure`. It is installed as ``context.runner`` during a script, unless the context already has a
+    runner.
     """
 
     __slots__ = ("_limit", "_run")
@@ -252,10 +256,12 @@ def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
 
 
 def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
-    """Return a key's size without its elements and, for a container, the value, to compute the key's growth later.
+    """Measure a key before a command runs, so that its growth can be computed afterwards.
 
-    The commands that are measured this way replace containers as a whole, so elements are measured only if the object
-    changed. A string is not returned, because a second reference would make ``SETBIT`` copy it.
+    Return the key's size, excluding any container elements, and the value if it is a container (otherwise None). The
+    commands measured this way replace a container as a whole, so the caller measures the elements only if the key later
+    holds a different object. A string value is not returned, because a second reference to it would make ``SETBIT``
+    copy it.
     """
     value = database.raw(key)
     return direct_bytes(key, value), value if is_container(value) else None

@@ -60,7 +60,7 @@ def verify_archive(path: str, files: Files | None = None) -> list[dict[str, str]
 
 
 def prune_archive(path: str, keep_from: str, files: Files | None = None) -> list[str]:
-    """Delete the files not needed to restore points from ``keep_from`` (a time or an index) on.
+    """Delete the archive files that are needed only to restore states older than ``keep_from``, a time or a log index.
 
     Return the deleted paths. Raises RaftKVError.
     """

@@ -203,9 +203,10 @@ class StoppedNode:
 
     # ------------------------------------------------------------ recovering
     def new_cluster_id(self, wanted: str, random: str) -> str:
-        """Return the new cluster's id: ``wanted``, else the id of an interrupted recovery, else ``c-`` plus ``random``.
+        """Choose the id of the cluster that recovery will create from this node.
 
-        Raises ConfigError if the id is invalid or equals the old one.
+        Use ``wanted`` if given. Otherwise reuse the id that an interrupted recovery chose, or else use ``c-`` followed
+        by ``random``. Raises ConfigError if the id is invalid or equals the old cluster's id.
         """
         chosen = wanted or self.report.next_cluster_id or f"c-{random}"
         kind = SETTINGS["cluster_id"].kind

@@ -56,10 +56,12 @@ class RestoreResult:
 
 
 def new_cluster_id(wanted: str, random: str, point: RestoredState, members: dict[str, str]) -> str:
-    """Return the id of the new cluster. Raises RaftKVError if ``wanted`` is missing or equals the old id.
+    """Return the id for a cluster that is being restored from ``point``: ``wanted``, or ``c-`` plus ``random`` if
+    ``wanted`` is empty.
 
     With several members, ``wanted`` is required. It must be the same on all members and new for each restore. A hash of
-    the state, log position and members is appended to it.
+    the state, log position and members is then appended to it. Raises RaftKVError if a required ``wanted`` is missing,
+    or if the id equals the old cluster's id.
     """
     if len(members) > 1 and not wanted:
         raise RaftKVError(

@@ -159,7 +159,9 @@ class ServerContext:
 
 
 def databases_of(node: Node) -> list[Database]:
-    """Return all sixteen databases, with each eventual database represented by its CRDT view."""
+    """Return the node's sixteen databases. For an eventually consistent database, the list holds a view of its CRDT
+    data in place of the Raft-replicated database.
+    """
     found = list(node.machine.keyspace.databases)
     if node.eventual is not None:
         for number, view in node.eventual.store.views.items():

@@ -35,7 +35,7 @@ class _Read(PendingRequest):
 
 
 class _NullAccounting:
-    """A stub for the server's accounting."""
+    """A stub for the server's command statistics, which discards everything that the read path reports."""
 
     hits = misses = 0
 
@@ -68,7 +68,9 @@ class ReadPath:
         self._ticking = False
 
     def read(self, command: list[bytes], done: Done, consistency: Consistency) -> None:
-        """Run a client's read, starting its barrier immediately."""
+        """Run a client's read at the given consistency level. Any read barrier that it needs starts at once, without
+        waiting to be batched with other reads.
+        """
         self.readers.of(consistency).add(_Read(command, done))
         while self._deferred:
             self._deferred.pop()()
@@ -93,8 +95,10 @@ class ReadPath:
         self._ticking = False
 
     def _propose_tick(self, done: Applied) -> None:
-        """Propose a tick entry, which only advances time, on the leader. Like the forwarder, retry until
-        there is one.
+        """Ask the leader to propose an empty log entry, which only advances the state machine's time.
+
+        Like the production code that forwards writes, retry after a definite failure, such as having no leader, until
+        the request times out.
         """
         member = self._member
         incarnation, until = member.incarnation, member.monotonic() + member.timing.request_s

@@ -12,7 +12,9 @@ from persistence.wal import Log
 
 
 class TimedLog(Log):
-    """The production log, with events instead of the group-commit thread, and syncs that take virtual time."""
+    """The production write-ahead log, adapted to the simulator: scheduled events replace its group-commit thread, and
+    each sync takes virtual time.
+    """
 
     member: Node
     _round_running = False

@@ -63,7 +63,7 @@ def heading() -> str:
 
 
 def row(name: str, totals: Totals) -> str:
-    """Return one row of the table."""
+    """Format the statistics of several simulation runs as one table row, labelled ``name``."""
     virtual = totals.numbers["virtual_s"]
     cells = (
         totals.runs,
@@ -82,7 +82,9 @@ def counts(counter: Counter[str]) -> str:
 
 
 def violation_table(found: Sequence[PlanResult], profiles: Sequence[str]) -> str:
-    """Tabulate the failed runs by profile and kind of violation. A run stops at its first violation."""
+    """Format a table that counts the failed simulation runs, with a row per profile (workload and fault mix) and a
+    column per kind of violation. Each run counts once, because it stops at its first violation.
+    """
     seen = Counter((plan.profile, result.kind) for plan, result in found)
     kinds = sorted({kind for _, kind in seen})
     widths = [max(len(kind), 4) + 2 for kind in kinds]
@@ -97,7 +99,11 @@ def violation_table(found: Sequence[PlanResult], profiles: Sequence[str]) -> str
 
 
 def violations(found: Sequence[PlanResult]) -> str:
-    """List each kind of violation per profile, with its seeds and the replay command for the first."""
+    """Format the violations that the simulations found, grouped by profile (workload and fault mix) and kind of
+    violation.
+
+    Each group lists the seeds that failed, and the command that replays the first of them.
+    """
     groups: dict[tuple[str, str], list[PlanResult]] = {}
     for plan, result in found:
         groups.setdefault((plan.profile, result.kind), []).append((plan, result))

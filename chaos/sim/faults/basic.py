@@ -258,7 +258,11 @@ def rot_log(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def _synced_ranges(disk: Disk) -> Iterator[tuple[str, int, int]]:
-    """Yield the (file, start, end) log ranges that are durable and that later records prove to have been synced."""
+    """Yield the (file, start, end) byte ranges of the log in which recovery can tell corruption from a torn write.
+
+    These ranges are durable, and later data in the log proves that they were synced. The records of the last sync have
+    no such proof, and are excluded.
+    """
     live = {number: name for name in disk.listdir("data/log") if (number := segment_number(name)) is not None}
     if not live:
         return

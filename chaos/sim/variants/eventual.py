@@ -50,7 +50,9 @@ class WallClock:
 
 
 class Node:
-    """One incarnation of a node, without replication."""
+    """A simulated node that runs commands on eventually consistent data but does not replicate them (:class:`Member`
+    adds that). A restart creates a new instance.
+    """
 
     incarnations = 0
 
@@ -265,7 +267,9 @@ def command(random: Random) -> tuple[Any, ...]:
 
 # ------------------------------------------------------------------ raftkv sim --engine eventual
 class _Run:
-    """One seed under one profile. Uses the profile's faults, fault rate, latency, clock skew, clients and
+    """One simulation run of eventually consistent replication, determined by a seed and a :class:`Profile`.
+
+    The profile supplies the kinds and rate of faults, the latency, the clock skew, the number of clients and their
     think time.
     """
 

@@ -71,7 +71,11 @@ class Operation:
 
 
 class Client:
-    """A sequential client. ``kind`` is "session", "list" or "register"."""
+    """A simulated client that runs one operation at a time.
+
+    ``kind`` selects its writes. A "list" client appends to a list, and a "register" client sets a register. A "session"
+    client appends and increments a counter inside a RAFT.SESSION, so it can retry writes of unknown outcome.
+    """
 
     def __init__(self, world: SimCluster, number: int, kind: str) -> None:
         self.world = world
@@ -156,7 +160,9 @@ class Client:
         return Operation(key, [command, key], consistency=chosen)
 
     def _floor(self, operation: Operation, member: SimMember) -> int:
-        """Return the minimum value that a read sent now must return."""
+        """Return the lowest value that a read sent now may return without violating its consistency level. Values in
+        this workload only increase.
+        """
         key, consistency = self.history.key(operation.key), operation.consistency
         match consistency.mode:
             case "local":
@@ -220,10 +226,11 @@ class Client:
     def _check_deadline(
         self, operation: Operation, sent_in: tuple[int, int], member: SimMember, paused_s: float
     ) -> None:
-        """Raise Violation if the request is overdue, extending the deadline by the time that the node was paused.
+        """Raise Violation if a request still has no reply at its deadline. If the node was paused meanwhile, extend the
+        deadline by the length of the pause instead.
 
-        ``sent_in`` is (attempt, node incarnation). ``paused_s`` is the node's total pause time when the deadline was
-        set.
+        ``sent_in`` is (attempt number, node incarnation) at the time of sending. The check is skipped if either has
+        changed. ``paused_s`` is the node's total pause time when the deadline was set.
         """
         if operation.done or not member.up or (operation.attempt, member.incarnation) != sent_in:
             return
@@ -316,8 +323,10 @@ class Client:
 
 
 def _integer(result: Any) -> int:
-    """Parse an integer reply, which is ``[int]`` for a request without a client session, and RESP2 bytes for a request
-    in a session.
+    """Return the integer in a command's result.
+
+    The result is normally a list such as ``[5]``. For a command sent with RAFT.SESSION RUN, it is a tuple that starts
+    with the RESP2-encoded reply.
     """
     if isinstance(result, tuple):
         return int(result[0][1:-2])
@@ -325,7 +334,7 @@ def _integer(result: Any) -> int:
 
 
 def _lacks_space(result: Any) -> bool:
-    """Return whether a batch or session command was refused because a member's disk is full."""
+    """Return whether ``result`` is a NOSPACE error, which means that a member's disk is full."""
     if isinstance(result, tuple):
         return bytes(result[0]).startswith(b"-NOSPACE")
     return isinstance(result, list) and len(result) == 1 and isinstance(result[0], NoSpaceError)

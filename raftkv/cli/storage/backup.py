@@ -146,9 +146,10 @@ def describe(info: BackupInfo) -> str:
 
 
 def omissions(origin: BackupHeader) -> str:
-    """Return a warning line for each kind of data that the backup may lack from the eventually consistent databases.
+    """Return warning lines if the backup's copy of the eventually consistent databases may be incomplete, or else an
+    empty string.
 
-    Return an empty string if there is nothing to warn about.
+    The copy may lack the latest writes of other nodes, or keys that the backed-up node had quarantined.
     """
     part, lines = origin.eventual, ""
     if part is not None and part.missing:

@@ -20,7 +20,9 @@ def missing_key_error() -> CommandError:
 
 
 def missing_path_error(path: Path, or_else: str = "") -> CommandError:
-    """Return the error for a legacy path that matches nothing, or no value of the required type."""
+    """Return the error for a path that matches nothing, or matches no value of the required type. It applies to paths
+    in RedisJSON's legacy syntax, which do not start with ``$``.
+    """
     return CommandError(f"Path '{path.text[:128]}' does not exist" + (f" or {or_else}" if or_else else ""))
 
 
@@ -46,14 +48,18 @@ def optional_path(argv: Argv, *, at: int = 2, more: int = 0) -> Path:
 
 
 def serialize_metered(value: Any, work: WorkBudget) -> bytes:
-    """Serialize a value for a reply and charge for its size, since a reply may repeat one large value many times."""
+    """Serialize a JSON value for a reply, and charge its size to the command's ``work`` budget. The charge is needed
+    because a reply may repeat one large value many times.
+    """
     found = text.write(value)
     work.spend(2 + len(found) // BYTES_PER_STEP)
     return found
 
 
 def check_insertion(values: Sequence[bytes], depths: Sequence[int], work: WorkBudget) -> None:
-    """Raise CommandError if inserting these JSON texts at each of ``depths`` would exceed the work or nesting limit."""
+    """Raise CommandError if inserting the JSON texts ``values`` into a document would nest it too deeply or exceed the
+    command's ``work`` budget. ``depths`` has the nesting depth of each place where they are inserted.
+    """
     if depths:
         work.spend((len(depths) - 1) * (4 + sum(map(len, values)) // 2))
         deepest = max(depths)

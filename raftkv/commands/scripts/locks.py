@@ -58,7 +58,9 @@ def runs_in_version_1(argv: Argv) -> bool:
 
 
 def is_built_in(name: bytes) -> bool:
-    """Return whether ``name`` is the SHA-1 of a redis-py lock script that release 7ed8c9e implemented in Python."""
+    """Return whether ``name`` is the SHA-1 of one of redis-py's lock scripts that raftkv implemented in Python before
+    it had Lua (release 7ed8c9e).
+    """
     return name.lower() in _VERSION_1_ARGUMENTS
 
 

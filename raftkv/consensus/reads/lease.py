@@ -52,7 +52,9 @@ class Lease:
         return self._core.timing.election_min_s * (1.0 - DRIFT)
 
     def extend(self, sent: float) -> None:
-        """Extend the lease, because a majority acknowledged a round that was sent at ``sent`` in this term."""
+        """Extend the lease, because a majority has acknowledged the probes that this leader sent at time ``sent`` in
+        the current term.
+        """
         core = self._core
         if core.timing.read_lease and core.term != self._revoked_term:
             self._term = core.term
@@ -67,7 +69,7 @@ class Lease:
 
     @property
     def needs_renewal(self) -> bool:
-        """Whether it is time to send a round that renews the lease."""
+        """Whether enough of the lease has elapsed that the leader should renew it by probing its followers."""
         return self._core.monotonic() >= self._started_at + RENEW_FRACTION * self.length_s
 
     def expire(self) -> None:

@@ -146,8 +146,9 @@ class AccessControl(Component):
     def replace_users(self, users: Mapping[str, User], *, same: Collection[str] = ()) -> None:
         """Replace this node's ACL users, and disconnect the clients that may no longer stay logged in.
 
-        Re-creating a user normally disconnects that user's clients. The users named in ``same`` count as unchanged,
-        even though another node created their new records.
+        If a user was deleted and created again, that user's clients are normally disconnected. ``same`` names the users
+        that are exempt from this rule. It is for initial users whose local record is replaced by an equivalent one from
+        another node.
         """
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:
@@ -212,7 +213,11 @@ class AccessControl(Component):
 
     @contain("listener")
     def refused_in_script(self, caller: bytes, reason: str, what: bytes) -> None:
-        """Record a denial inside a script. Every replica calls this, but only the caller's node records it."""
+        """Record that an ACL denied a command inside a script.
+
+        Every replica runs the script and calls this method. Only the node to which the calling client is connected
+        records the denial.
+        """
         mark, _, number = caller.partition(b":")
         client = self._clients.get(int(number[:20])) if mark == self._process_token and number.isdigit() else None
         if client is not None:

@@ -79,9 +79,11 @@ def _rises(window: Window, earlier: Sequence[Window], database: int) -> Iterator
 
 
 def _excess(high: int, high_weight: int, low: int, low_weight: int) -> float:
-    """Return by how many standard deviations ``high`` exceeds ``low``, or 0 if the difference is not an anomaly.
+    """Return by how many standard deviations the access count ``high`` exceeds the count ``low``, or 0 if the
+    difference is too small to be an anomaly.
 
-    Poisson arrivals sampled at one in ``weight`` have a variance of ``weight`` times their count.
+    Both counts are estimated by sampling: a weight of n means that one in n commands was sampled. Assuming Poisson
+    arrivals, the variance of each estimate is its count times its weight.
     """
     low += unseen(low_weight)
     if high < max(USES_MIN, FACTOR * low):

@@ -124,7 +124,9 @@ class BlockingService(Component):
 
 
 def origin_name(node: str, boot_id: str) -> bytes:
-    """Return the origin name that identifies one incarnation of a node."""
+    """Return ``<node>/<boot id prefix>``, the name that identifies the node where a blocked client is connected. The
+    name changes when the node restarts.
+    """
     return f"{node}/{boot_id[:INCARNATION_DIGITS]}".encode()
 
 

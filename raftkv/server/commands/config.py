@@ -49,9 +49,10 @@ def config_get(context: ServerContext, argv: Argv) -> Reply:
 
 
 def _is_noop_on_immutable(settings: Settings, name: str, value: str) -> bool:
-    """Return whether this sets an immutable setting to its current value (``appendonly yes``), which is a no-op.
+    """Return whether a CONFIG SET gives an immutable setting the value that it already has, as ``appendonly yes`` does.
+    Such a request is a no-op.
 
-    Raises CommandError if a Redis setting that is fixed in raftkv is set to a different value.
+    Raises CommandError if the request tries to change a Redis setting whose value is fixed in raftkv.
     """
     shown = view(settings).get(name.lower())
     known = SETTINGS.get(name.lower().replace("-", "_"))

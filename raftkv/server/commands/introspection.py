@@ -46,7 +46,7 @@ FLAG_ORDER: Final = (
 
 
 def subcommands(declared: Command) -> list[Command]:
-    """Return a container's distinct subcommands, sorted by name."""
+    """Return the distinct subcommands of a command such as CONFIG, sorted by name."""
     return sorted({id(sub): sub for sub in declared.subcommands.values()}.values(), key=lambda sub: sub.name)
 
 

@@ -42,12 +42,11 @@ class MemberVersion(NamedTuple):
 
     @property
     def accepted(self) -> int:
-        """The highest cluster version that this member allows the cluster to rise to. A disconnected member allows no
-        rise.
+        """The highest cluster version that this member currently agrees to. A disconnected member blocks any upgrade.
 
-        The exception is a member last seen running release 412f4ba (version 3), whose limit counts while it is down
-        too. A leader of that release never raises the cluster version, and the next leader must not refuse commands
-        that worked a moment before.
+        The exception is a member last seen running the old release 412f4ba, which supports version 3. Its announced
+        limit applies even while it is down. A leader running that release never raises the cluster version, so the next
+        leader has to raise it. Otherwise the next leader would refuse commands that worked a moment before.
         """
         return self.limit if self.connected or self.supported == V3 else V1
 
@@ -98,9 +97,10 @@ class ClusterVersion:
         return max(self._machine.cluster_version, stamped if term == self._term else V1)
 
     def stamp(self) -> int:
-        """Return the cluster version for an entry that is about to be proposed, and remember it.
+        """Return the cluster version for a log entry that is about to be proposed, and remember that version.
 
-        This is :attr:`current` if :attr:`is_settled`. Otherwise it is the version already reached.
+        This is :attr:`current` if it is safe to raise the version now (:attr:`is_settled`). Otherwise it is the version
+        that the cluster has already reached.
         """
         version = self.current if self.is_settled else self._reached
         self._stamped = (self._term, version)
@@ -112,11 +112,15 @@ class ClusterVersion:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the leader may stamp new entries with :attr:`current`, which can raise the cluster version.
+        """Whether the leader may write the version :attr:`current` into new log entries. Doing so can raise the cluster
+        version.
 
-        It may not while entries of earlier terms are unapplied, because they may carry a higher version. Nor may it
-        raise the version while apply is paused: if this release cannot apply an entry, the remedy is to roll the
-        release back, and a single entry of a new version would prevent that.
+        The answer is no in two cases:
+
+        * Entries of earlier terms are not applied yet. They may carry a higher version.
+        * Applying entries is paused, and :attr:`current` would raise the version. If this release cannot apply an
+          entry, the remedy is to roll back to the previous release. A single entry of a new version would prevent that
+          rollback.
         """
         core = self._raft.replica.core
         if self._machine.cluster_version == LATEST or not core.is_leader:
@@ -126,11 +130,18 @@ class ClusterVersion:
         return core.log.term_at(core.applied) == core.term
 
     def settle(self, done: Callable[[RaftKVError | None], None]) -> None:
-        """Call ``done`` once the entries of earlier terms are applied, or with the reason why they are not."""
+        """Call ``done(None)`` once the log entries of earlier terms are applied. If the wait fails, call ``done`` with
+        the error.
+        """
         self._raft.read_barrier(lambda _now_ms, error: done(error))
 
     def step(self, tick: Callable[[Applied], None]) -> None:
-        """Called periodically. ``tick`` proposes an empty entry, which raises the version of an idle cluster."""
+        """Log a change of the cluster version and, on the leader, start an upgrade if the members allow one. Called
+        periodically.
+
+        The upgrade calls ``tick`` to propose an empty log entry with the new version, so that an idle cluster upgrades
+        too.
+        """
         version = self._machine.cluster_version
         if version != self._reported:
             self._reported = version
@@ -149,10 +160,11 @@ class ClusterVersion:
 
     # ------------------------------------------------------------ a follower of an older leader
     def forwardable(self, leader: str, held: Held) -> Held:
-        """Reject the requests that must not be forwarded to ``leader``, and return the rest.
+        """Return the requests in ``held`` that may be forwarded to ``leader``, and reject those that need too high a
+        cluster version.
 
-        From version 4 on, a leader checks requests itself. An older leader logs whatever it receives, so the follower
-        rejects anything that a member is known not to accept.
+        A leader that supports version 4 or later does this check itself. An older leader appends whatever it receives
+        to the log. In that case this follower rejects any command whose version is above a member's announced limit.
         """
         if self._machine.cluster_version >= V4 or self._raft.supports(leader, V4):
             return held

@@ -27,7 +27,9 @@ _Unsigned: TypeAlias = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Response(msgspec.Struct, array_like=True):
-    """The outcome of one request. At most one of the optional fields is set; none for a transaction that did not run."""
+    """The leader's response to one forwarded request. At most one of the optional fields is set. If none is set, the
+    request was a transaction that did not run.
+    """
 
     number: int
     raw: bytes | None = None
@@ -40,7 +42,9 @@ class Response(msgspec.Struct, array_like=True):
 
 
 class BatchId(msgspec.Struct, array_like=True):
-    """Marks the requests of a message as one batch of a forwarding session (:mod:`raftkv.machine.origins`)."""
+    """Identifies a batch of writes that a node forwards to the leader, so that a resent batch is applied at most once
+    and in order (:mod:`raftkv.machine.origins`).
+    """
 
     origin: _Unsigned
     sequence: _Unsigned
@@ -108,7 +112,11 @@ def wire_error(error: RaftKVError) -> WireError:
 
 
 def deliver(request: PendingRequest, response: Response) -> bool:
-    """Complete a request. If the response has the wrong form for it, fail the request and return False."""
+    """Complete a forwarded request with the leader's response.
+
+    If the response does not have the form that this kind of request expects, fail the request with an unknown outcome
+    and return False.
+    """
     if response.error is not None:
         request.fail(ForwardedError(*response.error))
     elif request.group is None and response.raw is not None:

@@ -42,7 +42,9 @@ class LeaderTime:
 
     @property
     def is_known(self) -> bool:
-        """Whether a leader's time has been sampled since startup. If not, this node would start from its wall clock."""
+        """Whether this node has sampled a leader's time since startup. If it has not and it becomes leader, it starts
+        from its own wall clock.
+        """
         return self._uncertainty_ms < math.inf
 
     def monotonic(self) -> float:
@@ -74,10 +76,11 @@ class LeaderTime:
         read_barrier(on_sample)
 
     def _adopt_sample(self, leader_ms: int, requested_at: float) -> None:
-        """Adopt a sample unless its round trip makes it less precise than the previous one.
+        """Set this clock to ``leader_ms``, a reading of the leader's clock, unless a slow round trip makes the reading
+        less precise than the previous one.
 
-        The sample was taken at some point since ``requested_at``. It is treated as current, so keys may expire slightly
-        late but never early.
+        The leader took the reading at some moment after ``requested_at``. It is treated as the time now, so keys may
+        expire slightly late but never early.
         """
         now = self._clock.monotonic()
         uncertainty_ms = 1000 * (now - requested_at)

@@ -51,7 +51,9 @@ class Governor(Protocol):
         ...
 
     def allows(self, in_flight_bytes: int) -> bool:
-        """Return whether another entry may follow those in flight."""
+        """Return whether the leader may propose another log entry while ``in_flight_bytes`` of earlier entries are not
+        yet applied.
+        """
         ...
 
 
@@ -187,8 +189,8 @@ class Proposer:
         return LATEST if self.versions is None else self.versions.current
 
     def header(self, least: int = V1) -> bytes:
-        """Return the header for a log entry that is proposed now: its timestamp, and the cluster version or ``least``,
-        whichever is higher.
+        """Return the header for a log entry that is proposed now. It holds the current time and the cluster version,
+        raised to ``least`` if that is higher.
         """
         return header(self._clock.wall_ms(), max(least, LATEST if self.versions is None else self.versions.stamp()))
 
@@ -207,7 +209,9 @@ class Proposer:
     def applied(
         self, owners: list[list[PendingRequest]], entry: bytes, started: float, results: Any, error: RaftKVError | None
     ) -> None:
-        """Handle the outcome of ``entry``: complete its requests in order, then propose the waiting ones."""
+        """Handle the outcome of a proposed log entry: complete or fail its requests in order, then schedule the next
+        proposal if more requests are queued.
+        """
         self._machine.forget(entry)
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)

@@ -381,7 +381,8 @@ class RdbReader:
         return self._unsupported("module", name)
 
     def _in_pieces(self, whole: Piece, elements: Iterator[Any]) -> Iterator[Piece | Skipped]:
-        """Yield the elements of one key in batches of bounded size, each as a copy of ``whole`` that holds the batch.
+        """Split the elements of one key into batches of bounded size. For each batch, yield a copy of the template
+        ``whole`` with its ``elements`` set to the batch.
 
         One element is read ahead, so that the final batch can be marked as last. An empty container yields
         :class:`Skipped`.
