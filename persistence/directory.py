@@ -228,10 +228,11 @@ class DataDirectory:
         return cls(path, identity, lock, files, created=created)
 
     def begin_move(self, cluster_id: str, disk_id: str) -> None:
-        """Durably mark the directory as moving to ``cluster_id``, so no node can use it until :meth:`finish_move`.
+        """Begin moving the directory to the cluster ``cluster_id``. This is recorded durably, and no node can start on
+        the directory until :meth:`finish_move`.
 
-        ``disk_id`` becomes the new disk id. The call is atomic and may be repeated. Raises OSError, or IdentityError if
-        an earlier :meth:`set_aside` was interrupted.
+        ``disk_id`` becomes the directory's new disk id. The call is atomic and may be repeated. Raises OSError, or
+        IdentityError if an earlier :meth:`set_aside` was interrupted.
         """
         if self.identity.aside:
             raise IdentityError(
@@ -247,10 +248,12 @@ class DataDirectory:
         self._set_identity(self.identity._replace(cluster_id=target, next_cluster_id="", repairs=()))
 
     def begin_log(self, salt: int) -> None:
-        """Record the log's salt durably. Call this after opening the log and before writing a term, vote or entry.
+        """Record the log's salt (the random number that identifies it) in the identity file, so that a missing or
+        replaced log can be detected later.
 
-        ``salt`` comes from the newest segment. Afterwards a missing log, or one with a different salt, is detected as
-        lost. A log without a salt (0) cannot be tracked. The identity is written only once per log. Raises OSError.
+        Call this after opening the log and before writing a term, vote or entry. ``salt`` comes from the newest
+        segment. A log without a salt (0) cannot be tracked. The identity file is written only once per log. Raises
+        OSError.
         """
         if salt != self.log_salt:
             self._set_identity(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
@@ -297,7 +300,9 @@ class DataDirectory:
         return [join(self.path, DAMAGED + number) for number in sorted(filter(str.isdecimal, numbers), key=int)]
 
     def damage_report(self) -> bytes:
-        """Return the report from the newest ``damaged-N`` directory that has one, or empty bytes."""
+        """Return the report that :meth:`set_aside` saved when it last moved corrupt data to a ``damaged-N`` directory,
+        or empty bytes if there is no report.
+        """
         for path in reversed(self.damaged_dirs()):
             if self._files.exists(join(path, REPORT_FILE)):
                 return _read_file(join(path, REPORT_FILE), self._files)

@@ -40,7 +40,9 @@ def replay_command(case: Case, only: Sequence[int] = ()) -> str:
 
 
 def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
-    """Run the steps with a limit on CPU time."""
+    """Run the steps of a fuzz case and return the failure, or None if they pass. Exceeding the CPU time limit counts as
+    a failure.
+    """
 
     def interrupt(*_: object) -> None:
         raise CheckError("the case does not terminate")
@@ -55,7 +57,9 @@ def _failure(case: Case, steps: Sequence[Step]) -> Failure | None:
 
 
 def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] | None = None) -> str:
-    """Shrink a failing case and return a report with the failure, the remaining items and the replay command."""
+    """Shrink a failing fuzz case. Return a report with the failure, the input that is left after shrinking, and the
+    command that replays it.
+    """
     steps = case.steps()
     numbers = sorted(only) if only is not None else range(1, size_of(steps) + 1)
 

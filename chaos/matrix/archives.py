@@ -123,7 +123,9 @@ class ArchiveScenario:
         return "survived"
 
     def _check(self, disk: CellDisk, last: int) -> None:
-        """Raise DataLossError unless every point from ``self.first`` to ``last`` can be restored."""
+        """Raise DataLossError unless the archive can restore the state at every log index from ``self.first`` to
+        ``last``.
+        """
         run = runs(PATH, disk)[-1]
         start = run.bases[0].index if run.bases else 0
         if self.base and (not run.bases or run.bases[-1].index < self.base):

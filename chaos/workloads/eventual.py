@@ -25,7 +25,9 @@ DISTANT_MS: Final = 4_102_444_800_000
 
 
 def deadline(reply: Any) -> int:
-    """Return the reply of PEXPIRETIME as it is recorded."""
+    """Convert a PEXPIRETIME reply for the history. A deadline before the year 2100 comes from a short TTL and is
+    recorded as ``SHORT``. Any other reply is recorded unchanged.
+    """
     return SHORT if 0 <= int(reply) < DISTANT_MS else int(reply)
 
 
@@ -93,10 +95,10 @@ class _Contended(Workload):
         self.work(f"{self.prefix}{self.name}:{generation}:{slot}", slot)
 
     def work(self, key: str, slot: int) -> None:
-        """Run one operation on ``key``. ``slot`` is the key's number among the keys in use.
+        """Run one operation on ``key``. ``slot`` is the key's index among the keys in use.
 
-        Destructive commands such as DEL run only on some of these numbers, so that the checker can detect lost writes
-        more precisely on the other keys.
+        Destructive commands such as DEL run only on the keys in some slots. On the other keys, the checker can then
+        detect lost writes more precisely.
         """
         raise NotImplementedError
 

@@ -402,14 +402,19 @@ def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
 
 
 def _needs_preload(name: str, earlier: Sequence[str]) -> bool:
-    """Return whether a workload reads keys that earlier workloads have not written, or have already popped."""
+    """Return whether keys must be written before workload ``name`` runs. They must if it reads data that the
+    ``earlier`` workloads did not write, or wrote and then popped.
+    """
     workload = WORKLOADS[name]
     related = [WORKLOADS[item] for item in earlier if WORKLOADS[item].family == workload.family]
     return bool(workload.reads) and sum(workload.creates - workload.pops for workload in related) <= 0
 
 
 def _numbers_read(plan: Plan, processes: int) -> Iterator[int]:
-    """Yield the random numbers that the workload will draw, in order. Duplicates are kept only for pop workloads."""
+    """Yield the numbers of the keys that the workload will read, in order, by replaying its random seeds.
+
+    Each number is yielded once, unless the workload pops: then every pop needs an element, so repeats are kept.
+    """
     draws = (islice(_numbers(part.seed, part.keyspace), part.requests) for part in split(plan, processes))
     numbers = (number for row in zip_longest(*draws) for number in row if number is not None)
     if WORKLOADS[plan.workload].pops:

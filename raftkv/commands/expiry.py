@@ -45,7 +45,9 @@ def _allowed(conditions: set[bytes], at_ms: int, current_ms: int | None) -> bool
 
 
 def _expire(ctx: Context, argv: Argv, *, unit_ms: int, base_ms: int) -> int:
-    """Set the deadline of ``argv[1]`` to ``argv[2]`` units after ``base_ms``. A past deadline deletes the key."""
+    """Run EXPIRE or a variant: set the key's deadline to ``base_ms + argv[2] * unit_ms``. A past deadline deletes the
+    key.
+    """
     name = argv[0].decode().lower()
     conditions = _parse_conditions(argv[3:])
     at_ms = parse_int(argv[2]) * unit_ms
@@ -129,7 +131,9 @@ def pexpireat(ctx: Context, argv: Argv) -> Reply:
 
 
 def _deadline_reply(ctx: Context, key: bytes, *, unit_ms: int, base_ms: int) -> int:
-    """Return the deadline of ``key`` in units after ``base_ms``, rounded half up, or -1 (no TTL) or -2 (no key)."""
+    """Return the reply of TTL, PTTL, EXPIRETIME or PEXPIRETIME: the time from ``base_ms`` to the key's deadline, in
+    units of ``unit_ms``, rounded half up. Return -1 if the key has no TTL, and -2 if it is missing.
+    """
     if key not in ctx.db:
         return _MISSING
     at_ms = ctx.db.expire_at(key)

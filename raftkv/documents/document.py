@@ -200,7 +200,9 @@ class Document:
         return Document(self._form if isinstance(self._form, bytes) else _Tree(self._form.box[0]))
 
     def pack(self) -> bytes:
-        """Serialize the document for a snapshot: one letter for the form, followed by the text."""
+        """Serialize the document for a snapshot: one byte that says whether it is held as text or as a parsed tree,
+        followed by its JSON text.
+        """
         return (_TEXT if isinstance(self._form, bytes) else _TREE) + self.text()
 
     @classmethod

@@ -73,9 +73,11 @@ def cell_count(mark: object) -> int:
 
 
 def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell]]:
-    """Yield the cells of one value type at a key that may change during the iteration. List cells come in order.
+    """Yield each element of a key's value of type ``kind``, with the element's CRDT state (a :class:`Cell`). List
+    elements come in order.
 
-    ``current`` returns the key's metadata. Elements that are added later may be missed, and removed ones may be empty.
+    The key may change during the iteration, so ``current`` is called to fetch its latest CRDT metadata. An element
+    added meanwhile may be missed. An element removed meanwhile may be yielded with an empty cell.
     """
 
     def content() -> Any:
@@ -112,7 +114,11 @@ class ShardTransfer:
         self._unsent: Chunk | None = None
 
     def put_back(self, chunk: Chunk) -> None:
-        """Take back a chunk that could not be sent. It is no longer the last chunk, as more operations may follow."""
+        """Take back a chunk that could not be sent, so that :meth:`next` returns it again.
+
+        If the chunk was marked as the last one, the mark is cleared, because more operations may arrive before it is
+        sent.
+        """
         chunk.vector, self._unsent = None, chunk
 
     def next(self) -> Chunk:

@@ -215,7 +215,9 @@ class EventualReplicator:
             self._send_hello(name, peer, now, greet=False)
 
     def _apply_and_log(self, peer: Peer, message: Message, now: float) -> bool:
-        """Apply and log a message's operations and shard states. Return False if the session must restart."""
+        """Apply the operations and full-sync data in a peer's message, and write them to the local log. Return False if
+        replication with the peer must restart.
+        """
         raws: list[bytes] = []
         try:
             self._apply_message(peer, message, now, raws)
@@ -303,10 +305,11 @@ class EventualReplicator:
                     return
 
     def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
-        """Notify peers that a shard has changes that cannot be streamed from the backlog, as after merging a full sync.
+        """Notify peers that a shard has changes that are not in the replication backlog and so cannot be streamed. This
+        happens after merging a full sync, for example.
 
-        Peers that lack those changes get no further operations on the shard for now. ``source`` is the peer that sent
-        the changes.
+        Streaming of the shard is paused for each peer that lacks those changes. ``source`` is the peer that sent the
+        changes.
         """
         for other in self.peers.values():
             if other.transfer is not None and other.transfer.shard == shard:
@@ -320,8 +323,9 @@ class EventualReplicator:
     def _force_full_sync(self, now: float) -> None:
         """Make every peer merge this node's full state, by advancing each shard's version vector without an operation.
 
-        This is needed when a member returns after this node dropped counter tombstones without waiting for it. Other
-        members may have applied its increments to those counters; the merge drops the increments there too.
+        This is needed when an absent member returns after this node has dropped the tombstones of deleted counters.
+        Other peers may have applied the returning member's increments to those counters. The merge removes those
+        increments from the peers too.
         """
         for shard, seen in enumerate(self.store.seen):
             if seen:
@@ -342,10 +346,10 @@ class EventualReplicator:
         merge_shard_state(self.store, state)
 
     def _restart_session(self, peer: Peer, now: float) -> None:
-        """Restart the session: after a pause, both sides exchange version vectors again.
+        """Restart replication with ``peer``: after a pause, both sides exchange version vectors again.
 
-        Messages in flight are ignored until then. They follow operations that were not applied, so applying them would
-        make the version vector cover a gap.
+        Until then, the peer's messages are ignored. They follow operations that this node did not apply. Applying them
+        would advance the version vector past those missing operations.
         """
         peer.known, peer.not_before, peer.received = None, now + HEARTBEAT_S, AWAITS_HELLO
 
@@ -402,15 +406,16 @@ class EventualReplicator:
         )
 
     def _keep_alive(self, now: float) -> None:
-        """Send heartbeats while a long full sync is being merged. A peer that timed out would start another
-        full sync.
+        """Send heartbeats to the peers while this node merges a long full sync. Without heartbeats, a peer would time
+        out and start another full sync.
         """
         for name, peer in self.peers.items():
             if peer.up and peer.known is not None and now >= max(peer.last_send_s + HEARTBEAT_S, peer.not_before):
                 self._send_message(name, peer, Message(0, 0, merging=True), now)
 
     def _request_quarantined_shards(self, name: str, peer: Peer, now: float) -> None:
-        """Ask a peer for a full sync of the shards that have quarantined keys, in order to restore those keys.
+        """Ask a peer for a full sync of each shard that has keys quarantined after an internal error. Merging the
+        peer's copy restores those keys.
 
         Requests back off exponentially, because the merge may fail every time.
         """
@@ -473,7 +478,11 @@ class EventualReplicator:
         peer.next_position = at
 
     def _send_shard(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> bool:
-        """Send the next shard that needs a full sync. Return False if there is none, or all have quarantined keys."""
+        """Send the peer the next part of a queued full sync: a chunk of a shard, or a whole shard.
+
+        Return False if no shard can be sent. A shard is skipped while it has a key that is quarantined after an
+        internal error.
+        """
         if peer.transfer is not None:
             lacks = peer.full_sync[peer.transfer.shard]
             if lacks is None or not dominates(known[peer.transfer.shard], lacks):
@@ -496,7 +505,9 @@ class EventualReplicator:
         return False
 
     def _send_chunk(self, name: str, peer: Peer, export: ShardTransfer, known: list[VersionVector], now: float) -> None:
-        """Send the next chunk of a transfer. If the transfer cannot continue, the shard stays queued for a new one."""
+        """Send the peer the next chunk of a shard's full sync. If the transfer cannot continue, the shard stays queued,
+        so its full sync starts again later.
+        """
         peer.transfer = None
         if export.position < self.backlog.first:
             return
@@ -512,10 +523,11 @@ class EventualReplicator:
             join_vector(known[export.shard], chunk.vector)
 
     def _exchange_vectors(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> None:
-        """Exchange version vectors with a peer, to learn whether it has the changes that this node got by full sync.
+        """Exchange version vectors with a peer, to learn whether the peer has the changes that this node got by full
+        sync.
 
-        Streaming of a shard in ``peer.held_back`` resumes once the peer has them. If it still lacks them at the
-        timeout, a full sync of the shard is queued.
+        Those changes cannot be streamed, so streaming of their shards is paused (``peer.held_back``). It resumes once
+        the peer has the changes. If the peer still lacks them after a timeout, a full sync of the shard is queued.
         """
         for shard, until in list(peer.held_back.items()):
             floor = self.backlog.floor[shard]
@@ -531,8 +543,8 @@ class EventualReplicator:
             peer.vectors_to_send.clear()
 
     def _shards_below_floor(self, known: list[VersionVector]) -> dict[int, VersionVector | None]:
-        """Return the shards in which a peer with the version vectors ``known`` lacks changes that are not in the
-        backlog.
+        """Return the shards that streaming cannot bring up to date on a peer, because the peer lacks changes that are
+        not in the replication backlog. ``known`` holds the peer's version vectors.
 
         Each shard maps to the version vector that the peer must reach before streaming is enough.
         """

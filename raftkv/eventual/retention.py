@@ -1,15 +1,15 @@
-"""Garbage-collects expired keys and tombstones, and bounds how many of them an absent member can hold up.
+"""Garbage-collects expired keys and tombstones, and limits how many of them are kept for an absent member.
 
-Normally an item is removed once it is causally stable, that is, once every member has passed it. Until then a member
-may have extended the TTL, or be incrementing the deleted counter. When the items held up by absent members exceed the
-budget, the node stops waiting, in two stages:
+Normally an expired key or tombstone (an *item*) is removed once it is causally stable, that is, once every member has
+passed the expiry or delete. Until then a member may have extended the TTL, or be incrementing the deleted counter. When
+the items kept for absent members exceed a memory budget, the node stops waiting for those members, in two stages:
 
-* *Excused.* A member can only extend a TTL or continue a sum that it has received. So items created after its last
-  contact with any present member are removed, and only older items stay *pinned*. They are bounded by the data that
+* *Excused.* A member can only extend a TTL or increment a counter that it has received. So items created after its last
+  contact with any present member are removed. Older items are kept (*pinned*). They are bounded by the data that
   existed when the member left, and none of its writes is lost.
-* *Abandoned.* Pinned items are removed too, if they exceed the budget while ``maxmemory`` is nearly reached, or if they
-  grow by another budget because the last contact keeps advancing. The member's increments to those sums and its
-  extensions of those TTLs are lost.
+* *Abandoned.* Pinned items are removed too. This happens if they exceed the budget while ``maxmemory`` is nearly
+  reached, or if they grow by another budget because the time of last contact keeps advancing. The member's increments
+  to those counters and its extensions of those TTLs are lost.
 """
 
 from __future__ import annotations
@@ -124,10 +124,11 @@ class Retention:
         self.members[name].contact_ms = self._peek_ms()
 
     def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
-        """Record that member ``name`` has sent everything up to ``clock_ms`` and so is present. Return its previous
-        :data:`Stage`.
+        """Mark member ``name`` as present, because it has sent this node all of its operations up to ``clock_ms``.
+        Return the member's previous :data:`Stage`.
 
-        ``absent`` maps each member to which ``name`` is not connected to the time of their last contact.
+        ``absent`` lists the members that ``name`` is not connected to, each with the time when the two were last in
+        contact.
         """
         for other, presence in self.members.items():
             presence.contact_ms = max(presence.contact_ms, absent.get(other, clock_ms))
@@ -149,11 +150,10 @@ class Retention:
         self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
 
     def _horizon_ms(self) -> int:
-        """Return the time of the newest write that a member in the ``excused`` stage may have received, or 0 without
-        such a member.
+        """Return the time of the newest write that any excused member may have received, or 0 if no member is excused.
 
-        An excused member is absent, and only tombstones and expired keys of values created up to this time are kept for
-        it.
+        A member is *excused* when it is absent and garbage collection no longer waits for it in full. A tombstone or
+        expired key is then kept for that member only if its value was created by the returned time.
         """
         excused = [presence for presence in self.members.values() if presence.stage == "excused"]
         return max((presence.contact_ms or self._started_ms for presence in excused), default=0)
@@ -177,7 +177,8 @@ class Retention:
 
     # ------------------------------------------------------------ removing
     def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[EncodedOperation], bool]:
-        """Examine up to ``EXPIRED_PER_STEP + extra`` expired keys, and delete those that no member can still extend.
+        """Examine up to ``EXPIRED_PER_STEP + extra`` expired keys. Delete each key unless another member may still have
+        extended its TTL.
 
         Return the delete operations to replicate, and whether more keys may be due.
         """
@@ -197,11 +198,11 @@ class Retention:
         return removed, more or bool(self._review_keys or self._review_tombstones)
 
     def _keep(self, number: int, key: bytes, horizon_ms: int) -> bool:
-        """Decide whether to keep an expired key for an absent member, who may have extended its TTL. Return True if
-        kept.
+        """Decide whether to keep an expired key because an absent member may have extended its TTL. Return True if the
+        key is kept.
 
-        The key is kept if its value may have existed at ``horizon_ms``, the latest time from which that member may have
-        data.
+        The absent member has received no write newer than ``horizon_ms``. So the key is kept only if its value may have
+        existed by then.
         """
         view = self._store.views[number]
         self._expired_bytes -= self._expired.pop((number, key), 0)
@@ -213,8 +214,8 @@ class Retention:
         return True
 
     def _requeue(self, limit: int) -> None:
-        """Queue up to ``limit`` expired keys and ``limit`` tombstones that were kept for absent members to be checked
-        again.
+        """Queue some of the items that were kept for absent members, so that garbage collection checks them again: at
+        most ``limit`` expired keys and ``limit`` tombstones.
         """
         for _ in range(min(limit, self._review_keys, len(self._expired))):
             (number, key), size = self._expired.popitem(last=False)
@@ -227,10 +228,11 @@ class Retention:
     def collect(
         self, peers: Mapping[str, Progress], head: int, publish: Callable[[list[EncodedOperation]], None]
     ) -> bool:
-        """Remove some tombstones whose deletes have reached every member that is still waited for. Return True if more
-        remain.
+        """Remove a bounded number of tombstones whose deletes have reached every member that garbage collection waits
+        for. Return True if more remain.
 
-        ``head`` is the head of the replication backlog. Any resulting operations are passed to ``publish``.
+        ``head`` is the newest position of the replication backlog. Any operations that the removal produces are passed
+        to ``publish``.
         """
         awaited = [peer for name, peer in peers.items() if self.members[name].stage in ("present", "awaited")]
         passed = min((peer.passed for peer in awaited), default=head)

@@ -1,12 +1,12 @@
 """The idempotency cache: a transaction with an idempotency key runs once, however often and wherever it is sent.
 
-A session (:mod:`raftkv.machine.sessions`) has to be opened, and its client acknowledges replies. An HTTP client does
-neither, so records expire by age instead. Each is kept for its requested window, and after that while there is space,
-for at most a day. While the cache is full of records within their windows, new transactions are refused, because
-evicting a record early would silently break the guarantee.
+A client session (:mod:`raftkv.machine.sessions`) also deduplicates, but its client must open it and acknowledge
+replies. An HTTP client does neither, so cached results expire by age instead. Each result is guaranteed to be kept for
+a time window. After that it is kept while there is space, for at most a day. If the cache is full and every result is
+still within its window, new transactions are refused: evicting a result early would silently break the guarantee.
 
-The window and the capacity are settings of the node that received the request. They are included in the control
-command, so that all replicas decide alike.
+The window and the capacity are settings of the node that received the request. They are written to the log with the
+transaction, so that all replicas decide alike.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ def _digest(*words: bytes) -> bytes:
 
 
 def _encoded(replies: list[Reply], proto: int) -> tuple[bytes, int]:
-    """Return the replies in RESP, and the size that they count for against the capacity."""
+    """Return the replies encoded in RESP, and the number of bytes to charge for them against the cache's capacity."""
     if exceeds(replies, REPLY_BYTES_MAX):
         lost = (
             f"the commands were applied, but replies above {REPLY_BYTES_MAX} bytes are not kept; ask for less at once"

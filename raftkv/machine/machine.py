@@ -86,7 +86,9 @@ class StateMachine:
     """The replicated state machine: sixteen databases, client sessions, watches, blocked clients and alarms."""
 
     def __init__(self, *, digest_interval: int = 4096, collect_replies: bool = True) -> None:
-        """Pass ``collect_replies=False`` if only the replies of entries prepared on this node are needed."""
+        """Pass ``collect_replies=False`` if replies are needed only for entries that requests on this node are waiting
+        for (see :meth:`prepare`).
+        """
         self.keyspace = Keyspace()
         self.sessions = Sessions()
         self.watches = Watches(self.keyspace)
@@ -138,16 +140,18 @@ class StateMachine:
 
     @property
     def refusal(self) -> CommandError | None:
-        """The error for commands that may use space while a NOSPACE alarm is active, otherwise None."""
+        """The error returned to commands that may grow the data while a NOSPACE alarm is active. None without
+        an alarm.
+        """
         return self.runner.refusal
 
     # ------------------------------------------------------------ apply
     def prepare(self, entry: bytes, requests: Sequence[Sequence[Requester]]) -> None:
-        """Register the client requests that await the replies of ``entry``: one sequence for each command group in the
-        entry.
+        """Register the client requests that wait for the replies of log entry ``entry``. ``requests`` has one sequence
+        for each :class:`Group` of commands in the entry.
 
-        The requests are kept until :meth:`forget`, because the entry may be applied from another copy read from the
-        log, or never be applied.
+        The requests stay registered until :meth:`forget` is called. Applying cannot be relied on to release them: the
+        entry may never be applied, or a copy read from the log may be applied instead.
         """
         self._prepared[id(entry)] = (entry, requests)
 
@@ -162,10 +166,11 @@ class StateMachine:
         aborted: Sequence[Position] = (),
         on_step: Callable[[Position], None] | None = None,
     ) -> list[GroupResult]:
-        """Apply one entry and return one result for each of its groups.
+        """Apply one log entry. An entry is a batch of command groups (:class:`Group`), such as pipelines and
+        transactions. Return one result per group.
 
-        The commands at the ``aborted`` positions get an error reply. With ``on_step``, commands run one at a time and
-        each position is reported before its command runs.
+        The commands at the ``aborted`` positions are skipped and get an error reply. With ``on_step``, commands run one
+        at a time and each position is reported before its command runs.
 
         Raises InvariantError, with the state unchanged, if the entry cannot be decoded or was already applied. Raises
         ApplyFailedError for any other failure.
@@ -213,10 +218,10 @@ class StateMachine:
         return args[0] == RECEIPTS and args[1] in self.idempotency.by_name
 
     def _locate(self) -> Position | None:
-        """Return the position within the log entry of the command that raised an unexpected exception.
+        """Find the command that raised an unexpected exception, and return its position in the log entry.
 
-        Return None if it is not known which command raised, or if the same command occurs twice in its group of
-        commands.
+        Return None if the command is unknown. Also return None if its pipeline or transaction holds an identical
+        command, which makes the position ambiguous.
         """
         failed, group = self.runner.failed, self._group
         if failed is None or group is None or group.kind not in {PLAIN, TXN}:
@@ -440,8 +445,9 @@ class StateMachine:
     def read_context(self, now_ms: int, rng: Random) -> Context:
         """Return a context for read-only commands. ``now_ms`` decides which keys have expired.
 
-        Replies are valid only while :attr:`Keyspace.observed_expiry_ms` is not above :attr:`stamp_ms`. Otherwise they depend on a
-        time that the log has not reached, and a write in flight may still be ordered before that time.
+        A read may see a key as expired at a time that the log has not reached. A write in flight could still be ordered
+        before that expiry. So the replies are valid only if :attr:`Keyspace.observed_expiry_ms` is at most
+        :attr:`stamp_ms`, the timestamp of the newest applied entry.
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.observed_expiry_ms = 0
@@ -497,8 +503,8 @@ class StateMachine:
     ) -> Iterator[bytes]:
         """Yield all databases as an RDB file, in chunks. With ``empty``, the file has no keys.
 
-        ``others`` replaces databases by number. With ``functions``, the file includes function libraries and needs
-        Redis 7 or later.
+        ``others`` maps a database number to a database to write in place of this machine's own. With ``functions``, the
+        file includes function libraries and needs Redis 7 or later.
         """
         self.keyspace.now_ms = self.stamp_ms
         found = others or {}
@@ -554,7 +560,9 @@ class StateMachine:
 
     @staticmethod
     def stage() -> StagedSnapshot:
-        """Return an empty staged snapshot, to be fed the output of :meth:`dump` and then finished."""
+        """Return an empty :class:`StagedSnapshot`, which loads a snapshot without touching the live state. Feed it the
+        output of :meth:`dump`, finish it, and pass it to :meth:`adopt`.
+        """
         return StagedSnapshot()
 
     def adopt(self, staging: StagedSnapshot) -> None:
@@ -610,7 +618,9 @@ class StateMachine:
         return cls(digest_interval=0, collect_replies=False)
 
     def scratch(self) -> StateMachine:
-        """Return an empty machine without listeners that interprets old entries as this machine does."""
+        """Return an empty state machine without listeners, in which to rebuild the state. It inherits this machine's
+        compatibility setting for entries written by old releases.
+        """
         machine = StateMachine.for_replay()
         machine.native_locks = self.native_locks
         return machine

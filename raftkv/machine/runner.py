@@ -31,8 +31,8 @@ _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".spl
 
 
 class Observer(ChangeListener, Protocol):
-    """A listener for key changes that is also told when each command begins and ends. A change between commands is an
-    expiry.
+    """A listener for key changes that is also told when each command begins and ends. If a key changes while no command
+    is running, the key has expired.
     """
 
     def concerns(self, raw: Buffer) -> bool:
@@ -43,7 +43,9 @@ class Observer(ChangeListener, Protocol):
         ...
 
     def begin(self) -> None:
-        """Handle the start of a command. The commands of a script are nested within the script's."""
+        """Called before each command runs. Calls nest: the commands that a script runs begin and end inside
+        its EVAL.
+        """
         ...
 
     def end(self, context: Context, argv: Argv) -> None:
@@ -82,7 +84,8 @@ class Runner:
         """The outermost command that last raised anything but a CommandError."""
 
     def set_refusal(self, refusal: CommandError | None) -> None:
-        """Set the error for commands that may use space, or None to run them again.
+        """Refuse the commands that may grow the data (Redis' ``denyoom`` flag) with the error ``refusal``. None lifts
+        the refusal.
 
         The dispatch table is rebuilt here, so the hot path needs no check of its own.
         """
@@ -186,13 +189,14 @@ class Runner:
     def run_encoded(
         self, context: Context, raw: Buffer, count: int, proto: int, room: int, *, writes: bool = True
     ) -> EncodedReplies:
-        """Run the ``count`` canonical commands in ``raw`` and encode the replies in RESP ``proto`` (0 discards them).
+        """Run the ``count`` RESP-encoded commands in ``raw``, and encode the replies in RESP version ``proto`` (0
+        discards them).
 
-        :meth:`Database.run` runs as many commands as it can on the fast path. The next command takes the general path,
-        and then the fast path is tried again. While it makes no progress, the general path takes ever larger batches.
-        Replies beyond ``room`` bytes are counted but not kept.
+        :meth:`Database.run` runs as many commands as it can on the fast path. The next command goes to its ordinary
+        handler, and then the fast path is tried again. Each time the fast path runs nothing, a larger batch goes to the
+        ordinary handlers. Replies beyond ``room`` bytes are counted but not kept.
 
-        Raises InvariantError if ``raw`` is not exactly ``count`` canonical commands.
+        Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
         """
         at = size = misses = 0
         together = 1

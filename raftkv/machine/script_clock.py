@@ -14,7 +14,9 @@ _BYTES: Final = 8
 
 
 class ScriptClock:
-    """Puts :attr:`raftkv.store.library.Library.time_us` into snapshots and digests. Scripts advance it themselves."""
+    """Includes the last time that TIME returned to a script (:attr:`raftkv.store.library.Library.time_us`) in snapshots
+    and state digests. Scripts advance that time; this class only saves and restores it.
+    """
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._library = keyspace.library

@@ -57,10 +57,11 @@ class Sessions:
         return identity.hex().encode()
 
     def find(self, run: SessionRequest, now_ms: int) -> tuple[bytes, bytes] | None:
-        """Return the reply of an earlier attempt, or None if the request must run now.
+        """Return the stored reply if this request was already executed in its client session, or None if it must run
+        now.
 
-        Raises SessionError if that can no longer be determined, and CommandError if too many replies are
-        unacknowledged.
+        Raises SessionError if the session is unknown or expired, or the reply was already acknowledged and discarded.
+        Raises CommandError if the session has too many unacknowledged replies.
         """
         session = self.by_id.pop(run.session, None)
         if session is None or session.used_ms + session.ttl_ms <= now_ms:

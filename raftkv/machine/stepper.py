@@ -1,6 +1,7 @@
-"""Applying an entry one command at a time: to find the command that fails, and to skip aborted ones.
+"""Applies a log entry one command at a time. This serves to find the command that makes an entry fail, and to skip
+commands that the cluster has aborted for that reason.
 
-Without a stepper, commands run in bulk and nothing counts them. Both ways give the same state and replies.
+Normally commands run in bulk, and their positions are not tracked. Both ways give the same state and replies.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ QUARANTINED: Final = (
 
 
 class Stepper:
-    """Tracks which command of a log entry is being applied, and skips commands that are aborted or quarantined."""
+    """Tracks which command of a log entry is being applied. Skips the commands that were aborted after failing to
+    apply, and similar commands that are quarantined (:mod:`raftkv.machine.quarantine`).
+    """
 
     def __init__(
         self,
@@ -51,13 +54,15 @@ class Stepper:
         self._first = self._next = 0
 
     def admit_housekeeping(self) -> bool:
-        """Return whether keys, sessions and blocked clients may be expired in this entry."""
+        """Return whether this log entry may run its housekeeping, which expires keys, sessions and blocked clients.
+        Like a command, housekeeping can be aborted or quarantined after it fails.
+        """
         self.move_to(HOUSEKEEPING)
         return self._refusal([(HOUSEKEEPING, HOUSEKEEPING_COMMAND)]) is None
 
     def admit_group(self, ordinal: int, group: Group) -> AbortedError | None:
-        """Begin the entry's next group of commands. Return the error if the whole group must be skipped, otherwise
-        None.
+        """Advance to the log entry's next :class:`Group` of commands, such as a pipeline or transaction. Return the
+        error to reply with if the whole group must be skipped, otherwise None.
         """
         self._next = 0
         self.move_to(Position(ordinal, WHOLE_GROUP))
@@ -71,8 +76,10 @@ class Stepper:
         return self._refusal([(self.position, command)])
 
     def admit(self, commands: Sequence[Argv]) -> AbortedError | None:
-        """Begin the next command, or all commands of a transaction. Return the error if they are aborted or
-        quarantined.
+        """Advance to the next command, or to all commands of a transaction. Return None if they may run.
+
+        Otherwise return the error to reply with. A command may not run if it was aborted after failing to apply, or is
+        quarantined because it resembles an aborted command.
         """
         group, self._first = self.position.group, self._next
         self._next += len(commands)

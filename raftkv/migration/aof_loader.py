@@ -23,7 +23,9 @@ _BEFORE_ALL_EXPIRIES: Final = INT64_MIN
 
 
 class _LoadingContext(Context):
-    """A command context in which relative TTLs count from the wall clock while the keyspace expires nothing."""
+    """The command context for replaying an append-only file. Relative TTLs count from the wall clock, but no key
+    expires during the replay.
+    """
 
     __slots__ = ("wall_ms",)
 

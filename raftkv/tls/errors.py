@@ -45,7 +45,9 @@ def is_tls_failure(error: BaseException) -> bool:
 
 
 def explain(error: BaseException) -> str:
-    """Describe a TLS error in a sentence whose subject, "it", is the remote side."""
+    """Describe a TLS error for a message about the remote side, which the text calls "it". For example: "it does not
+    speak TLS on this port".
+    """
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = _REMEDIES.get(error.verify_code, "issue a new certificate")
         return f"its certificate was rejected ({error.verify_message.rstrip('.')}); {remedy}"

@@ -1,8 +1,13 @@
 """Checks the TTL of a key in an eventual database. Deadlines are absolute, so the nodes' clocks do not matter.
 
-Actions: ``write(ms)`` edits elements or increments, and sets a short TTL unless ``ms`` is 0; ``expire(deadline)`` and
-``persist`` return the previous PEXPIRETIME; ``read`` returns PEXPIRETIME, or SHORT for a short TTL. Keys are never
-deleted, the deadlines of ``expire`` are never reached, and a key with a short TTL is written once.
+The history has four actions:
+
+* ``write(ms)`` edits the value. Unless ``ms`` is 0, it also sets a *short* TTL, which runs out during the test.
+* ``expire(deadline)`` sets a deadline that is never reached, and returns the previous PEXPIRETIME.
+* ``persist`` removes the TTL, and returns the previous PEXPIRETIME.
+* ``read`` returns PEXPIRETIME, or the constant SHORT if the key has a short TTL.
+
+Keys are never deleted, and a key with a short TTL is written only once.
 """
 
 from __future__ import annotations
@@ -25,7 +30,11 @@ SKEW_S: Final = 75.0
 
 
 def check_ttl(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Yield lost, shortened and restored TTLs, and lost keys. Raise UndecidedError if there are no final reads."""
+    """Check the history of one key. Yield a violation if its TTL was lost or shortened, an overwritten TTL reappeared,
+    or the key vanished early or outlived its TTL.
+
+    Raise UndecidedError if the history cannot be judged, for example because it has no final reads.
+    """
     reads = final_reads(history)
     edits = [operation for operation in history if operation.action == "write" and operation.outcome != "fail"]
     short = [operation for operation in edits if operation.argument]

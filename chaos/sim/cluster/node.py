@@ -62,7 +62,9 @@ class Node(Protocol):
     def former(self) -> tuple[str, ...]: ...
     @property
     def knows_time(self) -> bool:
-        """Whether, as leader, this node continues the previous leader's time instead of using its own wall clock."""
+        """Whether this node, as leader, takes its timestamps from the time that the previous leader had reached. If
+        False, it uses its own wall clock.
+        """
         ...
 
     # -- true durability, even if a disabled guard reports otherwise

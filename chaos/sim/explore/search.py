@@ -1,4 +1,4 @@
-"""Runs many plans, prints the results table as it grows, and reports every violation at the end."""
+"""Runs many seeded simulations, prints the results table as it grows, and reports every violation at the end."""
 
 from __future__ import annotations
 
@@ -47,7 +47,9 @@ class OutputOptions:
 
 
 def run(plan: Plan, lines: int = 0) -> Result:
-    """Run a plan. The result is the same in any process. ``lines`` is as for :func:`simulate`."""
+    """Run the simulation that ``plan`` describes. The result is the same in any process. ``lines`` is passed on to
+    :func:`simulate`.
+    """
     if plan.engine == STOCK:
         return simulate_stock(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
     if plan.engine == EVENTUAL:
@@ -57,7 +59,7 @@ def run(plan: Plan, lines: int = 0) -> Result:
 
 
 class Runner:
-    """Runs plans in this process, or in a pool of ``jobs`` processes."""
+    """Runs simulations, each described by a :class:`Plan`, in this process or in a pool of ``jobs`` processes."""
 
     def __init__(self, jobs: int, pool: ProcessPoolExecutor | None) -> None:
         self._jobs = jobs
@@ -100,7 +102,10 @@ def _silence_engine() -> None:
 
 
 def search(choice: PlanSet, show: OutputOptions, *, first: bool, shrink_runs: int, jobs: int = 1) -> list[PlanResult]:
-    """Run all plans in ``jobs`` processes and return those with a violation; with ``first``, at most one per profile.
+    """Run the simulations in ``choice`` in ``jobs`` processes, and return the runs that found a violation.
+
+    Each run uses a profile: a named environment, workload and fault mix. With ``first``, at most one failing run is
+    returned per profile.
 
     The first violation of each kind in each profile is shrunk, using up to ``shrink_runs`` runs. Shrinking is skipped
     if the faults are listed explicitly, as they are in the replay command of a shrunk run.

@@ -156,7 +156,9 @@ class ManualNetwork:
                 self.redial(source, peer)
 
     def redial(self, source: str, target: str) -> None:
-        """Open both connections, if either node dials the other."""
+        """Open the connections in both directions between two nodes, provided that both are running and at least one of
+        them tries to connect to the other.
+        """
         member, other = self._stage.members[source], self._stage.members[target]
         pairs = {(source, target), (target, source)}
         if member.up and other.up and (member.dials(target) or other.dials(source)):
@@ -224,7 +226,9 @@ class ScriptedMember(SimMember):
         return 0.0
 
     def charge(self, seconds: float) -> None:
-        """A sync inside a handler takes no time here."""
+        """Do nothing. The random simulation uses this to keep a node busy for ``seconds``, as during a disk sync. In a
+        scripted cluster such work takes no time.
+        """
 
     def later(self, delay_s: float, work: Callable[..., Any], *args: object) -> None:
         if delay_s == STALLED:
@@ -351,10 +355,14 @@ class ScriptedCluster:
 
     # -- events
     def note(self, kind: str, where: str, text: str) -> None:
-        """Ignore trace events. A script's commands already show what happens."""
+        """Discard an event of the simulation's trace. A scripted run needs no trace, because its output shows what
+        happens.
+        """
 
     def power_cut(self, member: SimMember) -> None:
-        """Handle a power cut inside a file operation."""
+        """Crash ``member`` and lose its unsynced data. Called when a simulated power cut hits during a file
+        operation.
+        """
         member.crash(power=True)
 
     def settle(self) -> None:
@@ -441,7 +449,11 @@ class ScriptedCluster:
         return done
 
     def read(self, node_id: str, words: list[str]) -> None:
-        """Submit a read, and record a violation if it returns an overwritten value or a key that was seen missing."""
+        """Submit a linearizable read, and record a violation if the result is stale.
+
+        Two results count as violations: a value older than the last acknowledged write, and a value for a key that an
+        earlier read found missing.
+        """
         was_gone = words[1] in self._gone
         replaced = self._acknowledged.get(words[1], [])[:]
         current = replaced.pop() if replaced else None

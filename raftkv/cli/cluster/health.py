@@ -90,9 +90,10 @@ def assess(reports: Sequence[Report]) -> Health:
 
 
 def _quorum_expected(members: list[Fields]) -> bool:
-    """Return whether a quorum is up or may soon be.
+    """Return whether a majority of the voters is up or may soon be.
 
-    A voter that has never been in contact may be starting, and a node that knows no voters may be joining.
+    A voter that has never been in contact counts as up, because it may be starting. An empty list of voters also gives
+    True, because the reporting node may still be joining.
     """
     voters = [member for member in members if member["voter"]]
     expected = sum(

@@ -19,7 +19,9 @@ _NAME: Final = re.compile(rb"""json\.(?<![^'"\[]json\.)[a-z]*(?![^'"\]])""")
 
 
 def _mentions_json_command(text: bytes) -> bool:
-    """Return whether a script mentions a version 3 JSON command, or just the prefix as in ``'json.' .. verb``."""
+    """Return whether a script's source mentions a JSON command that exists in cluster version 3. The bare prefix, as in
+    ``'json.' .. verb``, also counts.
+    """
     lower = text.lower()
     return b"json." in lower and any(
         name == b"json." or (name in TABLE and TABLE[name].version <= V3) for name in _NAME.findall(lower)
@@ -32,10 +34,11 @@ def documents_allowed(ctx: Context) -> bool:
 
 
 def record_json_use(ctx: Context, text: bytes) -> None:
-    """If the script ``text`` mentions a JSON command and is stored by a log entry of cluster version 3, mark the
-    keyspace as using JSON, so that later entries of lower versions may use JSON documents too.
+    """Mark the keyspace as using JSON if the script source ``text`` mentions a JSON command and the current log entry
+    has cluster version 3.
 
-    Version 4 needs no such mark, because a lower-version entry never follows a version 4 entry.
+    The mark lets later entries of version 1 or 2 use JSON documents too. Version 4 needs no mark, because a
+    lower-version entry never follows a version 4 entry.
     """
     if ctx.version == V3 and _mentions_json_command(text):
         ctx.keyspace.mark_used(JSON)

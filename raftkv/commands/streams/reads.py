@@ -139,7 +139,10 @@ def _group_deleted_error(argv: Argv, value: object) -> CommandError | None:
 
 
 def _no_undo(_argv: Argv, _reply: Reply) -> list[Argv]:
-    """Return no undo commands. Entries stay in the stream, and undelivered entries stay pending and can be claimed."""
+    """Return no commands: a blocking stream read needs no undoing if its reply never reaches the client.
+
+    Reading leaves the entries in the stream. Entries read through a consumer group stay pending and can be claimed.
+    """
     return []
 
 
@@ -242,7 +245,9 @@ def xreadgroup(ctx: Context, argv: Argv) -> Reply:
 def _deliver_new(
     ctx: Context, stream: Stream, group: Group, consumer: Consumer | None, count: int | None
 ) -> list[Reply]:
-    """Deliver new entries and mark them pending for ``consumer``. With None (NOACK), they count as acknowledged."""
+    """Deliver the consumer group's new entries and mark them pending for ``consumer``. If ``consumer`` is None (NOACK),
+    they count as acknowledged at once.
+    """
     entries = stream.between(id_after(group.last_id) or ID_MAX, ID_MAX, count)
     for entry_id, _ in entries:
         if group.read != UNKNOWN and not stream.has_deleted_from(entry_id):

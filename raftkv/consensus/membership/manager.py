@@ -149,8 +149,8 @@ class Membership:
     def voter_configuration_index(self) -> int:
         """The log index of the latest configuration if this node is a voter in it, otherwise 0.
 
-        A node becomes a voter only after the entry that added it was committed. A learner may have been added by an
-        entry that is later rolled back.
+        A learner gets 0 because the entry that added it may still be rolled back. A node becomes a voter only after
+        that entry was committed.
         """
         return self.latest.index if self._core.is_voter else 0
 
@@ -248,11 +248,13 @@ class Membership:
         return verdict
 
     def admit(self, peer: str, disk: str, index: int, former: tuple[str, ...] = ()) -> Refusal:
-        """Return why a node that claims to be ``peer`` is refused, or an empty string to admit it.
+        """Decide whether to accept a connection from a node that claims to be ``peer``. Return the reason for refusing
+        it, or an empty string to admit it.
 
-        ``disk`` is the id of the node's data directory, and ``index`` is its :attr:`voter_configuration_index`. A peer
-        with a newer configuration may have been added by an entry that this node lacks. A removal takes effect here
-        only once it is committed, but the disk id registered for a member is enforced as soon as it is in the log.
+        ``disk`` is the id of the node's data directory, and ``index`` is the node's :attr:`voter_configuration_index`.
+        A removed node is refused only once its removal is committed. A member with the wrong disk id is refused as soon
+        as the right id is in the log. The disk id is not compared if the node has a newer configuration, because an
+        entry that this node lacks may have added it.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -293,8 +295,8 @@ class Membership:
 
     @property
     def place_taken(self) -> bool:
-        """Whether this node is waiting to join under the node id of an existing member that has a different data
-        directory.
+        """Whether this node cannot join yet because its node id is taken: the cluster has a member with the same id but
+        a different data directory.
         """
         return self._core.monotonic() < self._place_taken_until
 
@@ -348,8 +350,10 @@ class Membership:
                 raise BusyError(f"{change.node_id} has not caught up ({behind} entries behind)")
 
     def _check_leader(self, removed: str) -> None:
-        """If the member being removed is this leader, transfer leadership instead, because pysyncobj always counts the
-        leader as a voter.
+        """If the member being removed is this leader, start a leadership transfer and raise NoLeaderError, so that the
+        removal is retried on the next leader.
+
+        A leader cannot remove itself, because pysyncobj always counts the leader as a voter.
         """
         core = self._core
         if removed == core.node_id and core.peers:
@@ -434,10 +438,11 @@ class Membership:
         return self._core.monotonic() - catch_up.began <= self._core.timing.election_min_s
 
     def _caught_up(self, learner: str) -> bool:
-        """Return whether the learner's previous and current catch-up rounds are both shorter than an election timeout.
+        """Return whether the learner is close enough to the leader's log to be promoted (Raft thesis 4.2.1).
 
-        If so, promoting it delays commits by less than that. It may still lack entries, since some are always in
-        flight.
+        It is if its previous catch-up round took less than an election timeout, and the current round has too so far.
+        Promotion then delays commits by less than an election timeout. The learner may still lack entries, since some
+        are always in flight.
         """
         catch_up = self._catch_up.get(learner)
         return catch_up is not None and catch_up.after_quick and self._is_quick(catch_up)

@@ -76,13 +76,15 @@ class Aborts:
         """
 
     def add(self, index: int, payload: bytes) -> None:
-        """Record log entry ``index`` if it is an abort record."""
+        """Remember log entry ``index`` if it is an abort record, that is, an order to skip a command of an earlier
+        entry.
+        """
         if payload and payload[0] == ABORT:
             record = AbortRecord.decode(payload)
             self.by_entry.setdefault(record.entry, {})[index] = record.position
 
     def add_all(self, entries: Iterable[tuple[bytes, int, int]]) -> None:
-        """Record the abort records among the (payload, index, term) triples."""
+        """Call :meth:`add` for each log entry, given as (payload, index, term). Only abort records are remembered."""
         for payload, index, _ in entries:
             self.add(index, payload)
 

@@ -47,7 +47,10 @@ def open_intact_log(directory: DataDirectory, open_log: Callable[[], AnyLog]) ->
 
 
 def never_held_a_term(log: Log, newest: int) -> str:
-    """Return an error text if a snapshot up to ``newest`` (0: none) exists but the log has no term, otherwise ""."""
+    """Detect a lost log: return an error text if the node has a snapshot but its log records no term, otherwise "".
+
+    ``newest`` is the last index of the newest snapshot, or 0 if there is no snapshot.
+    """
     if log.hard_state.term or not newest:
         return ""
     return f"there is a snapshot up to entry {newest}, but this log never held a term: it was removed or not mounted"

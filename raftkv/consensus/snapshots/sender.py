@@ -85,7 +85,9 @@ class SnapshotSender:
         open_file: Callable[[Info], SnapshotFile],
         write_another: Callable[[], None],
     ) -> None:
-        """``open_file`` may raise SnapshotError or OSError. ``write_another`` requests a new snapshot."""
+        """``open_file`` opens a snapshot file, and may raise SnapshotError or OSError. ``write_another`` asks this node
+        to write a new snapshot.
+        """
         self._core = core
         self._replication = replication
         self._newest = newest
@@ -125,8 +127,8 @@ class SnapshotSender:
             self._send_to(peer)
 
     def offer(self, peer: str, index: int) -> bool:
-        """Start sending ``peer`` a snapshot that covers ``index``, to replace its untrusted state. Return False if
-        there is no such snapshot.
+        """Start sending a snapshot to ``peer``, which asked for one because its own state may be wrong. The snapshot
+        must include log entry ``index``. Return False if this node has no such snapshot.
         """
         sending = self._sending.get(peer)
         if sending is not None:
@@ -188,8 +190,8 @@ class SnapshotSender:
         self._sending.pop(peer).file.close()
 
     def _discard_suspect(self, peer: str, info: Info) -> None:
-        """Stop sending ``peer`` a snapshot file that seems corrupt, and request a new snapshot unless a newer one
-        exists.
+        """Stop sending ``peer`` a snapshot file that seems corrupt. If that file is this node's newest snapshot, have
+        this node write a new one.
         """
         self._end(peer)
         newest = self._newest()

@@ -113,7 +113,10 @@ class PreVoteGranted:
 
 @dataclass(frozen=True, slots=True)
 class TermNotice:
-    """Notifies a peer that its term is stale, so that a sender with the higher ``term`` can rejoin the cluster."""
+    """Tells a peer that its term is stale. The peer adopts the sender's higher ``term``.
+
+    Without this, a node whose term is ahead of the leader's could not rejoin the cluster.
+    """
 
     term: int
 
@@ -171,7 +174,9 @@ leader, and no leader has term 0.
 
 @dataclass(frozen=True, slots=True)
 class SnapshotChunk:
-    """Bytes ``[offset, offset + len(data))`` of a file of the snapshot that ends at (index, last_term)."""
+    """One chunk of a snapshot file: the bytes ``[offset, offset + len(data))``. The snapshot's last log entry has
+    ``index`` and ``last_term``.
+    """
 
     term: int
     index: int
@@ -416,7 +421,8 @@ def _fragment(head: int, total: int, offset: int, size: int, piece: list[Buffer]
 def decode(frame: memoryview | bytes, tail: bytes = b"") -> Message:
     """Decode a frame without its length prefix. Raises ProtocolError if it is malformed.
 
-    ``tail`` holds the end of the frame if that was reassembled separately. A payload equal to ``tail`` is not copied.
+    A fragmented frame may come in two buffers: ``frame`` is its beginning and ``tail`` is the rest. If ``tail`` is
+    exactly the message's payload, it is used without copying.
     """
     if not frame:
         msg = "empty peer frame"

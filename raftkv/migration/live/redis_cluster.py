@@ -115,9 +115,11 @@ def views_of(nodes: Iterable[Node]) -> list[View]:
 
 
 def newest(views: Sequence[View]) -> View:
-    """Return the latest view that covers all slots. Raises LinkError if there is none.
+    """Return the :class:`View` of the Redis Cluster with the highest epoch, among the views in which every slot has a
+    master. Raises LinkError if there is none.
 
-    A node that was removed or reset sees no masters, which must not be mistaken for a cluster without keys.
+    Incomplete views are ignored because a removed or reset node sees no masters. Its view would look like a cluster
+    without keys.
     """
     if complete := [view for view in views if not view.unassigned]:
         return max(complete, key=lambda view: view.epoch)
@@ -126,7 +128,9 @@ def newest(views: Sequence[View]) -> View:
 
 
 def rediscover(known: View) -> View:
-    """Return the latest view among the reachable nodes of ``known``. Raises LinkError."""
+    """Run CLUSTER NODES again on each reachable node of the ``known`` layout, and return the newest complete layout.
+    Raises LinkError.
+    """
     views, errors = [], []
     for node in known.nodes:
         try:

@@ -66,7 +66,9 @@ class AnalyticsCollector(Component):
         events.messages.register(ANALYTICS_MARK, self.on_message)
 
     async def collect(self, question: AnalyticsQuery) -> dict[str, Report | None]:
-        """Return the report of each member, including this node. None means no reply, or that analytics are off."""
+        """Send the query to every member, including this node, and return their reports by node id. A member's report
+        is None if it did not reply or has analytics turned off.
+        """
         raft, number = self._raft, secrets.randbits(63)  # random, so that replies to an earlier incarnation never match
         question = msgspec.structs.replace(question, key=short_name(question.key))
         reports: dict[str, Report | None] = dict.fromkeys(raft.status().peers)

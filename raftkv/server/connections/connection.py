@@ -113,7 +113,9 @@ class Connection(Dispatcher):
             self.abandon("connection", error)
 
     def _parse(self, data: bytes) -> None:
-        """Add the commands that ``data`` completes to the backlog, and start them if the connection is idle."""
+        """Parse ``data`` and queue every command that is now complete. Start running the queue if the connection is
+        idle.
+        """
         state, parser = self.state, self._parser
         if state is CLOSED:
             return

@@ -15,7 +15,7 @@ from raftkv.server.telemetry import Logger
 
 
 class WritePath(Protocol):
-    """The destination of a connection's writes."""
+    """The interface through which a client connection submits writes for execution."""
 
     def submit(self, request: PendingRequest) -> None:
         """Execute the request's commands, locally or on the leader."""
@@ -23,7 +23,7 @@ class WritePath(Protocol):
 
 
 class ReadPath(Protocol):
-    """The destination of a connection's reads."""
+    """The interface through which a client connection submits reads for execution."""
 
     consistency: Consistency
 
@@ -36,8 +36,9 @@ class ReadPath(Protocol):
         ...
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Return the key under which single commands from different clients are batched, for clients that use this
-        database and protocol version.
+        """Return the batching key (:class:`Lane`) for clients that use this database and RESP version.
+
+        Unpipelined commands from different clients are batched together if their clients have the same batching key.
         """
         ...
 
@@ -51,7 +52,9 @@ class ReadableConnection(UnpipelinedConnection, Protocol):
     reader: ReadPath
 
     def data_received(self, data: bytes) -> None:
-        """Handle any input other than a single command that can be batched immediately."""
+        """Handle input from the socket. Not called when the input is a single command that the reader can batch at once
+        with other clients' commands.
+        """
         ...
 
 

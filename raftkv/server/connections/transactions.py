@@ -27,7 +27,7 @@ _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
 
 
 def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
-    """Register the keys through the log; they are watched from that entry on."""
+    """Handle WATCH by writing the keys to the Raft log. The keys are watched from that log entry on."""
     client = connection.client
     if client.transaction is not None:
         return check_watch(connection.context, resolved.argv)
@@ -189,14 +189,15 @@ def _run_locally(connection: ReplySequencer, command: Command, argv: Argv) -> Re
 
 # ---------------------------------------------------------------- sessions
 def is_completed_retry(connection: ReplySequencer, run: SessionRequest | None) -> bool:
-    """Return whether ``run`` retries a session request that has already completed. Such a retry only fetches the cached
-    reply, so it uses no disk space.
+    """Return whether ``run`` is a retry of a write whose reply is already cached in its client session. A retry only
+    fetches that reply, so it may run even when the disk is full.
     """
     return run is not None and connection.node.machine.sessions.has_reply(run)
 
 
 def run_reply(connection: ReplySequencer, result: Any) -> Reply:
-    """Return the reply to a RAFT.SESSION RUN in the connection's protocol version.
+    """Return the reply to ``RAFT.SESSION RUN`` (a write deduplicated by a client session) in the connection's RESP
+    version.
 
     On the leader, ``result`` is a pair of RESP2 and RESP3 encodings. A follower receives only the encoding that it
     needs.

@@ -1,7 +1,8 @@
-"""Infers the cluster version of a data directory written by release 412f4ba.
+"""Infers the cluster version of a data directory written by release 412f4ba, whose snapshots do not record it.
 
-That release's snapshots imply a version only through their content, in which a bitmap or geospatial index looks like
-any string or sorted set. The entries still in the log supply the rest.
+The version is first inferred from the features that the snapshot's data uses. That can be too low, because a bitmap
+looks like any string and a geospatial index like any sorted set. So the versions of the entries still in the log are
+checked too.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from raftkv.versions import V3
 def version_at(snapshot: SnapshotMeta, implied: int, log: Log) -> int:
     """Return the cluster version as of ``snapshot``, for a snapshot that does not record it.
 
-    ``implied`` is the version inferred from the snapshot's content. It is raised if an entry that the snapshot covers
-    is still in ``log`` and has a higher version.
+    ``implied`` is the version inferred from the snapshot's content. ``log`` may still hold entries from before the
+    snapshot. If one of them has a higher version, that version is returned instead.
     """
     if implied >= V3 or log.term_at(snapshot.index) != snapshot.term:  # a different term means a different history
         return implied

@@ -62,7 +62,10 @@ class _Barriers:
         self._outstanding = 0
 
     async def run(self) -> RaftKVError | None:
-        """Run a barrier and return its error, or None. A cancelled barrier still counts until it completes."""
+        """Run a read barrier (ReadIndex) and return its error, or None on success.
+
+        If the caller is cancelled, the barrier still counts towards BARRIERS_MAX until it completes.
+        """
         if self._outstanding >= BARRIERS_MAX:
             return BusyError(f"{BARRIERS_MAX} probes are waiting already")
         answer: asyncio.Future[RaftKVError | None] = asyncio.get_running_loop().create_future()

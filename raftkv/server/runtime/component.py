@@ -29,7 +29,7 @@ class Component:
         """Do periodic work, about ten times a second. An exception is reported and affects no other component."""
 
     async def drain(self) -> None:
-        """Prepare for shutdown. Steps have ended, but clients and peers are still connected."""
+        """Prepare for shutdown. :meth:`step` is no longer called, but clients and peers are still connected."""
 
     async def stop(self) -> None:
         """Finish outstanding work and release resources. Every component has been drained."""
@@ -39,7 +39,9 @@ class ComponentSet(Component):
     """Runs several components as one. Every phase, including shutdown, visits them in the given order."""
 
     def __init__(self, *components: Component | None) -> None:
-        """None stands for a component that the settings disable."""
+        """Group the given components. Arguments that are None are skipped; they stand for components that the settings
+        disable.
+        """
         self._components = [component for component in components if component is not None]
 
     def attach(self, events: GroupEvents) -> None:

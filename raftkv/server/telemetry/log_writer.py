@@ -54,7 +54,7 @@ class LineWriter:
 
     @property
     def dropped(self) -> int:
-        """Lines since the start that were not written."""
+        """The number of log lines dropped since this writer was created."""
         return self.refused + self.failed
 
     def flush(self, within_s: float = FLUSH_S) -> bool:

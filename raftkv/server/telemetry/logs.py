@@ -118,7 +118,7 @@ def _standard_error() -> LineWriter:
 
 
 def write_to(file: LogFile) -> None:
-    """From the next :func:`configure` on, ``file`` takes the place of standard error."""
+    """Send logs to ``file`` instead of standard error, starting with the next call to :func:`configure`."""
     global _to_file  # noqa: PLW0603 -- a process has one log, as it has one standard error
     _to_file = LineWriter(file.descriptor, file.write)
 
@@ -129,7 +129,7 @@ def lines_dropped() -> int:
 
 
 def set_level(level: str) -> None:
-    """CONFIG SET loglevel. Raises KeyError for a word that is not in :data:`LEVELS`."""
+    """Set the log level, as CONFIG SET loglevel does. Raises KeyError if ``level`` is not in :data:`LEVELS`."""
     logging.getLogger(ROOT).setLevel(LEVELS[level])
 
 
@@ -199,9 +199,10 @@ class JsonFormatter(_Formatter):
 
 
 class TextFormatter(_Formatter):
-    """``time level logger message key=value ...``; values that are not one plain word are in JSON's quotes.
+    """Formats a record as ``time level logger message key=value ...``. A value that is not one plain word is quoted as
+    in JSON.
 
-    A traceback follows on lines of its own, each indented, so that it cannot be taken for a record.
+    A traceback follows on indented lines, so that its lines cannot be mistaken for records.
     """
 
     def format(self, record: logging.LogRecord) -> str:

@@ -43,7 +43,7 @@ def read_files(settings: Settings) -> Files:
 
 
 def make_contexts(settings: Settings, files: Files) -> Contexts:
-    """Build a context for each use that the settings enable."""
+    """Build an SSL context for each kind of connection that has TLS enabled: clients, HTTP, MIGRATE and peers."""
     contexts = Contexts(files)
     contexts.expiry.update({name: _expiry(name, pem) for name, pem in files.items() if name.endswith("cert_file")})
     chain, key, authorities = map(files.get, _OWN)

@@ -85,7 +85,9 @@ class Forwarder(Component):
         account: Accounting,
         forwardable: Callable[[str, Held], Held] = lambda _leader, held: held,
     ) -> None:
-        """``forwardable`` rejects the requests that a leader of an older release must not receive."""
+        """``forwardable`` filters the queued requests before they are forwarded. It fails those that the leader must
+        not receive because it runs an older release.
+        """
         self._raft = raft
         self._machine = machine
         self._proposer = proposer
@@ -153,10 +155,10 @@ class Forwarder(Component):
         self.retry()
 
     def _requeue(self, requests: Sequence[PendingRequest], until: float) -> None:
-        """Queue rejected requests again, preserving the order of each connection.
+        """Queue requests that the leader rejected for another attempt, preserving the order of each client connection.
 
-        A request fails instead if a later one from its connection is in flight or done, since a retry would reorder
-        them.
+        A request fails instead if a later request from the same connection is already in flight or done, because a
+        retry would reorder the two.
         """
         waiting = {*requests, *self._outbox, *self._returned, *(held for held, _ in self._held)}
         kept: list[tuple[PendingRequest, float]] = []
@@ -176,7 +178,9 @@ class Forwarder(Component):
 
     # ------------------------------------------------------------ sending
     def retry(self) -> None:
-        """Send held and pending writes if there is a leader. Called when a leader is found, and periodically."""
+        """Send the writes that are waiting for a leader, if a leader is now reachable. Called when a leader is found,
+        and periodically.
+        """
         if self._returned or not (self._held or self._session.pending):
             return
         refusal = self._raft.refusal()
@@ -211,7 +215,7 @@ class Forwarder(Component):
         return leader if leader and leader != raft.me.node_id and raft.links.both_ways(leader) else ""
 
     def _forward(self, leader: str) -> None:
-        """Send the held requests in batches. Any that cannot be sent now stay held."""
+        """Forward the queued writes to ``leader`` in batches. Writes that cannot be sent now stay queued."""
         self._held = self._forwardable(leader, self._held)
         now = self._clock.monotonic()
         deadline = now + self.request_s + GRACE_S

@@ -35,7 +35,7 @@ def _read_quicklist2(reader: Reader) -> Iterator[bytes]:
 
 
 class ListType(ContainerType[deque[bytes]]):
-    """A list is a deque. Its elements are its items."""
+    """The Redis list type, stored as a deque of byte strings."""
 
     name = command_group = "list"
     value_class = deque

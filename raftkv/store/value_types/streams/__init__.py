@@ -36,7 +36,9 @@ def _restore_commands(steps: list[KeylessCommand], key: bytes, version: int) -> 
 
 
 class StreamType(ValueType[Stream]):
-    """A stream's elements are the commands that recreate it, without their key."""
+    """The stream value type. Where generic code needs a value as a list of elements, a stream is represented by the
+    commands that recreate it, with the key argument left out.
+    """
 
     name = command_group = "stream"
     value_class = Stream
