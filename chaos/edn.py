@@ -50,7 +50,7 @@ class Keyword(str):
 
 
 class Symbol(str):
-    """A symbol or a character."""
+    """An EDN symbol or character literal."""
 
     __slots__ = ()
 
@@ -169,7 +169,10 @@ def _parse(text: str, atoms: dict[str, Any], fields: _Fields | None, *, unwrap: 
 
 
 def _lines(text: str) -> Iterator[tuple[int, str, str]]:
-    """Yield the number and the text of each line and, if it looks like one map, the text between its braces."""
+    """Yield (line number, line, map body) for each line of ``text``.
+
+    If the line looks like a single EDN map, the map body is the text between its braces. Otherwise it is empty.
+    """
     number, position = 1, 0
     while position < len(text):
         match = _SIMPLE_MAP.match(text, position)

@@ -204,7 +204,8 @@ class ArchiveWriter:
 
     @classmethod
     def open(cls, path: str, *, cluster_id: str, files: Files | None = None) -> ArchiveWriter:
-        """Create or open the archive and lock it. ``archived`` is then the position at which the newest run resumes.
+        """Create or open the archive and lock it. The writer's ``archived`` attribute then holds the log position after
+        which archiving continues.
 
         Raises ArchiveError if the archive belongs to another cluster, DirectoryLockedError, or DirectoryError for OS
         errors.
@@ -310,9 +311,10 @@ class ArchiveWriter:
         return info
 
     def add(self, entries: Iterable[ArchivedEntry]) -> None:
-        """Buffer entries that follow ``added``, without writing to disk.
+        """Buffer log entries for the next :meth:`flush`, without writing to disk.
 
-        Raises ArchiveError at the first entry that does not follow its predecessor.
+        The entries must continue from ``self.added``, the position of the last entry added. Raises ArchiveError at the
+        first entry that skips an index or has a lower term or timestamp than its predecessor.
         """
         if not self.run or self.unusable:
             raise ArchiveError("a run must be started first")

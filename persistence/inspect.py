@@ -45,7 +45,9 @@ class BusyLogError(PersistenceError):
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A byte range ``start .. end`` of a segment that held durable records, none of which verifies now."""
+    """A corrupt byte range, ``start .. end``, in a log segment. Records were written and synced there, but none of them
+    is valid now.
+    """
 
     start: int
     end: int
@@ -273,10 +275,10 @@ def _segment(
 
 
 def _marker(content: bytes, number: int, header: SegmentHeader | None, following: SegmentHeader | None) -> int:
-    """Return the marker of segment ``number``: the value with which each of its records starts.
+    """Return the marker of log segment ``number``: the 32-bit value with which every record in that segment starts.
 
-    If the header is corrupt, take the marker from the first record, or derive it from the salt in the next segment's
-    header.
+    The marker is normally read from the segment's header. If the header is corrupt, take the marker from the first
+    record, or else derive it from the salt in the next segment's header.
     """
     if header is not None:
         return header.marker
@@ -287,9 +289,9 @@ def _marker(content: bytes, number: int, header: SegmentHeader | None, following
 
 
 def _all_records(content: bytes, marker: int, following: SegmentHeader | None) -> tuple[list[Record], list[Gap]]:
-    """Return a segment's valid records and the corrupt ranges between them.
+    """Return a log segment's valid records and the corrupt ranges between them.
 
-    ``following`` is the next segment's header, which records where this segment ends, or None if there is none.
+    ``following`` is the next segment's header, or None if there is none. That header records where this segment ends.
     """
     previous_end = following.previous_end if following is not None else None
     limit = len(content) if previous_end is None else min(previous_end, len(content))

@@ -125,7 +125,10 @@ class ForwardedError(RaftKVError):
 
 
 class InternalError(RaftKVError):
-    """A bug in raftkv aborted a command before it had any effect. Otherwise the outcome is reported as unknown."""
+    """A bug in raftkv aborted a command before it had any effect.
+
+    If the command may already have had an effect, :class:`UnknownOutcomeError` is used instead.
+    """
 
     def __init__(self) -> None:
         # Sessions store this reply, so the text must be the same on every replica.
@@ -195,9 +198,9 @@ keys.
 
 
 class ApplyFailedError(RaftKVError):
-    """Applying entry ``index`` raised ``__cause__`` and may have left the state half changed.
+    """An unexpected exception (``__cause__``) interrupted applying log entry ``index``. The state may be half changed.
 
-    ``position`` is None when the failing command is not known.
+    ``position`` locates the failing command within the entry, or is None if that command is not known.
     """
 
     def __init__(self, index: int, position: Position | None, cause: Exception) -> None:

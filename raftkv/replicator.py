@@ -214,8 +214,8 @@ class Replicator(Protocol):
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         """Call ``done`` once this node has applied entry ``index``, immediately if it already has.
 
-        Fails with a definite BusyError after the request timeout, NodeStoppedError if the node has halted, and
-        NoLeaderError while the node is being repaired after data loss.
+        ``done`` gets BusyError after the request timeout, NodeStoppedError if the node has halted, and NoLeaderError
+        while the node is being repaired after data loss.
         """
         ...
 
@@ -249,8 +249,10 @@ class Replicator(Protocol):
         ...
 
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
-        """On the leader, make every replica skip the failing command of entry ``index``, without waiting for all voters
-        to report the failure.
+        """Make every replica skip the command that fails to apply in log entry ``index``. Call this on the leader.
+
+        Normally the leader skips a command only after all voters have reported the failure. This does not wait for
+        them.
         """
         ...
 

@@ -182,9 +182,10 @@ def _statement(rng: Random, legacy: bool) -> str:
 
 
 def unusual_script(rng: Random, legacy: bool) -> bytes:
-    """Generate a script that returns, raises, logs or stores an unusual value.
+    """Generate a Lua script that returns, raises, logs or stores an unusual value.
 
-    Before version 4, some of these scripts reveal memory addresses, so replicas would differ. ``legacy`` excludes them.
+    Before cluster version 4, some of these scripts can see memory addresses, which differ between replicas. Set
+    ``legacy`` to exclude those scripts.
     """
     return _statement(rng, legacy).encode()
 

@@ -71,15 +71,19 @@ class Power:
         }
 
     def fail(self, what: str) -> None:
-        """Make a future write or sync of the running process fail. ``what`` is ``"<n> <how> <pattern>"`` (see
-        ``shim.c``).
+        """Make a future write or sync of the running process fail.
+
+        ``what`` is ``"<n> <how> <pattern>"``: the n-th call that matches the glob ``pattern`` fails in the way that
+        ``how`` names, such as ``EIO``. ``shim.c`` lists the choices.
         """
         part = self.shadow / "fail.part"
         part.write_text(what)
         part.rename(self.shadow / "fail")
 
     def struck(self) -> str:
-        """Return and clear the call that the last injected kill or failure hit, or empty if there was none."""
+        """Return a description of the system call at which the last kill or I/O error was injected, or "" if there was
+        none. The record is cleared.
+        """
         note = self.shadow / "struck"
         text = note.read_text() if note.exists() else ""
         note.unlink(missing_ok=True)

@@ -99,8 +99,10 @@ class Profile:
 
     @property
     def needs_server_layer(self) -> bool:
-        """Whether nodes run the server layer (:mod:`chaos.sim.cluster.server_layer`), which relies on TCP's ordered, lossless
-        delivery.
+        """Whether the workloads use blocking commands, pub/sub or pipelines.
+
+        If so, each simulated node must also run the server code in :mod:`chaos.sim.cluster.server_layer`. That code
+        relies on TCP's ordered, lossless delivery.
         """
         return bool(self.waiting or self.publishers or self.pipelines)
 

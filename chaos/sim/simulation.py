@@ -180,7 +180,11 @@ class Simulation(SimCluster):
         self.scheduler.after(gap_s, self._storm)
 
     def _inject_during_transfer(self, number: int, kind: str, until: float) -> None:
-        """Inject the fault once a node is receiving a snapshot, a window that random timing rarely hits."""
+        """Wait until some node is receiving a snapshot, then inject the fault. Randomly timed faults rarely hit a
+        transfer.
+
+        Give up at time ``until`` or when the fault phase ends.
+        """
         if any(
             member.up and member.replica.snapshots.receiver.is_receiving
             for member in map(self.members.__getitem__, self.ids)
@@ -362,8 +366,10 @@ def simulate(
 def run_checked(
     make: Callable[[], Simulation], lines: int, limits: AbstractContextManager[None] | None = None
 ) -> Result:
-    """Run the simulation that ``make`` creates and return its result, with ``lines`` lines of the trace. ``limits`` is
-    the context manager that patches globals during the run; the default is :func:`pinned`.
+    """Create a simulation by calling ``make``, run it, and return its result with ``lines`` lines of the event trace.
+
+    ``limits`` is a context manager that patches globals, such as chunk sizes, during the run. It defaults to
+    :func:`pinned`.
     """
     # Order matters: the simulation is not garbage while the engine's clock is still bound to one of its nodes.
     with without_collection(), limits or pinned():

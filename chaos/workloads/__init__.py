@@ -1,4 +1,4 @@
-"""The registry of workloads, and the final read of each model."""
+"""Lists the available workloads, and defines how each kind of key is read at the end of a test."""
 
 from __future__ import annotations
 

@@ -66,7 +66,11 @@ class Session:
 
 
 class Workload:
-    """Generates the operations of one client. :mod:`chaos.checkers.models` defines what must hold for each model."""
+    """Generates the operations of one test client.
+
+    Each operation names a data model, such as a list. :mod:`chaos.checkers.models` defines the guarantees that are
+    checked for each model.
+    """
 
     name: ClassVar[str]
     about: ClassVar[str]
@@ -98,7 +102,9 @@ class Workload:
 
 
 class FinalRead(NamedTuple):
-    """The command that reads a key of a model at the end of a run, and the conversion of its reply."""
+    """How to read a key's final value at the end of a test: the command to send, and the function that converts its
+    reply for the checker.
+    """
 
     command: Callable[[str], Arguments]
     convert: Callable[[Any], Any]
@@ -141,4 +147,4 @@ def number(reply: Any) -> int:
 
 
 def ignore_reply(_reply: Any) -> None:
-    """Discard the reply of a write that reveals no state."""
+    """Discard a reply that tells the checker nothing about the data, such as ``OK``."""

@@ -25,9 +25,10 @@ class ConnectError(ConnectionError):
 
 
 def _may_be_starting(error: Exception) -> bool:
-    """Return whether ``error`` may only mean that the node is still starting.
+    """Return whether ``error`` could be caused by a node that is still starting.
 
-    Before a container's node listens, its name may not resolve, and its published port accepts and then closes.
+    This includes most network errors. While a node in a container is starting, its host name may not resolve, and the
+    container's published port accepts connections and then closes them.
     """
     if isinstance(error, ReplyError):
         return error.code == "LOADING"

@@ -132,10 +132,10 @@ class _BitBuffer:
 
 
 def _emulate_c_overflow(field: _Field, number: int) -> int:
-    """Adjust a SET value to reproduce the 64-bit arithmetic of Redis' overflow check.
+    """Adjust the value of a BITFIELD SET so that it overflows as it does in Redis, whose check uses 64-bit arithmetic.
 
-    A value whose distance to the field's maximum does not fit in 64 bits counts as too large, so SAT stores the maximum
-    rather than the minimum.
+    Redis treats some negative values as too large: those whose distance to the field's maximum does not fit in 64 bits.
+    With OVERFLOW SAT it then stores the maximum rather than the minimum.
     """
     if field.width == 64 or number >= (field.limits[1] - INT64_MAX if field.signed else 0):
         return number

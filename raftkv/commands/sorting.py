@@ -139,7 +139,7 @@ def _number(text: bytes) -> float:
 
 
 def _sort_tuples(elements: Iterable[bytes], by: Lookup | None, *, alpha: bool) -> Iterator[tuple[Any, ...]]:
-    """Return a sort tuple per element, ending in the element's position so that all tuples are distinct."""
+    """Return one sort key per element, as a tuple. Its last item is the element's position, which breaks ties."""
     if alpha:
         if by is None:
             return zip(elements, count(), strict=False)

@@ -27,7 +27,10 @@ def never(_argv: list[bytes]) -> bool:
 
 
 def has_option(option: bytes, start: int, stop: int | None = None) -> Condition:
-    """Return the condition that ``argv[start:stop]`` contains the upper-case ``option``, in any case."""
+    """Return a predicate on a command's ``argv`` that tests whether ``argv[start:stop]`` contains ``option``.
+
+    The match ignores case. ``option`` must be given in upper case.
+    """
     return lambda argv: option in map(bytes.upper, argv[start:stop])
 
 
@@ -61,10 +64,10 @@ class Growth(Enum):
 
 
 class Removes(Enum):
-    """The scope of a command that only deletes: the keys it names, one database or all databases.
+    """What a delete-only command removes: the keys that it names, one database or all databases.
 
-    In an eventually consistent database, only these commands can remove a key that is quarantined (refused to all other
-    commands).
+    An eventually consistent database quarantines a key after an internal error. Only delete-only commands may then
+    touch that key.
     """
 
     KEYS = auto()

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 
 class AppendGuard:
-    """The follower's side of replication."""
+    """Checks each AppendEntries on a follower before pysyncobj sees it, so that matching entries are never truncated
+    and unverified entries are never committed.
+    """
 
     def __init__(self, core: Core, election: ElectionGuard, durability: DurabilityGuard) -> None:
         self._core = core
@@ -52,10 +54,10 @@ class AppendGuard:
         return True
 
     def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
-        """Handle a heartbeat, which asserts leadership without a log position while entries or a snapshot are in
+        """Handle a heartbeat. The leader sends these, without a log position, while entries or a snapshot are in
         flight.
 
-        The reply neither acknowledges nor requests entries. It only counts towards check-quorum.
+        The reply neither acknowledges nor requests entries. It only counts towards the leader's check-quorum.
         """
         core = self._core
         if self.accept_leader(peer, message.term):
@@ -67,9 +69,10 @@ class AppendGuard:
         return AppendReply(term, sequence, self._core.committed + 1, reset=False, success=False)
 
     def repeatable_reply(self) -> tuple[tuple[str, AppendReply], ...]:
-        """Return the (leader, heartbeat reply) pair that the heartbeat thread may resend while the event loop is busy.
+        """Return ``((leader, heartbeat reply),)``, or ``()`` if this follower has lost contact with the leader.
 
-        The result is a tuple of that one pair, or empty if this follower has lost contact with the leader.
+        While the event loop is busy, a background thread resends this reply so that the leader still hears from this
+        node.
         """
         peer, term, sequence = self._last_accepted
         has_leader = term == self._core.term and self._election.has_leader_contact

@@ -19,7 +19,10 @@ from raftkv.consensus.transport.messages import AppendReply
 
 
 class DurabilityGuard:
-    """Holds back replies (follower) and acknowledgements (leader) until the local log is durable."""
+    """Prevents log entries from being acknowledged or committed before they are on this node's disk.
+
+    A follower delays its AppendEntries replies. A leader delays counting its followers' acknowledgements.
+    """
 
     def __init__(self, core: Core) -> None:
         self._core = core
@@ -43,10 +46,12 @@ class DurabilityGuard:
         self.update_match_indexes()
 
     def release_replies(self, send: Callable[[str, AppendReply], bool]) -> bool:
-        """Send the held replies that are now durable, in order. Return False if ``send`` refused one, which stays held.
+        """Send, in order, the delayed AppendEntries replies whose entries are now on disk.
+
+        Return False if ``send`` refuses a reply. That reply stays queued.
 
         The log's sync thread calls this after each sync, with a thread-safe ``send``, because the leader is waiting for
-        the reply. The term may change concurrently, which is no different from a change while the reply is in flight.
+        the reply. The term may change during the call. That is as harmless as a change while the reply is in flight.
         """
         core, held = self._core, self._held
         with self._release_lock:

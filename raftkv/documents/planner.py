@@ -63,9 +63,10 @@ def _parts(test: Expression) -> list[Expression]:
 
 
 def _narrowest(plans: list[list[Range]]) -> list[Range] | None:
-    """Choose the index ranges to scan for an AND condition, given the ranges for each operand. The fewest entries win.
+    """Choose the index ranges to scan for an AND condition. ``plans`` holds one list of ranges per operand.
 
-    Ranges on the same index are also intersected, unless that index can hold several values per document.
+    Return the list that covers the fewest index entries. The intersection of ranges on the same index is also a
+    candidate, unless that index can hold several values per document.
     """
     cut: dict[Index, Range] = {}
     for ranges in plans:

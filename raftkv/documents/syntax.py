@@ -65,8 +65,10 @@ _LIBRARY: Final = _Environment(filter_caching=False)
 
 
 def _bracketed(piece: re.Match[str]) -> str:
-    """Rewrite a dotted name in bracket form. RedisJSON allows more than the RFC: ``.2fa``, ``.first-name``, ``.@id``,
-    ``.[0]``.
+    """Rewrite one JSONPath step from dot form to bracket form: ``.name`` becomes ``["name"]``.
+
+    This is needed because RedisJSON accepts dotted steps that RFC 9535 does not, such as ``.2fa``, ``.first-name``,
+    ``.@id`` and ``.[0]``.
     """
     if piece["dots"] is None:
         return piece[0]

@@ -72,7 +72,10 @@ class Capture:
         """
 
     def _content(self) -> Any:
-        """Return the key's container, or None. A plain container that a command created is converted to a CRDT."""
+        """Return the key's container value (such as a hash or list) as a CRDT, or None for a string or a missing key.
+
+        If a command has just created the container as an ordinary value, convert it to a CRDT first.
+        """
         value, contents = self.value, self.entry.contents
         if value is None or type(value) is bytes:
             return None
@@ -90,9 +93,9 @@ class Capture:
         return created
 
     def commit(self, number: int, stamp: Timestamp, seen: VersionVector) -> Operation | None:
-        """Apply the changes to the entry and return them as an operation, or None if nothing changed.
+        """Apply the commands' changes to the key's CRDT state, and return the operation that replicates them.
 
-        ``seen`` is the version vector of the key's shard.
+        Return None if nothing changed. ``seen`` is the version vector of the key's shard.
         """
         parts = self._parts(stamp)
         context = list(seen.values()) if any(part.wiped for part in parts) else []
@@ -147,10 +150,10 @@ class Capture:
         return change
 
     def _ttl_change(self, operation: Operation) -> TtlChange | None:
-        """Return the TTL change that brings the CRDT entry in line with the expiry time that commands gave the key.
+        """Return the change that replicates the TTL that commands set on the key or removed from it.
 
-        Return None if no change is needed. The operation's changes to the value must already have been applied to the
-        entry.
+        Return None if the key's CRDT state already has the right TTL. The value changes in ``operation`` must already
+        have been applied to that state.
         """
         entry, stamp = self.entry, operation.stamp
         at_ms = self.view.expiries.get(self.key, 0)
@@ -181,10 +184,11 @@ class Capture:
         return TtlChange(gone, at_ms or FOREVER, self._anchors(operation))
 
     def _anchors(self, operation: Operation) -> list[Anchor]:
-        """Return the writes that a TTL is attached to in operation format 1, where the TTL lasts as long as any of
-        them.
+        """Choose the writes to attach a key's TTL to. In version 1 of the operation format, a TTL stays in effect only
+        while at least one of these writes survives.
 
-        These are all writes of a string, or a few elements of a container, changed elements first.
+        For a string, return all its writes. For a container, return one write each for a few elements, starting with
+        the elements that just changed.
         """
         content: CrdtValue = self.entry.contents[TEXT] if self.content is None else self.content
         if self.content is None:

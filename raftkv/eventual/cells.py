@@ -24,7 +24,10 @@ from raftkv.fast import murmur
 
 
 class Sum(msgspec.Struct, gc=False, frozen=True):
-    """One replica's running total of increments, counted from the last time its contribution was fully reset."""
+    """The running total of one replica's increments to a CRDT counter.
+
+    Once overwrites or deletes have cancelled the whole total, the replica's next increment starts a new Sum.
+    """
 
     stamp: Timestamp
     """The timestamp of the latest increment."""
@@ -40,9 +43,11 @@ class Sum(msgspec.Struct, gc=False, frozen=True):
 
 
 class Cell(msgspec.Struct, gc=False, eq=False):
-    """A register with counters: ``writes`` by timestamp, ``sums`` by epoch (the timestamp of the first increment).
+    """The CRDT state of one string or container element: a multi-value register combined with a counter.
 
-    Cells and sums are hidden from Python's cycle collector, whose pauses would grow with their number.
+    ``writes`` holds the register's values by timestamp. ``sums`` holds each replica's total of increments, keyed by the
+    timestamp of its first increment. Cells and sums are hidden from Python's cycle collector, whose pauses would
+    otherwise grow with their number.
     """
 
     writes: dict[Timestamp, Payload]
@@ -67,8 +72,10 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return cls(dict(row.writes), sums)
 
     def hashed(self, element: bytes) -> int:
-        """Return the XOR of the hashes of the cell's writes and of its increment totals that are not fully
-        cancelled.
+        """Return the cell's contribution to the digest that replicas compare.
+
+        It is the XOR of one hash per write and one hash per increment total. Totals that overwrites or deletes have
+        fully cancelled are left out.
         """
         total = 0
         for stamp in self.writes:
@@ -109,14 +116,15 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return bool(self.sums)
 
     def holds(self, stamp: Timestamp) -> bool:
-        """Return whether ``stamp`` identifies a surviving write, or a :class:`Sum` that no overwrite or delete has
-        seen.
+        """Return whether the write or increment with timestamp ``stamp`` is still untouched by overwrites and deletes.
+
+        A replica's total of increments (:class:`Sum`) is identified by the timestamp of its first increment.
         """
         return stamp in self.writes or (stamp in self.sums and not self.sums[stamp].cut_stamp)
 
     @property
     def held(self) -> list[Timestamp]:
-        """The timestamps for which :meth:`holds` is true."""
+        """The timestamps of the cell's writes and increment totals that no overwrite or delete has touched."""
         return [*self.writes, *(epoch for epoch, item in self.sums.items() if not item.cut_stamp)]
 
     # ------------------------------------------------------------ preparing local changes
@@ -128,10 +136,10 @@ class Cell(msgspec.Struct, gc=False, eq=False):
         return Change(element, value, list(self.writes), cuts)
 
     def add(self, element: bytes, stamp: Timestamp, amount: ExactNumber) -> Change | None:
-        """Return the change that adds ``amount`` to the running total of increments of the replica that issued
-        ``stamp``.
+        """Return the CRDT change that increments this cell by ``amount``.
 
-        Return None if the new total would have too many digits to encode.
+        Each replica has its own running total, and the timestamp ``stamp`` identifies the incrementing replica. Return
+        None if the new total would have too many digits to encode.
         """
         epoch, total = stamp, amount
         for started, item in self.sums.items():
@@ -160,9 +168,10 @@ class Cell(msgspec.Struct, gc=False, eq=False):
                 self.sums[epoch] = Sum(stamp, exact_numbers.unpacked(total), one.cut_stamp, one.cut_total)
 
     def merge(self, other: Cell, mine: VersionVector, theirs: VersionVector) -> None:
-        """Merge another replica's cell into this cell, given the local and the remote version vector.
+        """Merge another replica's cell into this cell. ``mine`` and ``theirs`` are the two replicas' version vectors.
 
-        If one side lacks a write that its version vector covers, that side has removed the write.
+        If a replica has seen a write, according to its version vector, but no longer holds it, then the write was
+        overwritten or deleted there. The merge drops such writes.
         """
         ours, seen = self.writes, other.writes
         self.writes = {stamp: value for stamp, value in ours.items() if stamp in seen or not covers(theirs, stamp)}

@@ -55,10 +55,10 @@ def _refusal(command: Command, argv: Argv, database: int, *, strict: bool) -> Co
 
 
 class EventualRunner(Runner):
-    """Runs commands on eventual databases and passes the resulting operations to ``done``, in order.
+    """Runs commands on eventually consistent databases and passes the resulting CRDT operations to ``done``, in order.
 
-    A command that raises an unexpected exception gets an error reply. Whatever it had changed by then is logged and
-    replicated like any other write, because the previous value of a string is no longer known.
+    A command that raises an unexpected exception gets an error reply. Its partial changes are logged and replicated
+    like any other write. They cannot be rolled back, because the previous value of a string is no longer known.
     """
 
     def __init__(self, store: Store, done: Callable[[list[EncodedOperation]], None], *, strict: bool) -> None:
@@ -72,7 +72,9 @@ class EventualRunner(Runner):
         self._increments = {name for name in self._direct if TABLE[name].increments is always}
 
     def finish(self, database: int) -> None:
-        """Publish the changes made since the last call. Call this after running commands."""
+        """Convert the changes that commands made since the last call into CRDT operations, and pass those to the
+        ``done`` callback. Call this after running commands.
+        """
         self._operations += self._store.capture_changes(database)
         if self._operations:
             found, self._operations = self._operations, []
@@ -115,10 +117,10 @@ class EventualRunner(Runner):
         )
 
     def _recover(self, database: int, error: Exception, captured: int) -> RaftKVError:
-        """Log what a command had changed before it raised an unexpected exception, rebuild those keys, and return the
-        error reply.
+        """Handle an unexpected exception from a command, and return the error reply.
 
-        ``captured`` is the number of pending operations that came from earlier commands.
+        The command's partial changes become CRDT operations like any other write, and the keys that it changed are
+        rebuilt. ``captured`` is the number of pending operations that came from earlier commands.
         """
         self._store.report(error, database, None)
         view = self._store.views[database]
@@ -129,7 +131,10 @@ class EventualRunner(Runner):
         return UnknownOutcomeError(INTERRUPTED) if changed or len(self._operations) > captured else InternalError()
 
     def _run_with_quarantine(self, context: Context, argv: Argv) -> Reply:
-        """Run a command in a database that has quarantined keys. Such keys can only be deleted."""
+        """Run a command in a database where some keys are quarantined after an internal error.
+
+        A command that names a quarantined key is rejected, unless all it does is delete keys.
+        """
         try:
             command = lookup(argv)
         except CommandError as error:

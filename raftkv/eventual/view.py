@@ -33,9 +33,7 @@ _ENTRY_BYTES: Final = 550
 
 
 class OverdueKeys:
-    """A queue of expired keys that this node expects another replica to delete, because that replica set their
-    deadlines.
-    """
+    """A queue of expired keys whose TTLs another replica set. That replica is expected to delete them."""
 
     __slots__ = ("keys", "progress_ms", "taken_over")
 
@@ -150,8 +148,9 @@ class EventualDatabase(Database):
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a sample of about ``count`` keys that have a TTL.
 
-        Expired keys that :meth:`due` has already yielded are no longer in the deadline index. Their share of the sample
-        is filled with the keys that have had a TTL the longest.
+        The sample is drawn from the index of expiry times. That index lacks expired keys that :meth:`due` has already
+        yielded but that still exist. A proportional part of the sample is therefore taken from the keys that have had a
+        TTL the longest.
         """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
@@ -175,7 +174,10 @@ class EventualDatabase(Database):
         self.digests[shard] ^= change ^ _stored_digest(mark)
 
     def drop_uncounted(self, shard: int) -> None:
-        """Drop the CRDT metadata of a shard's keys after :meth:`clear`, except for keys that have increment totals."""
+        """Drop the CRDT metadata of a shard's keys after :meth:`clear` has flushed the database.
+
+        Keys that hold per-replica counter totals keep their metadata.
+        """
         old = self.entries[shard]
         self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
         self.digests[shard] = 0
@@ -212,7 +214,9 @@ class EventualDatabase(Database):
         self.size += len(bucket) - before
 
     def drop(self, key: bytes) -> KeyMetadata | None:
-        """Drop a key without reading its value or producing an operation. Return its metadata."""
+        """Remove a key from this replica without reading its value or replicating the removal. Return the key's CRDT
+        metadata.
+        """
         self.size -= self.bucket(key_slot(key)).pop(key, None) is not None
         self._drop_deadline(key)
         if self.ledger is not None:
@@ -222,7 +226,9 @@ class EventualDatabase(Database):
         return mark
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:
-        """Yield each key that expired before ``until_ms`` once, with its deadline."""
+        """Yield (expiry time, key) for each key that expired before ``until_ms``. Later calls do not yield the key
+        again, unless it is passed to :meth:`requeue`.
+        """
         while keys := self._by_deadline.due(until_ms, 1):
             at_ms = self._expires[keys[0]]
             self._by_deadline.discard(at_ms, keys[0])

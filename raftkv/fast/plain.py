@@ -49,7 +49,11 @@ def parse(data: Buffer, at: int, most: int, words_max: int, word_bytes_max: int)
 
 
 def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
-    """Return the number in a header line that begins with ``mark``, and the line's end. The number is -1 if invalid."""
+    """Parse a RESP length line such as ``*3`` or ``$5`` at offset ``at``. ``mark`` is the expected first byte.
+
+    Return the number and the offset after the line, or (-1, ``at``) if the line is invalid or the number exceeds
+    ``most``.
+    """
     end = data.find(b"\r\n", at, at + _LINE_BYTES_MAX)
     digits = data[at + 1 : end]
     if end < 0 or data[at : at + 1] != mark or not digits.isdigit() or (digits[:1] == b"0" and len(digits) > 1):
@@ -61,10 +65,11 @@ def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
 def _short_commands(
     data: bytes, at: int, most: int, words_max: int, word_bytes_max: int
 ) -> tuple[list[list[bytes]], int]:
-    """Parse the leading commands for :func:`parse` at a third of the usual cost, stopping at an argument that is long
-    or contains CRLF.
+    """Parse commands like :func:`parse`, at a third of the cost. Stop at the first command with an argument that is
+    long or contains CRLF.
 
-    The data is split at every CRLF. That split is correct if each length line matches the line that follows it.
+    The data is simply split at every CRLF. The split is correct if each ``$`` length equals the length of the next
+    line.
     """
     commands: list[list[bytes]] = []
     if word_bytes_max < _SHORT:
@@ -100,13 +105,13 @@ key prefixes.
 def scan(
     _data: Buffer, _word_bytes_max: int, _permit: Permit | None = None
 ) -> tuple[int, int, dict[bytes, int], bytes] | None:
-    """Classify a pipeline that consists only of complete, canonical, permitted commands that :func:`run` supports.
+    """Check whether the C fast path (:func:`run`) can execute a whole pipeline, and summarize the pipeline if so.
 
-    Return the number of commands, their kind, the count of each upper-case name, and the name of the last command. The
-    kind is WRITE if any command writes, LOCAL if all are PING (which needs no state and may be inline), and otherwise
-    READ.
+    Every command must be complete, permitted, supported by :func:`run`, and in the shortest RESP encoding. Otherwise
+    return None. The Python version always returns None, so the ordinary command handlers run everything.
 
-    Return None for any other pipeline. The Python version always returns None, so every command takes the general path.
+    The summary is (number of commands, kind, count of each upper-case command name, name of the last command). The kind
+    is WRITE if any command writes, LOCAL if all are PING (which needs no state and may be inline), and otherwise READ.
     """
     return None
 
@@ -134,10 +139,10 @@ def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[byt
 
 
 def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
-    """Delete keys, stopping at one that a client is blocked on. Return how many were processed and the key count
-    change.
+    """Delete keys in order, stopping at the first key that a client is blocked on.
 
-    The Python version does nothing: :meth:`raftkv.store.keyspace.Database.delete` defines the behaviour.
+    Return the number of keys processed and the change in the database's key count. This Python stand-in for the C
+    function does nothing: :meth:`raftkv.store.keyspace.Database.delete` defines the behaviour.
     """
     return 0, 0
 
@@ -248,11 +253,14 @@ class ClientSocket:
 def read_sockets(
     events: list[tuple[int, int]], clients: dict[int, ClientSocket], _word_bytes_max: int, _now: float, _direct: bool
 ) -> tuple[list[CommandBatch], list[tuple[int, bytes | None]]]:
-    """Read the sockets in ``events``. Return the unpipelined commands, batched across clients, and all other input.
+    """Read the ready sockets in ``events``, and return (batches of commands, other input).
 
-    A command joins a batch if :func:`run_each` supports it, its client's :attr:`ClientSocket.lane` (the batching key)
-    is not None, and ``_direct`` is set. Other input is returned as (socket, data) in arrival order, with ``b""`` for no
-    data yet and None for a closed connection. The Python version builds no batches.
+    A batch combines single, unpipelined commands from clients that have the same :attr:`ClientSocket.lane`. A command
+    is not batched if that attribute is None, if :func:`run_each` does not support the command, or if ``_direct`` is
+    false. Only the C version builds batches.
+
+    Other input is a list of (socket, data) in arrival order. The data is ``b""`` if nothing has arrived yet, and None
+    if the connection is closed.
     """
     found: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
@@ -267,10 +275,10 @@ def read_sockets(
 
 
 def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tuple[int, int]]:
-    """Send each reply to the client at the same index.
+    """Write ``replies[i]`` to the socket of ``clients[i]``, for each ``i``.
 
-    Return (index, bytes written) for each client that needs attention, because the write was incomplete or the client
-    has :attr:`~ClientSocket.input_pending`.
+    Return (``i``, bytes written) for each client that the caller must follow up: either its reply was not written
+    completely, or it has more input waiting (:attr:`~ClientSocket.input_pending`).
     """
     left = []
     for index, (client, reply) in enumerate(zip(clients, replies, strict=False)):

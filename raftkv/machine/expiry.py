@@ -26,10 +26,10 @@ WORK_PER_ENTRY: Final = 512
 
 
 class Expiry:
-    """Removes expired keys for one entry.
+    """Removes expired keys while a log entry is applied.
 
-    Call :meth:`before` ahead of the entry's commands, and :meth:`after` following them if :attr:`has_backlog`. Both
-    return the number of keys removed.
+    Call :meth:`before` before running the entry's commands. If :attr:`has_backlog` is then true, expired keys remain:
+    also call :meth:`after` once the commands have run. Both methods return the number of keys removed.
     """
 
     def __init__(self) -> None:
@@ -54,8 +54,9 @@ class Expiry:
         return removed
 
     def after(self, keyspace: Keyspace) -> int:
-        """After a log entry's commands, remove as many expired keys as the commands added keys with a TTL. Return the
-        count.
+        """Remove more expired keys after a log entry's commands have run, and return how many were removed.
+
+        If the commands raised the number of keys with a TTL by N, up to N expired keys are removed.
         """
         added, removed = _deadlines(keyspace) - self._deadlines, 0
         for database in keyspace.overdue():
@@ -69,7 +70,8 @@ def _deadlines(keyspace: Keyspace) -> int:
 
 
 def _affordable(database: Database, work: int) -> list[bytes]:
-    """Return the first expired keys whose total cost of freeing is about ``work``. A small key costs 1.
+    """Return as many expired keys as can be deleted within a budget of about ``work``. Deleting a small key costs 1,
+    and a large value costs more.
 
     At least one key is returned if any has expired, however large it is.
     """

@@ -1,7 +1,8 @@
-"""Determines the cluster version that a command or a group requires before it may enter the log.
+"""Determines the cluster version that a request requires before it may enter the log.
 
-Each command declares its version (``version`` in :func:`raftkv.commands.registry.command`). A group kind or component
-that is not listed here requires version 4.
+Each command declares its version (``version`` in :func:`raftkv.commands.registry.command`). A log entry consists of
+groups, such as a transaction or a control record (:mod:`raftkv.machine.batch`), and each kind of group also has a
+version. Kinds and control records that are not listed here require version 4.
 """
 
 from __future__ import annotations
@@ -50,7 +51,10 @@ def command_requirement(argv: Argv) -> VersionRequirement:
 
 
 def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionRequirement:
-    """Return the version that a group and its commands require. Pass ``commands`` to avoid parsing them again."""
+    """Return the cluster version needed to log ``group``, which is one part of a log entry, such as a transaction.
+
+    If the group's commands are already parsed, pass them as ``commands`` to avoid parsing them again.
+    """
     version = GROUP_VERSIONS.get(group.kind, V4)
     if group.kind in {PLAIN, TXN}:
         return max(map(command_requirement, commands or commands_in(group)), default=NO_REQUIREMENT)

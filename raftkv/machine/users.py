@@ -47,9 +47,10 @@ def unpack(packed: bytes) -> UserTable:
 
 
 def change_group(seen: UserTable, actor: str, users: Mapping[str, User]) -> Group:
-    """Build the log record that changes the ACL users from ``seen`` to ``users``.
+    """Build the log record that changes the ACL users from the table ``seen`` to ``users``.
 
-    Applying it returns the index of its log entry, or 0 if another change came first.
+    The change is a compare-and-set. Applying the record returns the index of its log entry, or 0 if the users have
+    changed since ``seen`` was read.
     """
     changes = {name: users.get(name) for name in {**seen.users, **users} if users.get(name) != seen.users.get(name)}
     return control_group(USERS, b"%d" % seen.revision, actor.encode(), msgspec.msgpack.encode(changes))

@@ -92,7 +92,9 @@ class RestoredState:
 
     @property
     def missing_databases(self) -> tuple[int, ...]:
-        """Eventual databases whose keys the source does not hold."""
+        """The numbers of the eventually consistent databases whose keys could not be restored, because the backup or
+        other source does not contain them.
+        """
         return self.machine.eventual if self.eventual is None else ()
 
     @property
@@ -212,7 +214,8 @@ def from_archive(
 ) -> RestoredState:
     """Load the state at ``target`` from an archive, starting at the nearest base backup. Raises RaftKVError.
 
-    ``aborts`` supplies abort records that may not be archived yet. Archived abort records are added to it.
+    An abort record makes replicas skip a command of an earlier log entry. ``aborts`` supplies such records that may not
+    be archived yet. The abort records found in the archive are added to ``aborts``.
     """
     files = files or OsFiles()
     with translate_errors(path):
@@ -263,9 +266,9 @@ def from_backup_and_archive(
 def _run_after(
     start: RestoredState, archive: str, found: list[RestoreRange], target: RestoreTarget, files: Files
 ) -> Run:
-    """Return the archive's newest gapless sequence of entries that continues from ``start`` and contains ``target``.
+    """Find the archived entries that lead from the state ``start`` to ``target``.
 
-    Raises RaftKVError if there is a gap before the target.
+    Return the newest run (gapless sequence of entries) that covers this range. Raises RaftKVError if there is none.
     """
     known = {restore_range.run.number: restore_range for restore_range in found}
     held = "; ".join(map(str, found)) or "nothing"

@@ -186,10 +186,11 @@ class StoppedNode:
     """The locked data directory of a stopped node, with its diagnosis. A context manager."""
 
     def __init__(self, path: str, files: Files | None = None) -> None:
-        """Lock and diagnose the directory, first completing any interrupted :func:`set_aside`.
+        """Lock and diagnose the data directory at ``path``.
 
-        If a move was completed, ``aside_path`` is set and the repair is done. Raises RaftKVError if ``path`` is not a
-        data directory, is in use, or cannot be accessed.
+        If an earlier repair was interrupted while moving the damaged data aside, finish that move first. ``aside_path``
+        is then set, and no further repair is needed. Raises RaftKVError if ``path`` is not a data directory, is in use,
+        or cannot be accessed.
         """
         self.aside_path = ""
         self._path = path
@@ -205,7 +206,10 @@ class StoppedNode:
                 raise
 
     def set_aside(self, new_disk_id: str) -> None:
-        """Move the data aside and store its new path in ``aside_path``. Raises RaftKVError."""
+        """Move the node's damaged data aside, so that the node can rejoin empty under ``new_disk_id``.
+
+        ``aside_path`` is set to the data's new location. Raises RaftKVError.
+        """
         with self._translate_errors():
             self.aside_path = set_aside(self._directory, self.diagnosis, new_disk_id)
 
@@ -226,7 +230,10 @@ class StoppedNode:
 
 
 def known_members(directory: DataDirectory) -> dict[str, str]:
-    """Return the peers' addresses from the newest damage report, or an empty dict if it is unreadable."""
+    """Return the peers' addresses by node id, from the report that was saved when damaged data was last moved aside.
+
+    Return an empty dict if that report is unreadable.
+    """
     found = {}
     with suppress(OSError, ValueError, TypeError, AttributeError, KeyError):
         for node_id, address in json.loads(directory.damage_report())["addresses"].items():

@@ -90,10 +90,10 @@ _OK_VALUE: Final = (b"OK", OK)
 
 
 class _Charge(int):
-    """The steps that a script was charged for one command.
+    """The cost, in execution steps, that a Lua script was charged for one command that it called.
 
-    The charge is recorded with the command's reply, so that a script that is restarted from its recorded replies pays
-    the same.
+    A script that is restarted reuses the recorded replies of its commands instead of running them again. The cost is
+    recorded with each reply, so that the restarted script is charged the same.
     """
 
 
@@ -116,7 +116,7 @@ def _sha1(text: bytes) -> bytes:
 
 
 class _State:
-    """A Lua state with the script library."""
+    """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
     def __init__(self, host: dict[bytes, Callable[..., Any]], *, private: bool) -> None:
         lua = LuaRuntime(
@@ -153,7 +153,7 @@ class _State:
 
 
 class Engine:
-    """The script interpreter of cluster version 4. Each state machine has its own instance."""
+    """Runs Lua scripts with the semantics of cluster version 4. Each state machine has its own instance."""
 
     def __init__(self, call: Call, acl_check: AclCheck, log: Log) -> None:
         self._call = call

@@ -24,9 +24,10 @@ def freeing_work(value: Any) -> int:
 
 
 def charged_length(value: Any) -> int:
-    """Return the length of ``value`` for computing what a Lua script is charged for a command on it.
+    """Return the length of ``value`` that counts towards a Lua script's step limit when the script runs a command on
+    it.
 
-    The result is 0 for a missing key, and for a type whose length must not affect the charge.
+    The result is 0 for a missing key, and for a type whose length does not affect the cost.
     """
     if value is None:
         return 0
@@ -35,13 +36,16 @@ def charged_length(value: Any) -> int:
 
 
 def is_container(value: Any) -> bool:
-    """Return whether ``value`` has elements that :func:`element_bytes` counts."""
+    """Return whether ``value`` is a collection of elements, such as a list or hash, rather than a scalar."""
     value_type = BY_CLASS.get(type(value))
     return value is not None if value_type is None else not value_type.is_scalar
 
 
 def direct_bytes(key: bytes, value: Any) -> int:
-    """Return the part of a key's size that is known without visiting its elements, or 0 for a missing key."""
+    """Return the bytes of a key and its value that can be counted in constant time, or 0 for a missing key.
+
+    This leaves out the elements of a container, which :func:`element_bytes` counts.
+    """
     if value is None:
         return 0
     value_type = BY_CLASS.get(type(value))

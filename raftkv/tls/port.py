@@ -35,10 +35,11 @@ class TlsPort:
         """The connections that have not finished their handshake, oldest first."""
 
     def accept(self, make: Callable[[], asyncio.Protocol], refusal: bytes, capacity: int) -> asyncio.Protocol:
-        """Return the protocol for a new connection. Once the connection is admitted, ``make`` creates its replacement.
+        """Return a temporary asyncio protocol that handles a new connection until it is admitted or rejected.
 
-        ``refusal`` is the reply to a plaintext client. Each pending connection holds a file descriptor, so when there
-        are more than ``capacity`` the oldest is closed.
+        Once the connection is admitted, ``make`` creates the application protocol that takes over. ``refusal`` is sent
+        to a plaintext client if TLS is required. Each waiting connection holds a file descriptor, so the oldest is
+        closed when more than ``capacity`` are waiting.
         """
         return _PendingConnection(self, make, refusal, capacity)
 

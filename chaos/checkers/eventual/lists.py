@@ -60,8 +60,10 @@ def check_list(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
 def _check_missing(
     key: str, missing: dict[str, Operation], history: Sequence[Operation], read: Operation
 ) -> Iterator[Violation]:
-    """Report the elements missing from the final read that no indeterminate removal explains. An indeterminate pop can
-    explain one missing element, and an indeterminate DEL can explain all of them.
+    """Report lost list elements: those that were added successfully but are missing from the final read.
+
+    A removal with an unknown outcome may have taken effect, so it excuses missing elements. An LREM excuses the element
+    that it names, a pop excuses any one element, and a DEL excuses all of them.
     """
     unknown = [operation for operation in history if operation.outcome == "info"]
     if any(operation.action == "clear" for operation in unknown):

@@ -187,9 +187,10 @@ class InvariantChecker:
             self._held_by_majority(member, now[0], term)
 
     def _held_by_majority(self, leader: Node, index: int, term: int) -> None:
-        """Check that an entry that the leader committed is durable on a majority of its voters.
+        """Check that an entry that the leader has just committed is durable on a majority of the voters.
 
-        The voters before or after this step both qualify, because a leader may change them right after a commit.
+        A leader may change the voters right after a commit, within the same simulation step. A majority of either the
+        old or the new voters is therefore accepted.
         """
         now = leader.replica.core.voters
         lacking = [self._lacking(leader, voters, index, term) for voters in (now, self._voters.get(leader.key, now))]

@@ -20,7 +20,10 @@ MARSHAL_VERSION: Final = 2
 
 
 class Trace:
-    """Records notes as (time, where, kind, text), and delivered messages as (time, source, target, message)."""
+    """Records the events of a simulation run.
+
+    A delivered message is stored as (time, source, target, message), and any other event as (time, where, kind, text).
+    """
 
     def __init__(self) -> None:
         self._events: deque[tuple[float, str, str, Any]] = deque(maxlen=EVENTS_MAX)
@@ -62,7 +65,11 @@ class Trace:
 
 
 def _values_of(kind: type[Any]) -> Callable[[Any], Any]:
-    """Return a getter for the message's fields, except those that depend on the compressor version."""
+    """Return a function that extracts the fields to hash from a message of class ``kind``.
+
+    Fields derived from compressed snapshot bytes are left out, because they vary with the compression library's
+    version.
+    """
     unstable = {SnapshotChunk: ("data", "total_bytes", "seal"), SnapshotAck: ("seal",)}.get(kind, ())
     return attrgetter(*(name for name in kind.__slots__ if name not in unstable))
 
@@ -75,7 +82,9 @@ def line(now_s: float, where: str, kind: str, what: str | Message) -> str:
 
 
 def describe(message: Message) -> str:
-    """Format a message in one line, without payloads or fields that depend on the compressor version."""
+    """Format a message as one line of the trace. Leave out payloads, and fields that vary with the compression
+    library's version.
+    """
     if type(message) is AppendEntries:
         m = message
         return f"append t{m.term} #{m.sequence} after {m.prev_index}/t{m.prev_term} +{len(m.entries)} commit {m.commit}"

@@ -33,8 +33,8 @@ ENGINES: Final = (RAFTKV, STOCK, EVENTUAL)
 class Plan:
     """The parameters of one run of :func:`chaos.sim.simulation.simulate`.
 
-    Faults are numbered from 1 in the order in which they are drawn. Leaving some out does not change the kind, time or
-    random choices of the others, which makes shrinking possible.
+    The run's random faults are numbered from 1 in the order in which they are generated. Omitting a fault does not
+    change the kind, time or random choices of the others. A failing run can therefore be shrunk by omitting faults.
     """
 
     seed: int
@@ -51,7 +51,9 @@ class Plan:
     engine: str = RAFTKV
 
     def effective_profile(self) -> Profile:
-        """Return the profile with this plan's overrides applied."""
+        """Return the plan's simulation profile, with the client count and the fault phase's duration replaced if the
+        plan sets them.
+        """
         profile = PROFILES[self.profile]
         return replace(
             profile,
@@ -75,8 +77,9 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class PlanSet:
-    """A set of plans that differ in seed and profile. Invalid values raise a ConfigError that lists the
-    allowed ones.
+    """The simulation runs to perform: one :class:`Plan` for each combination of seed and profile.
+
+    An invalid field raises a ConfigError that lists the allowed values.
     """
 
     seeds: range
@@ -103,7 +106,9 @@ class PlanSet:
         check_range("--storm", self.storm_s, 0, STORM_MAX_S)
 
     def plans(self, profile: str) -> Iterator[Plan]:
-        """Yield the plans of one profile, in seed order."""
+        """Yield the parameters of one simulation run for each seed, in seed order, using the profile named
+        ``profile``.
+        """
         for seed in self.seeds:
             yield Plan(seed, profile, self.nodes, self.off, self.clients, self.storm_s, self.faults, self.engine)
 

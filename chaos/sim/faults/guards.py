@@ -41,7 +41,10 @@ Replacement = tuple[type, str, Any]
 
 @dataclass(frozen=True, slots=True)
 class GuardSwitch:
-    """The failure that a guard prevents, and the patches that disable the guard."""
+    """How to disable one safety check of the consensus code in a simulation.
+
+    ``stops`` describes the failure that the check prevents. ``replacements`` holds the patches that disable the check.
+    """
 
     stops: str
     replacements: tuple[Replacement, ...]
@@ -351,7 +354,7 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
 
 @contextmanager
 def switched_off(names: Iterable[str]) -> Iterator[None]:
-    """Disable the named guards inside the ``with`` block."""
+    """Disable the named safety checks of the consensus code (keys of :data:`GUARDS`) inside the ``with`` block."""
     with ExitStack() as stack:
         for name in names:
             for owner, attribute, replacement in GUARDS[name].replacements:

@@ -173,7 +173,10 @@ def _without_nulls(patch: Any) -> Any:
 
 
 def _merge_edits(at: Edit) -> Iterator[Edit]:
-    """Yield the edits that apply ``at.value``, a JSON merge patch (RFC 7396), to the position that ``at`` targets."""
+    """Expand a JSON merge patch (RFC 7396) into individual edits.
+
+    ``at.value`` is the patch, and the other fields of ``at`` locate the part of the document to patch.
+    """
     old, patch = at.current_value(), at.value
     if type(old) is dict and type(patch) is dict:
         for name, item in patch.items():

@@ -53,8 +53,9 @@ class Readmission:
         self._core.changed = True
 
     def forget(self, peer: str) -> None:
-        """Drop the readmission request of ``peer``, because it has connected with the disk id that the configuration
-        lists for it.
+        """Drop the request of ``peer`` to rejoin after disk corruption.
+
+        Call this when the peer connects with the data directory id that the Raft configuration already lists for it.
         """
         self._requests.pop(peer, None)
 
@@ -69,10 +70,12 @@ class Readmission:
 
 
 def is_former(member: Member | None, disk: str, former: tuple[str, ...]) -> bool:
-    """Return whether ``member`` describes a node as it was before its data was corrupted.
+    """Return whether the configuration entry ``member`` still refers to a data directory that its node has given up
+    after corruption.
 
-    ``disk`` is the node's current data directory id, and ``former`` holds its earlier ids. A voter with no registered
-    disk id also matches, because a readmitted node is only promoted once its disk id is known.
+    ``disk`` is the id of the node's current data directory, and ``former`` holds the ids of its earlier ones. A voter
+    with no recorded id also counts as outdated, because a readmitted node becomes a voter only once its new id is
+    recorded.
     """
     if member is None or not former or member.disk == disk:
         return False

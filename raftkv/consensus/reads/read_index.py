@@ -125,7 +125,10 @@ class ReadIndex:
 
     # ------------------------------------------------------------ progress
     def finish(self) -> None:
-        """Complete reads that are confirmed and applied, but start no round, since more reads may be arriving."""
+        """Complete the reads whose read index is confirmed and has been applied locally.
+
+        Unlike :meth:`pump`, this sends no new leadership probe, because more reads may be about to arrive and share it.
+        """
         if self._confirmed:
             self._finish()
 
@@ -172,9 +175,10 @@ class ReadIndex:
             self._core.wire.send(peer, probe)
 
     def _widen_rounds(self) -> None:
-        """Probe all voters for each quorum round that a minimal majority has not confirmed in time.
+        """Send a leadership probe to all voters if it has gone unconfirmed for :data:`WIDEN_S`.
 
-        The peers that were slow to reply move to the back of the probe order.
+        A probe first goes to just enough voters for a majority. Voters that have not replied are chosen last for later
+        probes.
         """
         now = self._core.monotonic()
         for number, waiting in self._rounds.items():
@@ -281,7 +285,9 @@ class ReadIndex:
             self._confirm(message.round, waiting)
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
-        """Send a follower a read index once a read barrier has passed."""
+        """Handle a follower's ReadIndex request: confirm that this node is still the leader, then reply with the read
+        index. The reply has index 0 if that fails.
+        """
         core = self._core
         if not core.is_leader:
             core.wire.send(peer, ReadIndexReply(message.request, 0, 0))

@@ -140,7 +140,9 @@ class Snapshots:
 
     @property
     def failed(self) -> bool:
-        """Whether the last snapshot failed, in which case it is retried regardless of the thresholds."""
+        """Whether the last attempt to write a snapshot failed. If so, it is retried even if the usual thresholds for
+        taking a snapshot have not been reached.
+        """
         return self._pause_s > 0
 
     @property
@@ -201,10 +203,10 @@ class Snapshots:
             self.request()
 
     def settle(self) -> None:
-        """After a pysyncobj tick, report the outcome of a snapshot request that did not start a write.
+        """Report the outcome of a snapshot request for which pysyncobj's tick did not start writing a snapshot.
 
-        That happens when nothing was applied since the newest snapshot (a success), or when the state is invalid (a
-        failure).
+        The request succeeded if nothing was applied since the newest snapshot. It failed if the state machine's data is
+        marked invalid.
         """
         if self._requested:
             self._requested = False
@@ -230,7 +232,9 @@ class Snapshots:
         return (SERIALIZER_STATE.SUCCESS if finished else SERIALIZER_STATE.FAILED), compact_to
 
     def serialize(self, data: tuple[None, Entry, Entry, object], compact_to: int) -> None:
-        """Start writing a snapshot that ends with the entry ``data[1]``. Called by the engine."""
+        """Start writing a snapshot, at pysyncobj's request. ``data[1]`` is the last log entry that the
+        snapshot covers.
+        """
         if self._core.state_invalid:
             return
         payload, index, term = data[1]
@@ -244,8 +248,9 @@ class Snapshots:
         self._writer.start(index, term, extra, self._state.dump)
 
     def deserialize(self) -> tuple[None, Entry, Entry, list[object]]:
-        """Load the newest snapshot into the state machine, and return the entries from which the engine's log
-        continues.
+        """Load the newest snapshot into the state machine, at pysyncobj's request.
+
+        Return the tuple that pysyncobj expects. It holds the snapshot's last log entry and the entry before that one.
         """
         core = self._core
         info = self.newest
@@ -274,7 +279,11 @@ class Snapshots:
         return None, last, before, []
 
     def adopt_repair(self, info: Info, staged: Staged) -> None:
-        """Switch to another member's snapshot, which covers everything applied here. The log is unchanged."""
+        """Replace this replica's untrusted state with another member's snapshot, which is already loaded into
+        ``staged``.
+
+        The snapshot covers every entry that this replica has applied. The log is unchanged.
+        """
         self._state.adopt(staged)
         self.is_unconfirmed_copy = False
         self.newest, self.previous_index = info, info.meta.index  # no older snapshot is left to fall back on
@@ -313,14 +322,18 @@ class Snapshots:
 
 
 def continues_from(log: WriteAheadLog, meta: Meta) -> bool:
-    """Return whether the log continues from the snapshot. If not, the snapshot replaces the whole log."""
+    """Return whether the log holds the snapshot's last entry, with the same term, and the entry before it.
+
+    If not, installing the snapshot discards the whole log.
+    """
     return log.term_at(meta.index) == meta.term and log.term_at(meta.index - 1) is not None
 
 
 def describe_log_gap(log: WriteAheadLog, covered: int) -> str:
-    """Describe the gap between a snapshot up to ``covered`` (0: none) and the log, or return "" if there is none.
+    """Return an error message if entries are missing between the snapshot and the start of the log, or else "".
 
-    A gap is an error even if an older snapshot exists, because loading that would clear acknowledged entries.
+    ``covered`` is the snapshot's last index, or 0 if there is no snapshot. Falling back to an older snapshot would not
+    help, because loading it would discard acknowledged entries.
     """
     if log.last_index and log.first_index > max(covered - 1, 1):
         return f"the log begins at entry {log.first_index}, and the newest valid snapshot ends at {covered}"

@@ -66,7 +66,10 @@ class Incoming(Protocol):
 
 
 class Staged(Protocol):
-    """A state being loaded alongside the live one (:class:`raftkv.machine.snapshot.StagedSnapshot`)."""
+    """A second copy of the state, built from an incoming snapshot while the node keeps using its current state.
+
+    Implemented by :class:`raftkv.machine.snapshot.StagedSnapshot`.
+    """
 
     def feed(self, chunk: bytes) -> None: ...
     def finish(self) -> None: ...
@@ -74,12 +77,15 @@ class Staged(Protocol):
 
 
 class Repair(Protocol):
-    """The receiver's interface to a repair in progress, which replaces this replica's untrusted state with another
-    member's snapshot.
+    """The callbacks through which the snapshot receiver takes part in a repair.
+
+    A repair replaces this replica's untrusted state with a snapshot from another member.
     """
 
     def wants(self, peer: str, index: int) -> bool:
-        """Whether the snapshot of ``peer`` that ends at ``index`` would repair this replica."""
+        """Return whether this replica wants to replace its untrusted state with the snapshot that ``peer`` offers.
+        ``index`` is the last entry that the snapshot covers.
+        """
         ...
 
     def can_install(self, index: int) -> bool: ...
@@ -130,7 +136,9 @@ class SnapshotReceiver:
         install: Callable[[str, int, Info, Staged], None],
         background: BackgroundRunner,
     ) -> None:
-        """``install(peer, term, info, staged)`` switches the node to the snapshot, or halts it."""
+        """``install(peer, term, info, staged)`` is called with a fully received snapshot. It replaces the node's state
+        with the snapshot, or halts the node if that fails.
+        """
         self._core = core
         self._receive = receive
         self._stage = stage
@@ -162,7 +170,9 @@ class SnapshotReceiver:
 
     @property
     def shortage(self) -> str:
-        """A description of the needed snapshot that does not fit on the disk or in the quota; otherwise empty."""
+        """An error message if the leader's snapshot cannot be received because the disk or the quota is full; otherwise
+        empty.
+        """
         if self.failure is None or self._refused is None or not is_disk_full(self.failure):
             return ""
         return f"a snapshot of {self._refused[2]} bytes from the leader: {self.failure.strerror}"
@@ -206,9 +216,10 @@ class SnapshotReceiver:
         self._core.changed = True
 
     def _is_needed(self, index: int, last_term: int) -> bool:
-        """Return whether the snapshot ends after the commit index, at an entry that the local log does not hold.
+        """Return whether to install a snapshot whose last entry has ``index`` and ``last_term``.
 
-        Installing any other snapshot would replace newer entries.
+        That entry must be after the commit index and absent from the local log. Otherwise, installing the snapshot
+        would replace newer entries.
         """
         return index > self._core.committed and self._core.log.term_at(index) != last_term
 
@@ -220,8 +231,9 @@ class SnapshotReceiver:
         core.wire.send(peer, _installed(message.term, message.index, message.seal, message.total_bytes))
 
     def _transfer_of(self, message: SnapshotChunk) -> _Transfer | None:
-        """Return the transfer for this file, starting one if needed. Return None if it cannot start yet; the sender
-        retries.
+        """Return the snapshot transfer that this chunk belongs to, starting a new transfer if needed.
+
+        Return None if a new transfer cannot start yet. The sender then retries.
         """
         transfer = self._transfer
         if transfer is not None:

@@ -184,9 +184,10 @@ class Link:
                     return
 
     def take(self, wait_s: float) -> bytes:
-        """Return about one batch of stream bytes, or nothing if none arrive within ``wait_s``.
+        """Return the next bytes of the replication stream, up to about :data:`BATCH_BYTES`, or ``b""`` if none arrive
+        within ``wait_s``.
 
-        Data received before the link broke is returned before the error is raised.
+        If the link has broken, the data received earlier is returned first, and a later call raises the error.
         """
         error, data = self.error, bytearray()
         with suppress(queue.Empty):

@@ -1,4 +1,6 @@
-"""One followed Redis server: a standalone one, or the current master of one shard of a Redis Cluster."""
+"""Follows one source server during a live import: a standalone Redis, or the current master of one Redis
+Cluster shard.
+"""
 
 from __future__ import annotations
 
@@ -121,10 +123,11 @@ class Shard:
             return read_view(connection, self.remote)
 
     def measure(self) -> str:
-        """Record the Redis server's replication offset in :attr:`lag`, and return an empty string.
+        """Sample the Redis server's replication offset for :attr:`lag`. Return "", or the reason why no sample was
+        taken.
 
-        If a failover may be under way, an unchanged offset does not show that writes have stopped. Then record nothing
-        and return the reason.
+        No sample is taken while a failover may be under way, because the offset could then stand still even though
+        clients have not stopped writing.
         """
         asked_at = time.monotonic()
         self.read_info()

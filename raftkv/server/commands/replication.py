@@ -62,11 +62,11 @@ def role(context: ServerContext, _argv: Argv) -> Reply:
 
 # ---------------------------------------------------------------- WAIT
 def followers_holding(status: ReplicationStatus, index: int) -> int:
-    """Return how many voting followers are known to have the log on disk up to the committed ``index``.
+    """Return a lower bound on the number of voting followers that have the committed entry ``index`` on disk.
 
-    Every member knows that a committed entry is on a majority that includes the leader. During an uncommitted
-    membership change the set of voters is uncertain, so the bound may be one lower. The leader also knows each
-    follower's match index. Learners do not count, because an election would not find their copies.
+    Any member knows that a committed entry is on a majority, which includes the leader. During an uncommitted
+    membership change the set of voters is uncertain, so the bound may be one lower. The leader can do better, because
+    it knows each follower's match index. Learners do not count, because their copies play no part in an election.
     """
     by_commit = (status.voters - status.changing) // 2
     if status.role != "leader":
@@ -85,10 +85,11 @@ def followers_holding(status: ReplicationStatus, index: int) -> int:
     summary="Wait until numreplicas followers hold all acknowledged writes, and return how many do (at most numreplicas).",
 )
 def wait(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
-    """Return how many followers have every acknowledged write. A majority already does, so this waits only if the
-    client asks for more followers than that.
+    """WAIT: return the number of followers that hold every write acknowledged so far.
 
-    Unlike in Redis, requesting more followers than exist does not block forever. It returns the number that exist.
+    An acknowledged write is already on a majority, so the command blocks only if the client asks for more followers
+    than that. Unlike in Redis, asking for more followers than exist does not block forever: the reply is the number
+    that exist.
     """
     wanted, timeout_ms = parse_int(argv[1]), read_timeout_ms(argv[2])
     eventual = context.node.eventual
@@ -125,10 +126,11 @@ async def _wait_eventual(node: Node, exchange: EventualReplicator, wanted: int, 
 
 # ---------------------------------------------------------------- WAITAOF
 async def acknowledged_index(node: Node) -> int:
-    """Return a committed index, applied on this node, that covers every reply this node has sent to its clients.
+    """Return a log index at or after every write that this node has acknowledged to its clients. The index is committed
+    and applied on this node.
 
-    A forwarded write may be applied only on the leader when its reply arrives, so this uses a read barrier. Raises the
-    barrier's error.
+    The local applied index alone could be too low, because a forwarded write can be acknowledged before this node
+    applies it. So this first waits for a read barrier, and raises the barrier's error if it fails.
     """
     replicator = node.replicator
 

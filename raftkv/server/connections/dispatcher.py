@@ -120,7 +120,10 @@ class Dispatcher(ReplySequencer):
         return None
 
     def _waits_for_acl(self, resolved: ResolvedCommand) -> bool:
-        """Return whether the command must wait until this node's ACL is known to be current, and start catching up."""
+        """Return whether the command must wait because this node's copy of the ACL may be out of date.
+
+        If so, start bringing the ACL up to date, unless the connection still has requests in flight.
+        """
         if self._catch_up_error is not None or not needs_leader(self.client, resolved):
             return False
         if not self._requests:
@@ -133,7 +136,11 @@ class Dispatcher(ReplySequencer):
         self._catch_up_error = None
 
     def _check_debugging(self, resolved: ResolvedCommand) -> None:
-        """Reject scripts after SCRIPT DEBUG: ``redis-cli --ldb`` ignores the error and sends the script anyway."""
+        """Track whether the client has turned on SCRIPT DEBUG, which is unsupported, and reject its EVAL commands if
+        so.
+
+        Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
+        """
         if resolved.command.name == "DEBUG":
             self.client.script_debug = resolved.argv[2].upper() in {b"YES", b"SYNC"}
             self._select_paths()
@@ -158,7 +165,11 @@ class Dispatcher(ReplySequencer):
 
     # ------------------------------------------------------------ route: data commands
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int) -> int:
-        """Redirect, block or start the data command at ``at``."""
+        """Route ``commands[at]``, which reads or writes keys: reply MOVED, run it as a blocking command, or start it in
+        a batch with the commands that follow it.
+
+        Return the number of commands consumed, or 0 if the command must wait.
+        """
         command = resolved.command
         kind = WRITE if command.write else READ
         timeout_ms = blocking_timeout_ms(self.client, resolved)
@@ -222,7 +233,11 @@ class Dispatcher(ReplySequencer):
     def _execute(
         self, resolved: ResolvedCommand, special: Callable[[ReplySequencer, ResolvedCommand], Reply] | None
     ) -> int:
-        """Run a server command, with its ``special`` handler if it has one."""
+        """Run a command that the server handles itself rather than in the state machine, such as INFO or CLIENT.
+
+        If ``special`` is given, call it instead of the command's usual handler. Return 1, or 0 if the command must wait
+        for earlier replies.
+        """
         node = self.node
         started = node.clock.monotonic()
         try:

@@ -92,8 +92,10 @@ class ClientListener:
             connection.transport.close()
 
     def register(self, client: LoadingConnection) -> None:
-        """Register a connection that was accepted during recovery. The event loop may announce such a connection late,
-        after :meth:`open` has been called.
+        """Hold a connection that was accepted while the node was still recovering.
+
+        asyncio may report the connection only after recovery has ended and :meth:`open` has been called. In that case,
+        hand it to the node at once.
         """
         if self._serve is not None:
             client.hand_over(self._serve)

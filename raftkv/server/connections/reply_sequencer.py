@@ -101,8 +101,9 @@ class ReplySequencer(ReplyWriter):
         raise NotImplementedError
 
     def _submit(self, kind: int, request: PendingPipeline) -> None:
-        """Start a request for data commands. Its ``kind`` (READ or WRITE) must match that of the connection's other
-        requests in flight.
+        """Start a request, which is a run of consecutive commands that read or write keys.
+
+        ``kind`` is READ or WRITE. Any other requests that this connection has in flight must be of the same kind.
         """
         self._kind = kind
         self._requests.append(request)
@@ -114,8 +115,9 @@ class ReplySequencer(ReplyWriter):
             self.writer.submit(request)
 
     def _enable_batching(self) -> None:
-        """Let the client's next command be batched with single commands of other clients, if this client has nothing in
-        flight.
+        """Allow this client's next command to join a batch of unpipelined commands from other clients.
+
+        Do nothing unless the connection is on the fast path and has no request in flight.
         """
         if self.state is FAST and not self._requests:
             client = self.client
@@ -202,7 +204,11 @@ class ReplySequencer(ReplyWriter):
             self.transport.pause_reading()
 
     def finish_reply(self, rest: bytes) -> None:
-        """Send ``rest``, the unwritten tail of an unpipelined reply, then process the input that arrived meanwhile."""
+        """Finish replying to a command that ran in a batch with other clients' commands.
+
+        Send ``rest``, the part of the reply not yet written to the socket. Then process any input that arrived while
+        the command ran.
+        """
         self.client.socket_state.input_pending = False
         try:
             if rest and self.state is not CLOSED:
@@ -231,8 +237,8 @@ class ReplySequencer(ReplyWriter):
             self.state = state
 
     def _wait_for_batch(self) -> None:
-        """Hold back further input until the client has the reply to its current command, which was batched with
-        commands of other clients.
+        """Pause this client's input until its current command has been answered. That command is running in a batch
+        with other clients' commands.
         """
         self.client.socket_state.input_pending = True
         self._enter(BATCHED)
@@ -243,7 +249,7 @@ class ReplySequencer(ReplyWriter):
         self._enter(WAITING)
 
     def retry(self) -> None:
-        """Try again to start the commands that were held back. Do nothing if they have started since."""
+        """Try again to start the commands that had to wait. Do nothing if the connection is no longer waiting."""
         self._continue_from(WAITING)
 
     def suspend(self) -> None:
@@ -267,7 +273,9 @@ class ReplySequencer(ReplyWriter):
             self.set_reading(True)
 
     def _run_backlog(self) -> None:
-        """Start the commands in the backlog until it is empty or one of them changes the state."""
+        """Start the queued commands in order, until none is left or the connection leaves the RUNNING state, for
+        example because a command has to wait.
+        """
         self.state = RUNNING
         if self._in_backlog_loop:  # a command replied before it returned, and the rest of its pipeline comes first
             return
@@ -301,7 +309,7 @@ class ReplySequencer(ReplyWriter):
 
     # ------------------------------------------------------------ one command
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        """Record a slow-path command and send its reply."""
+        """Complete a command that ran outside the fast path: record its statistics and send its reply."""
         self.node.account.record_command(resolved, started, value, self.client)
         self.reply(value)
         self.refresh_dispatch()
@@ -392,7 +400,9 @@ class PendingPipeline(PendingRequest):
 
 
 class PendingResolvedPipeline(PendingPipeline):
-    """A pending request from the slow path, whose first command has been resolved."""
+    """Pipelined commands in flight outside the fast path. ``first`` keeps the result of looking up the first command in
+    the command table.
+    """
 
     __slots__ = ("first",)
 
@@ -425,7 +435,11 @@ class PendingTrackedRead(PendingResolvedPipeline):
 
 
 def track_reads(connection: ReplySequencer, commands: Iterable[ResolvedCommand], *, local: bool = True) -> None:
-    """Track the keys that ``commands`` have just read. ``local`` says whether they were read from this node's state."""
+    """Register the keys that ``commands`` have just read for CLIENT TRACKING, so that the client is notified when they
+    change.
+
+    ``local`` is true if the keys were read from this node's state rather than on another node.
+    """
     client, tracking = connection.client, connection.node.tracking
     keys: list[bytes] = []
     for resolved in commands:

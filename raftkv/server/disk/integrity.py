@@ -28,7 +28,11 @@ _EVENTS: Final[Mapping[Outcome, str]] = {
 
 
 class Integrity(Component):
-    """Connects the replica's verifier to the state machine, and keeps its findings for logs, status and metrics."""
+    """Lets this node compare its state digest with the other replicas' digests.
+
+    It also tracks the problems found, for logs, status and metrics: diverged replicas, and values that cannot be
+    serialized.
+    """
 
     def __init__(self, replica: Replica, machine: StateMachine, takes_part: Callable[[str], bool], log: Report) -> None:
         """``takes_part`` returns whether a member is connected and runs a release that can compare state digests and
@@ -96,8 +100,8 @@ class Integrity(Component):
 
     @property
     def unresolved(self) -> str:
-        """A description of the voters whose state digests differ while no digest has a majority. Empty if there is no
-        such disagreement.
+        """A message that describes the disagreement if the voters' state digests differ and no digest has a majority.
+        Otherwise empty.
         """
         return self._replica.verifier.unresolved
 

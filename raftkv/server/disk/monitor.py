@@ -101,7 +101,10 @@ class DiskMonitor(Component):
         self._submit(PendingGroup(alarm_group(argv), [argv], 2, done))
 
     def _on_alarms(self) -> None:
-        """React to raised or cleared alarms, which decide whether commands that consume space are rejected."""
+        """Log and announce any change in the cluster's alarms. An active alarm blocks commands that consume space.
+
+        If this node's own NOSPACE alarm was just raised, also take a snapshot so that the log can be compacted.
+        """
         before, self._alarms = self._alarms, self._machine.alarms.active
         if self._alarms == before:
             return

@@ -69,10 +69,10 @@ class EventualStorage:
 
 
 def report(error: Exception, database: int, key: bytes | None) -> None:
-    """Count and log an unexpected exception in an eventual database.
+    """Count and log an unexpected exception in an eventually consistent database.
 
-    If ``key`` is given, also log that the key is quarantined, which pauses snapshots until a peer restores the key or
-    it is deleted.
+    If ``key`` is given, also log that the key is quarantined, meaning that commands can only delete it. Snapshots of
+    these databases pause until the key is deleted or a peer restores it.
     """
     internal_errors.report("eventual", error, database=database)
     if key is not None:

@@ -1,4 +1,4 @@
-"""Runs a group's Raft replica as a component."""
+"""Starts and stops a Raft replica together with the other parts of the node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ DRAIN_S: Final = 2.0
 
 
 class ReplicaService(Component):
-    """Starts and stops the replica, and emits its callbacks as the group's events."""
+    """Starts and stops the Raft replica, and publishes its events, such as a leader change, to the rest of the node
+    through :class:`GroupEvents`.
+    """
 
     def __init__(self, raft: RaftNode, log: Logger) -> None:
         self._raft = raft

@@ -50,7 +50,10 @@ class EvictionSelector:
         return database.expires_count if self.expiring else database.size
 
     def choose(self, wanted: int, most: int | None = None) -> None:
-        """Select keys until ``wanted`` bytes are :attr:`freed`, ``most`` keys are selected, or no candidate is left."""
+        """Select keys to evict until they add up to ``wanted`` bytes (counted in :attr:`freed`).
+
+        Stop earlier if ``most`` keys are selected or no evictable key is left.
+        """
         usages = self._usages.values()
         if not usages:
             return
@@ -75,14 +78,21 @@ class EvictionSelector:
                 self._take(number, rows, wanted)
 
     def take(self, order: Iterable[tuple[int, bytes]], wanted: int, most: int) -> None:
-        """Like :meth:`choose`, but take the (database, key) pairs from the front of ``order``."""
+        """Select keys to evict from the (database, key) pairs in ``order``, front first, instead of by sampling.
+
+        Stop once the selected keys add up to ``wanted`` bytes, or after ``most`` keys.
+        """
         for number, key in islice(order, most):
             if self.freed >= wanted:
                 return
             self._take(number, [(0, self._usages[number].ledger.row(key)[0], key)], wanted)
 
     def _first(self, found: dict[int, list[Row]], count: int) -> list[tuple[int, list[Row]]]:
-        """Return the ``count`` best victims in eviction order, grouped into runs from the same database."""
+        """Return the ``count`` sampled keys that should be evicted first, in that order.
+
+        ``found`` holds the samples by database. In the result, consecutive keys of one database form one (database,
+        keys) pair.
+        """
         if len(found) == 1:
             return [(number, self._ordered(rows)[:count]) for number, rows in found.items()]
         mixed = self._ordered([(row[0], number, row) for number, rows in found.items() for row in rows])
@@ -96,8 +106,9 @@ class EvictionSelector:
         return rows
 
     def _draw(self, usage: MemoryUsage, share: float, most: int) -> list[Row]:
-        """Sample the fraction ``share`` of a database's evictable keys. The result includes the ``most`` best victims
-        of the sample, and may include more.
+        """Sample the fraction ``share`` of a database's evictable keys, and return eviction candidates from the sample.
+
+        The result includes at least the ``most`` sampled keys that should be evicted first.
         """
         database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())

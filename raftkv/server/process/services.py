@@ -13,7 +13,7 @@ from raftkv.util.clock import Clock
 
 @dataclass(frozen=True, slots=True)
 class ProcessServices:
-    """Everything that a Raft group may use of its process."""
+    """The process-wide services, such as the clock, logger and metrics, that the code of a Raft group may use."""
 
     run_id: str
     """40 hex digits, new at every start."""

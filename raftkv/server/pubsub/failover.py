@@ -8,7 +8,10 @@ from raftkv.server.runtime import Component, GroupEvents
 
 
 class FailoverAnnouncer(Component):
-    """Calls ``announce(old, new)`` when the leader's client address changes. The first leader is no failover."""
+    """Calls ``announce(old, new)`` when the address at which clients reach the leader changes.
+
+    The first leader that this node learns of is not announced, because that is not a failover.
+    """
 
     def __init__(self, client_address: Callable[[str], str], announce: Callable[[str, str], None]) -> None:
         self._client_address = client_address

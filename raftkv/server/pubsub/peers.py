@@ -31,7 +31,7 @@ ACK_TIMEOUT_S: Final = 1.0
 
 
 class SubscriptionUpdate(msgspec.Struct, array_like=True, tag=0):
-    """The sender's current subscriber counts for some names."""
+    """Tells a peer how many of the sending node's clients are subscribed to each listed channel or pattern."""
 
     counts: list[tuple[int, bytes, int]]
     """(kind, name, clients)."""
@@ -188,7 +188,11 @@ class PeerSubscriptions:
             self._send(peer, SubscriptionUpdate(self.local_counts(), complete=True))
 
     def _acknowledge(self, number: int, peer: str | None) -> None:
-        """Record an acknowledgement from ``peer``. None means a timeout: stop waiting for any peer."""
+        """Record that ``peer`` has acknowledged subscription update ``number``. Run the update's callback once all
+        awaited peers have done so.
+
+        If ``peer`` is None, the wait has timed out, and the callback runs at once.
+        """
         waiting = self._waiting.get(number)
         if waiting is None:
             return

@@ -22,7 +22,9 @@ class SubscriptionTable(Generic[T]):
         self._matchers: dict[bytes, Matcher] = {}
 
     def put(self, kind: SubscriptionType, name: bytes, value: T) -> None:
-        """Store a value. Raises CommandError, without changing anything, if a pattern is too long."""
+        """Store ``value`` under a channel name or pattern. Raises CommandError, without changing anything, if a pattern
+        is too long.
+        """
         if kind == PATTERN and name not in self._matchers:
             self._matchers[name] = compile_glob(name)
         self.by_type[kind][name] = value
@@ -34,7 +36,9 @@ class SubscriptionTable(Generic[T]):
             self._matchers.pop(name, None)
 
     def matching(self, kind: SubscriptionType, channel: bytes) -> list[T]:
-        """Return the values of a channel and of the patterns that match it."""
+        """Return the value stored for ``channel``, plus the values stored for all patterns that match it. Patterns do
+        not apply to shard channels.
+        """
         found = [self.by_type[kind][channel]] if channel in self.by_type[kind] else []
         if kind == CHANNEL and self._matchers:
             found += [value for _, value in self.patterns_of(channel)]

@@ -56,7 +56,9 @@ class NodeTls:
         return self._contexts.expiry
 
     def context(self, use: Use) -> ssl.SSLContext:
-        """Return the current context for a new connection. The settings must enable this use."""
+        """Return the current SSL context for a new connection of the kind ``use``. TLS must be configured for that kind
+        of connection.
+        """
         return self._contexts.by_use[use]
 
     # ------------------------------------------------------------ ports

@@ -56,8 +56,9 @@ class TooOldError(RaftKVError):
 
 @dataclass(frozen=True, order=True)
 class ReplayBase:
-    """Where a replay gets its starting state, which is the state after entry ``index``: from a snapshot, from the
-    archive, or from an empty state machine.
+    """The starting point of a log replay: the state after entry ``index``.
+
+    That state comes from the ``snapshot`` file or from the log ``archive``. If neither is set, it is the empty state.
     """
 
     index: int = 0
@@ -75,7 +76,7 @@ class LogReplayer:
         self._next_index = 0
 
     async def find_base(self, first: int) -> ReplayBase:
-        """Return a base from which a replay can reach entry ``first``.
+        """Find a starting state, such as a snapshot, from which the log can be replayed up to entry ``first``.
 
         Raises TooOldError if there is none, or RaftKVError if files are unreadable.
         """
@@ -205,8 +206,10 @@ def _replay(
 
 
 def _load_base(base: ReplayBase, first: int, aborts: Aborts) -> tuple[StateMachine, Iterator[tuple[int, bytes]]]:
-    """Load a starting state from before entry ``first``. Return it with the archived entries that are needed to get
-    from that state to the start of the log.
+    """Load the state from which a replay of entry ``first`` and later entries starts.
+
+    Return the state machine and an iterator of archived entries. These entries fill the gap between that state and the
+    start of this node's log.
     """
     if base.archive:
         point = from_archive(

@@ -85,9 +85,10 @@ class WatchService(Component):
 
     # ------------------------------------------------------------ registration
     async def watch(self, client: Client, interests: Iterable[Interest], first: int | None) -> int:
-        """Start a watch at entry ``first`` (None: the next entry) and return the index before it.
+        """Start streaming key changes to ``client`` from log entry ``first``, or from the next entry if ``first`` is
+        None.
 
-        Call this after a read barrier.
+        Return the index of the entry just before the starting one. Call this after a read barrier.
         """
         if first is None:
             first = self._applied + 1
@@ -143,7 +144,10 @@ class WatchService(Component):
             watcher.buffered = None  # the next replay delivers these changes
 
     def _on_failure(self) -> None:
-        """Handle an exception raised while collecting changes mid-entry. The watches end once that entry is applied."""
+        """Handle an exception that occurred while collecting the key changes of a log entry.
+
+        Changes may be missing, so all watches are ended with an error once the entry has been applied.
+        """
         if not self._failed:
             self._failed = True
             self._soon(self._deliver_pending)

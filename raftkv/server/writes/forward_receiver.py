@@ -136,7 +136,7 @@ class ForwardReceiver:
 
 
 class _RemoteRequest(PendingRequest):
-    """Independent commands of another node's client."""
+    """Ordinary commands, outside any transaction, that another node has forwarded for one of its clients."""
 
     __slots__ = ("_number", "_peer", "_proto", "_receiver")
 
@@ -182,14 +182,18 @@ class _RemoteRequest(PendingRequest):
 
 
 class _RemoteGroup(PendingGroup):
-    """A transaction, watch or session request of another node's client."""
+    """A request that another node has forwarded and that is more than a list of ordinary commands. Examples are a
+    MULTI/EXEC transaction, a WATCH and a RAFT.SESSION RUN.
+    """
 
     __slots__ = ()
 
 
 class _RemoteBatch(PendingRequest):
-    """One attempt of another node to forward a batch of writes, proposed as a single FORWARDED unit of a log entry.
-    Implements :class:`raftkv.machine.origins.Batch`.
+    """A batch of writes that another node has forwarded. Each retry of the batch gets a new instance.
+
+    The whole batch is proposed as one FORWARDED record in a log entry. Implements
+    :class:`raftkv.machine.origins.Batch`.
     """
 
     __slots__ = ("_batch", "_peer", "_receiver", "group", "owners")
@@ -219,7 +223,7 @@ class _RemoteBatch(PendingRequest):
 
 
 def is_remote(request: PendingRequest) -> bool:
-    """Return whether this is a forwarded request, which only its sender may retry."""
+    """Return whether another node forwarded this request. If so, only that node may retry it."""
     return isinstance(request, _RemoteRequest | _RemoteGroup | _RemoteBatch)
 
 

@@ -33,7 +33,7 @@ class Piece(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """The name that TYPE reports."""
+        """The name of the value's type, as the TYPE command reports it."""
         return self.value_type.name
 
 
