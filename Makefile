@@ -14,7 +14,9 @@ WORKERS ?= 2
 .DEFAULT_GOAL := help
 .SUFFIXES:
 .NOTPARALLEL:
-.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests setup system-packages
+# Without bytecode caches, every test worker and subprocess compiles its imports again.
+unexport PYTHONDONTWRITEBYTECODE
+.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -22,7 +24,16 @@ help: ## list these targets
 run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DATA=./data); stop it with Ctrl-C
 	@exec $(BIN)/raftkv dev --nodes $(NODES) --port $(PORT) --data $(DATA)
 
-test: setup lint types test-docker all-tests ## install dependencies, then run lint, type checks and all tests on WORKERS=2 cores
+test: setup static-and-docker all-tests ## install dependencies, then run lint, type checks, the docs build and all tests on WORKERS=2 cores
+
+# The image build uses one core and waits for downloads, so the static checks run beside it.
+static-and-docker:
+	@$(MAKE) --no-print-directory lint types docs collect & static=$$!; \
+	$(MAKE) --no-print-directory test-docker; docker=$$?; wait $$static && exit $$docker
+
+# Compiles the test modules once, instead of once in each worker.
+collect: $(INSTALLED)
+	@$(BIN)/python -m pytest --collect-only >$(VENV)/collected.txt || { cat $(VENV)/collected.txt; exit 1; }
 
 # Unless BASE names a base image, this target builds one, which requires root.
 test-docker: $(INSTALLED) ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
@@ -33,7 +44,7 @@ test-docker: $(INSTALLED) ## test the image and docker/compose.yaml if Docker is
 	  BASE="$(or $(BASE),raftkv-base:12)" $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
-check: $(INSTALLED) lint types unit ## run lint, type checks and unit tests; under a minute
+check: $(INSTALLED) lint types unit ## run lint, type checks and unit tests
 
 docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor fails the build
 	@$(BIN)/mkdocs build --strict --site-dir build/site
@@ -92,7 +103,7 @@ unit: $(INSTALLED)
 	@$(BIN)/python -m pytest tests/unit
 
 # Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
-SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
+SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient --timeout 600
 
 all-tests: $(INSTALLED)
 	@$(BIN)/python -m pytest $(SPREAD)
