@@ -50,8 +50,8 @@ T = TypeVar("T", bound="BackupHeader | BackupTrailer | EventualPart")
 
 @dataclass(frozen=True, slots=True)
 class EventualPart:
-    """Describes a backup's second snapshot, which holds the eventually consistent databases. Lists are
-    comma-separated.
+    """Describes a backup's second snapshot, which holds the eventually consistent databases. The fields ``databases``
+    and ``missing`` are comma-separated lists.
     """
 
     databases: str
@@ -100,7 +100,11 @@ class BackupTrailer:
 
 
 class ContentObserver(Protocol):
-    """Parses snapshot content as it streams past, because this package treats that content as opaque."""
+    """The interface of a caller-supplied parser that is fed a snapshot's content while a backup is written.
+
+    The backup's trailer needs statistics such as the number of keys, but the ``persistence`` package cannot parse the
+    content itself.
+    """
 
     def feed(self, piece: bytes) -> None: ...
     def finish(self) -> tuple[int, int]:

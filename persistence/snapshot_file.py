@@ -199,8 +199,10 @@ class SnapshotContent:
     """
 
     def __init__(self, file: Readable, progress: Progress = no_progress, bytes_max: int | None = None) -> None:
-        """``bytes_max`` limits the content size (see :func:`declared_bytes`). Pass None if the content is not
-        retained.
+        """Read the header of the snapshot in ``file``.
+
+        ``bytes_max`` limits the size of the decompressed content (see :func:`declared_bytes`). A caller that does not
+        keep the content in memory can pass None for no limit.
         """
         self._reader = ChunkReader(file)
         self._progress = progress
@@ -211,8 +213,8 @@ class SnapshotContent:
 
     @property
     def seal(self) -> bytes:
-        """The checksums and counts at the end of the file, which identify it. Available once the iteration
-        has ended.
+        """The checksums and counts at the end of the snapshot file, which serve as the file's fingerprint. Available
+        once all the content has been read.
         """
         return self._reader.seal
 

@@ -62,7 +62,9 @@ class OutOfMemoryError(CommandError):
 
 
 class AbortedError(CommandError):
-    """The cluster skipped a command, because that command or a similar one failed to apply."""
+    """The cluster skipped a command, because that command or a similar earlier one raised an unexpected exception while
+    being applied.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"internal error: {reason}")

@@ -35,7 +35,9 @@ def acknowledgements(operations: Sequence[Operation]) -> list[float]:
 
 
 def first_acknowledged_s(operations: Sequence[Operation], since: float) -> float:
-    """Return the seconds from ``since`` until a write that was invoked after it was first acknowledged."""
+    """Return the seconds from ``since`` to the first acknowledgement of a write, or infinity if there is none. Writes
+    invoked before ``since`` do not count.
+    """
     ends = [
         operation.completed
         for operation in operations

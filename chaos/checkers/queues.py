@@ -140,10 +140,9 @@ def _check(key: str, history: Sequence[Operation], read: Operation | None) -> It
 def _deliver(
     key: str, history: Sequence[Operation], read: Operation | None, jobs: dict[Hashable, _Job]
 ) -> Iterator[Violation]:
-    """Match each element that a pop or the final read returned to its entry in ``jobs``, and record the operation
-    there.
+    """Record in ``jobs`` which operation returned each job: a pop, or the final ``read`` of the queue.
 
-    Yield a violation for an element that was never pushed, was returned twice, or is out of order within one reply.
+    Yield a violation for a job that was never pushed, was returned twice, or is out of order within one reply.
     """
     replies = [(operation, _taken(operation)) for operation in history if operation.action != "push"]
     for operation, values in replies if read is None else [*replies, (read, read.result)]:
@@ -190,7 +189,9 @@ def _overtaken(key: str, jobs: Sequence[_Job]) -> Iterator[Violation]:
 
 
 def _staying(job: _Job) -> tuple[float, bool]:
-    """Return the earliest time at which the job can have left the queue, and whether the final read contains it."""
+    """Return the time until which the job was certainly still in the queue, and whether the test's final read found the
+    job there.
+    """
     return job.stays_until, job.removal is not None and job.removal.action == "read"
 
 

@@ -1,4 +1,6 @@
-"""Runs pipelines on three members of an eventual database while links fail and members restart. They must converge."""
+"""Fuzzes an eventually consistent database: runs command pipelines on three members while links fail and members
+restart, then checks that the members converge.
+"""
 
 from __future__ import annotations
 

@@ -21,8 +21,8 @@ def run(steps: Sequence[Step], release: Path | None = None) -> None:
     """Apply the log entries ``steps`` in this process and in a child process. Raise CheckError if replies or digests
     differ.
 
-    If ``release`` is given, the child runs the earlier release in that source tree. An entry that halts the earlier
-    release could never have been acknowledged by it, so both processes skip that entry.
+    ``release`` optionally gives the source tree of an earlier raftkv release for the child to run. If an entry halts
+    that release, both processes skip the entry, because the release could never have acknowledged it.
     """
     log = [(step.position, step.entry()) for step in steps]
     environment = {

@@ -247,7 +247,9 @@ def _by_shade(points: Counter[tuple[int, int]]) -> list[list[tuple[int, int]]]:
 
 # ------------------------------------------------------------------ rates
 def rates(axis: Axis, series: Series) -> Element:
-    """Plot the throughput by outcome. Each has its own scale, so that a few indeterminate operations stay visible."""
+    """Plot the rates of acknowledged, failed and indeterminate operations in three panels. Each panel has its own
+    scale, so that a few indeterminate operations stay visible.
+    """
     panels = [
         _rate(axis, series, "acknowledged", "ok", [item.acknowledged for item in series.slices]),
         _rate(axis, series, "failed", "fail", [item.failed for item in series.slices]),

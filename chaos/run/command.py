@@ -1,4 +1,7 @@
-"""The options of ``raftkv chaos``. They are separate from the runner so that ``raftkv --help`` does not import it."""
+"""Declares the command-line options of ``raftkv chaos``.
+
+This is a separate module so that ``raftkv --help`` does not have to import the test runner.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The options of ``raftkv sim``, kept apart from the simulator so that ``raftkv --help`` does not import it."""
+"""Declares the command-line options of ``raftkv sim``.
+
+This is a separate module so that ``raftkv --help`` does not have to import the simulator.
+"""
 
 from __future__ import annotations
 

@@ -332,7 +332,9 @@ def _hash_of(node_id: str) -> int:
 
 @contextmanager
 def without_collection() -> Iterator[None]:
-    """Defer garbage collection to the end of the run, which creates too few cycles to be worth collecting earlier."""
+    """Disable Python's garbage collector until the end of the ``with`` block. A simulation creates too few reference
+    cycles for earlier collections to be worthwhile.
+    """
     enabled = gc.isenabled()
     gc.disable()
     gc.freeze()

@@ -1,5 +1,6 @@
-"""The options of ``raftkv toxiproxy``. They are separate from the server so that ``raftkv --help`` does not
-import it.
+"""Declares the command-line options of ``raftkv toxiproxy``.
+
+This is a separate module so that ``raftkv --help`` does not have to import the proxy server.
 """
 
 from __future__ import annotations

@@ -135,7 +135,9 @@ def split_listen(address: str) -> tuple[str, int]:
 
 
 async def _listen(address: str) -> socket.socket:
-    """Create one listening socket. A host name with several addresses resolves to the first, preferring IPv4."""
+    """Create one listening socket for ``address``. If the host name has several IP addresses, bind the first IPv4
+    address, or else the first address.
+    """
     host, port = split_listen(address)
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     family, *_, where = min(found, key=lambda item: item[0] != socket.AF_INET)

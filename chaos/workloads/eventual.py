@@ -95,10 +95,10 @@ class _Contended(Workload):
         self.work(f"{self.prefix}{self.name}:{generation}:{slot}", slot)
 
     def work(self, key: str, slot: int) -> None:
-        """Run one operation on ``key``. ``slot`` is the key's index among the keys in use.
+        """Run one random operation on ``key``. ``slot`` is the key's index among the workload's keys, not a hash slot.
 
-        Destructive commands such as DEL run only on the keys in some slots. On the other keys, the checker can then
-        detect lost writes more precisely.
+        Subclasses use ``slot`` to restrict destructive commands such as DEL to some of the keys. On the remaining keys,
+        the checker can detect lost writes more precisely.
         """
         raise NotImplementedError
 

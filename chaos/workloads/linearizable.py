@@ -193,7 +193,9 @@ class Bank(Workload):
 
 
 class Lock(Workload):
-    """Acquires a lock with a TTL, and protects the guarded write with a fencing token."""
+    """A workload in which clients acquire a lock that has a TTL, and then write with a fencing token. A write from a
+    stale lock holder must be refused.
+    """
 
     name = "lock"
     about = "a lock that may expire while held, with fencing tokens: no write from a stale holder is accepted"

@@ -65,7 +65,9 @@ def override(**options: object) -> Iterator[None]:
 
 @contextmanager
 def local_authority(directory: Path) -> Iterator[None]:
-    """Generate a CA and certificates in ``directory``, and use them for nodes and clients started in the context."""
+    """Generate a CA and certificates in ``directory``. Nodes and clients started inside the ``with`` block use these
+    certificates.
+    """
     from raftkv.tls.authority import issue_local_certificates
 
     domain = SETTINGS["tls_peer_domain"].default

@@ -402,8 +402,10 @@ def _keys(plan: Plan, results: Sequence[tuple[str, Result]]) -> set[str]:
 
 
 def _needs_preload(name: str, earlier: Sequence[str]) -> bool:
-    """Return whether keys must be written before workload ``name`` runs. They must if it reads data that the
-    ``earlier`` workloads did not write, or wrote and then popped.
+    """Return whether the benchmark must create keys before workload ``name`` runs.
+
+    That is the case if the workload reads keys, and the ``earlier`` workloads either did not create those keys or
+    popped all their elements.
     """
     workload = WORKLOADS[name]
     related = [WORKLOADS[item] for item in earlier if WORKLOADS[item].family == workload.family]

@@ -233,7 +233,9 @@ class _Search:
         return lambda location: 0.0 if shape.contains(location) else None
 
     def run(self, ctx: Context, zset: ZSet) -> list[_Match]:
-        """Return the members inside the area, in the requested order or else in cell order."""
+        """Return the members inside the search area. They are sorted by distance if ASC, DESC or a COUNT without ANY
+        was given. Otherwise they are in the order in which the geohash cells were scanned.
+        """
         assert self.center is not None
         assert self.area is not None
         shape = Shape(self.center, *self.area, self.circle)

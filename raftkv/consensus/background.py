@@ -8,8 +8,9 @@ from threading import Thread
 
 
 def run_in_background(work: Callable[[], None]) -> Callable[[], bool]:
-    """Start ``work`` on a new thread. Return a function that reports whether it has finished and re-raises
-    its error.
+    """Start ``work`` on a new thread, and return a function to poll for completion.
+
+    The returned function gives True once ``work`` has finished, and re-raises any exception from ``work``.
     """
     finished: Future[None] = Future()
 

@@ -95,9 +95,10 @@ class _Nodes(dict[str, Node]):
 
 
 class Engine(SyncObj):
-    """One member's Raft state. ``send_entries`` is called on every tick.
+    """One member's Raft state, as a subclass of pysyncobj's ``SyncObj``. The constructor takes two callbacks.
 
-    ``apply`` gets (index, entry bytes) and returns False if it has paused instead of applying the entry.
+    ``send_entries()`` is called on every tick to replicate the log. ``apply(index, entry)`` applies a committed entry,
+    and returns False if the replica has paused instead of applying the entry.
     """
 
     def __init__(

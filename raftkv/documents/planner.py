@@ -65,8 +65,9 @@ def _parts(test: Expression) -> list[Expression]:
 def _narrowest(plans: list[list[Range]]) -> list[Range] | None:
     """Choose the index ranges to scan for an AND condition. ``plans`` holds one list of ranges per operand.
 
-    Return the list that covers the fewest index entries. The intersection of ranges on the same index is also a
-    candidate, unless that index can hold several values per document.
+    Return the list that covers the fewest index entries. If several operands each give one range on the same index, the
+    intersection of those ranges is also considered. That shortcut is not used for an index that can hold several values
+    per document.
     """
     cut: dict[Index, Range] = {}
     for ranges in plans:

@@ -39,7 +39,12 @@ class ReplicationBacklog:
         self.floor: list[VersionVector] = [{} for _ in range(SHARDS)]
 
     def set_capacity(self, capacity: int, seen: list[VersionVector]) -> None:
-        """Set how many operations to keep, or 0 if there are no peers. ``seen`` has each shard's version vector."""
+        """Set how many operations the replication backlog keeps. A node without peers passes 0, which turns the backlog
+        off.
+
+        Turning the backlog on or off empties it. ``seen``, the current version vector of each shard, is then recorded
+        as the history that is older than the backlog.
+        """
         if bool(capacity) != bool(self._capacity):
             self.records.clear()
             self._bytes = 0

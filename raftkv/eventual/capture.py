@@ -31,8 +31,9 @@ WIPED_MIN: Final = 16
 
 
 class Capture:
-    """Builds the operation for one changed key by comparing its new value with ``entry``, its earlier CRDT state.
+    """Builds the CRDT operation that replicates a command's change to one key.
 
+    The operation is derived by comparing the key's new value with ``entry``, the key's CRDT state before the command.
     ``sums`` is true if the command was an increment.
     """
 

@@ -124,7 +124,9 @@ class Cell(msgspec.Struct, gc=False, eq=False):
 
     @property
     def held(self) -> list[Timestamp]:
-        """The timestamps of the cell's writes and increment totals that no overwrite or delete has touched."""
+        """The timestamps of this CRDT cell's current writes and per-replica increment totals. A total is left out if an
+        overwrite or delete has cancelled any part of it.
+        """
         return [*self.writes, *(epoch for epoch, item in self.sums.items() if not item.cut_stamp)]
 
     # ------------------------------------------------------------ preparing local changes

@@ -195,7 +195,9 @@ class CrdtValue:
         return self
 
     def drained(self) -> Iterator[None]:
-        """Free a container that no key refers to any more, in steps."""
+        """Free the contents of this container after it was deleted or replaced. This is a generator, so that the caller
+        can spread the work over many short steps.
+        """
         yield from drain(self)
         yield from drain(self.marks)
         yield from drain(self.counted or {})
@@ -497,9 +499,9 @@ class CrdtList(deque[bytes], CrdtValue):
             deque.appendleft(self, value)
 
     def _new_positions(self, values: Iterable[bytes], *, left: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield a new position at one end of the list for each value.
+        """Yield (new position identifier, value) for each value that is pushed onto one end of the list.
 
-        The positions of one push share a prefix, so a concurrent push cannot interleave with them.
+        The positions of one push share a prefix, so the elements of two concurrent pushes cannot interleave.
         """
         row, clock, right = list(values), self.home.clock, b"\x01" if left else b""
         prefix = position_between(b"", right, clock.next()) if len(row) > 1 else b""

@@ -27,8 +27,8 @@ SAMPLE_BYTES: Final = 256
 def sample(number: int, view: EventualDatabase, shard: int, sample_round: int) -> int:
     """Hash the values and expiry times of a sample of the keys in ``shard`` (a range of hash slots), for anti-entropy.
 
-    ``number`` is the number of the database ``view``. ``sample_round`` selects the slot at which the sample starts, so
-    that different rounds cover different keys.
+    ``view`` is the database to sample, and ``number`` is its database number. ``sample_round`` selects the slot at
+    which the sample starts, so that different rounds cover different keys.
     """
     slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
     for offset in range(slots if view.entries[shard] else 0):

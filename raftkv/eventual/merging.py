@@ -91,7 +91,9 @@ class ShardMerge:
         return True
 
     def record_local(self, records: list[EncodedOperation]) -> None:
-        """Remember local operations on keys that are not merged yet, to apply them again to the merged values."""
+        """Remember the operations that this node's clients perform on the shard while a full sync is being merged. When
+        a key is merged later, these operations are applied again to its merged value.
+        """
         for shard, _, raw in records:
             if shard == self.shard:
                 self._index_operation(decode_operation(raw), self._local)
@@ -104,9 +106,11 @@ class ShardMerge:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
 
     def _observed(self, number: int, key: bytes) -> VersionVector:
-        """Return the version vector of the writes that a local delete of ``key`` removes while the merge is running.
+        """Return the version vector to use for a local delete of ``key`` while a full sync is being merged. The delete
+        removes the writes that this vector covers.
 
-        It excludes received writes that have not been merged into the key yet.
+        Until ``key`` itself has been merged, the vector excludes the writes that came with the full sync, because no
+        client of this node has seen them.
         """
         seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
         if shard_of(key) != self.shard or (number, key) in self._switched:
@@ -212,11 +216,11 @@ class ShardMerge:
     def _pairs(
         self, number: int, key: bytes, kind: int, received: Iterator[tuple[bytes, Cell]], merged: dict[bytes, object]
     ) -> Iterator[tuple[bytes, Cell, Cell] | None]:
-        """Yield (element, local CRDT state, received CRDT state) for each element that is in either copy of a key's
-        value.
+        """Pair up two copies of a key's value for merging: the local copy, and the copy received in a full sync.
 
-        ``merged`` holds the elements that the caller has merged so far. When the scan of the local copy reaches one of
-        them, None is yielded instead of a tuple.
+        Yield (element, local CRDT state, received CRDT state) for each element that is in either copy. ``merged`` holds
+        the elements that the caller has merged so far. When the scan of the local copy reaches such an element, yield
+        None instead of a tuple.
         """
         view, empty = self._store.views[number], Cell({}, {})
 

@@ -188,7 +188,7 @@ decode_row: Final = msgspec.msgpack.Decoder(KeyRow).decode
 
 
 def database_of(record: bytes) -> int:
-    """Read the database number, which follows the timestamp, from an encoded operation. Return -1 if it is
-    too short.
+    """Read the database number from an encoded operation, without decoding the rest. Return -1 if ``record`` is too
+    short to hold one.
     """
     return record[17] if len(record) > 17 else -1

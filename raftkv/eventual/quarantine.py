@@ -57,8 +57,10 @@ class Quarantined:
         """
 
     def track_metadata(self, mark: KeyMetadata | None) -> None:
-        """Remember the increment totals in the key's metadata at the time of the exception, so a delete can cancel
-        them.
+        """Save the counter totals from ``mark``, the key's CRDT metadata at the moment an exception quarantined the
+        key.
+
+        A later delete of the key needs these totals in order to cancel the increments.
         """
         if isinstance(mark, Entry):
             cells = [(kind, *item) for kind, content in mark.contents.items() for item in content.marks.items()]
@@ -73,8 +75,8 @@ class Quarantined:
                         self._track_sum(kind, element, Cut(epoch, stamp, exact_numbers.packed(item.total)))
 
     def track_operation(self, operation: Operation) -> None:
-        """Note the timestamp and increment totals of an operation on the quarantined key, which is logged but not
-        applied.
+        """Record the timestamp and counter totals of an operation on the quarantined key. Such an operation is written
+        to the log, but is not applied while the quarantine lasts.
         """
         advance_vector(self.vector, operation.stamp)
         for part in operation.parts:
@@ -112,10 +114,10 @@ class Quarantined:
         return operation.purges and dominates({replica_of(item): item for item in operation.context}, self.vector)
 
     def tombstones(self) -> KeyRow:
-        """Return the state that remains after the quarantined key is deleted: the tombstones of its cancelled
-        increments.
+        """Return the CRDT state to keep after the quarantined key is deleted: tombstones for the increments that the
+        delete cancels.
 
-        They are needed because another replica may be incrementing the key concurrently.
+        The tombstones are needed because another replica may be incrementing the key concurrently.
         """
         parts: dict[int, dict[bytes, CellRow]] = {}
         for (kind, element, epoch), cut in self._sums.items():

@@ -321,10 +321,11 @@ class EventualReplicator:
             other.vectors_to_send.add(shard)
 
     def _force_full_sync(self, now: float) -> None:
-        """Make every peer merge this node's full state, by advancing each shard's version vector without an operation.
+        """Make every peer run a full sync from this node. To trigger that, advance each shard's version vector without
+        creating an operation that could be streamed.
 
-        This is needed when an absent member returns after this node has dropped the tombstones of deleted counters.
-        Other peers may have applied the returning member's increments to those counters. The merge removes those
+        This is needed when a long-absent member returns after this node has dropped the tombstones of deleted counters.
+        Other peers may have applied the returning member's increments to those counters. The full sync removes those
         increments from the peers too.
         """
         for shard, seen in enumerate(self.store.seen):
@@ -359,11 +360,13 @@ class EventualReplicator:
         return self._merge is not None or bool(self._inbox)
 
     def pending(self, peer: Peer) -> int:
-        """Return the number of backlog operations that have not been processed for ``peer`` yet."""
+        """Return how many operations in the replication backlog have yet to be considered for sending to ``peer``."""
         return self.backlog.head - max(peer.next_position, self.backlog.first)
 
     def count_acknowledged(self, position: int) -> int:
-        """Return how many connected peers have acknowledged the backlog up to ``position`` (a :attr:`ReplicationBacklog.head`)."""
+        """Return how many connected peers have acknowledged all operations up to ``position`` in the replication
+        backlog.
+        """
         return sum(peer.up and peer.acked_position >= position for peer in self.peers.values())
 
     def is_caught_up_with(self, name: str, time_ms: int) -> bool:
@@ -523,11 +526,11 @@ class EventualReplicator:
             join_vector(known[export.shard], chunk.vector)
 
     def _exchange_vectors(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> None:
-        """Exchange version vectors with a peer, to learn whether the peer has the changes that this node got by full
-        sync.
+        """Exchange version vectors with a peer, to decide for which shards operation streaming can resume.
 
-        Those changes cannot be streamed, so streaming of their shards is paused (``peer.held_back``). It resumes once
-        the peer has the changes. If the peer still lacks them after a timeout, a full sync of the shard is queued.
+        Changes that this node received by full sync cannot be streamed. So streaming of a shard to the peer is paused
+        (``peer.held_back``) until the peer is known to have those changes too. If the peer still lacks the changes
+        after a timeout, a full sync of the shard is queued.
         """
         for shard, until in list(peer.held_back.items()):
             floor = self.backlog.floor[shard]

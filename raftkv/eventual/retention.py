@@ -37,7 +37,9 @@ Stage: TypeAlias = Literal["present", "awaited", "excused", "abandoned"]
 
 
 class Progress(Protocol):
-    """The replication progress of a peer, as far as garbage collection needs it."""
+    """How far replication with one peer has got. Garbage collection uses this to decide which tombstones and expired
+    keys are safe to remove.
+    """
 
     up: bool
     clock_ms: int
@@ -46,7 +48,9 @@ class Progress(Protocol):
 
 @dataclass(slots=True)
 class Presence:
-    """Tracks whether garbage collection waits for a member."""
+    """Tracks whether one cluster member is present or absent, and whether the removal of tombstones and expired keys
+    still waits for that member.
+    """
 
     caught_up_s: float
     """When the member last reported that it had sent everything."""
@@ -112,8 +116,9 @@ class Retention:
 
     # ------------------------------------------------------------ members
     def set_members(self, names: Iterable[str], now: float) -> None:
-        """Set the members that garbage collection waits for. Tombstones and expired keys kept for a removed member are
-        released.
+        """Set the cluster members that garbage collection of tombstones and expired keys must wait for.
+
+        Anything that was kept only for a member missing from ``names`` can then be collected.
         """
         before, self.members = self.members, {name: self.members.get(name) or Presence(now) for name in names}
         if before.keys() - self.members.keys():
@@ -124,11 +129,10 @@ class Retention:
         self.members[name].contact_ms = self._peek_ms()
 
     def note_caught_up(self, name: str, clock_ms: int, absent: Mapping[str, int], now: float) -> Stage:
-        """Mark member ``name`` as present, because it has sent this node all of its operations up to ``clock_ms``.
-        Return the member's previous :data:`Stage`.
+        """Record that member ``name`` has sent this node all its operations up to the time ``clock_ms``, and so counts
+        as present. Return the member's previous :data:`Stage`, such as ``"present"``.
 
-        ``absent`` lists the members that ``name`` is not connected to, each with the time when the two were last in
-        contact.
+        ``absent`` maps each member that ``name`` is not connected to, to the time when the two were last in contact.
         """
         for other, presence in self.members.items():
             presence.contact_ms = max(presence.contact_ms, absent.get(other, clock_ms))
@@ -150,10 +154,11 @@ class Retention:
         self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
 
     def _horizon_ms(self) -> int:
-        """Return the time of the newest write that any excused member may have received, or 0 if no member is excused.
+        """Return the time of the newest write that any *excused* member may have received, or 0 if no member is
+        excused.
 
-        A member is *excused* when it is absent and garbage collection no longer waits for it in full. A tombstone or
-        expired key is then kept for that member only if its value was created by the returned time.
+        An excused member is an absent member for which garbage collection keeps only old data. A tombstone or expired
+        key is kept for such a member only if the key's value was created by the returned time.
         """
         excused = [presence for presence in self.members.values() if presence.stage == "excused"]
         return max((presence.contact_ms or self._started_ms for presence in excused), default=0)
@@ -177,10 +182,10 @@ class Retention:
 
     # ------------------------------------------------------------ removing
     def expire(self, peers: Mapping[str, Progress], now: float, extra: int) -> tuple[list[EncodedOperation], bool]:
-        """Examine up to ``EXPIRED_PER_STEP + extra`` expired keys. Delete each key unless another member may still have
-        extended its TTL.
+        """Delete expired keys, except those whose TTL another member may have extended without this node knowing yet.
 
-        Return the delete operations to replicate, and whether more keys may be due.
+        At most ``EXPIRED_PER_STEP + extra`` keys are examined. Return the delete operations to replicate, and whether
+        more keys may be due.
         """
         for name, peer in peers.items():
             if peer.up:

@@ -245,7 +245,9 @@ def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[WatchedKey
 
 
 def commands_in(group: Group) -> list[list[bytes]]:
-    """Parse the commands of a group. Raise InvariantError if their number differs from the declared count."""
+    """Parse the RESP commands in one item of a log entry, such as a transaction. Raise InvariantError if the item does
+    not hold exactly the number of commands that its header declares.
+    """
     size = len(group.data)
     commands, end = parse(group.data, 0, group.commands, size, size)
     if len(commands) != group.commands or end != size:

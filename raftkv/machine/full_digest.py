@@ -1,4 +1,6 @@
-"""A digest of all replicated state, computed from the data alone, which replicas compare."""
+"""Computes a digest of all replicated state directly from the data, without any cache. Replicas compare these digests
+to detect divergence.
+"""
 
 from __future__ import annotations
 

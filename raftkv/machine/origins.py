@@ -42,7 +42,7 @@ The flag says whether a result is needed even if there are no such requests.
 
 
 class Skipped(Enum):
-    """The result of a batch that was not applied."""
+    """The reason why a batch of forwarded writes was not applied."""
 
     DUPLICATE = auto()
     OUT_OF_ORDER = auto()
@@ -57,8 +57,9 @@ class Batch(Protocol):
 
 
 class LocalOrigin(Protocol):
-    """The sending side of this node's write forwarding. It is called during apply, and must not change or read
-    replicated state.
+    """The interface through which the state machine passes results to this node's write forwarder.
+
+    Its methods are called while a log entry is being applied, and must not change or read replicated state.
     """
 
     @property
@@ -97,9 +98,9 @@ class ForwardingSessions:
         return xxh3_64_intdigest(self.packed()) if self.last else 0
 
     def run(self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool) -> object:
-        """Apply a batch of forwarded writes, unless it is a duplicate or out of order.
+        """Apply a batch of writes that a node forwarded to the leader, unless the batch is a duplicate or out of order.
 
-        On the leader that proposed the batch, ``requests`` holds one :class:`Batch`.
+        On the leader that proposed the batch, ``requests`` holds a single :class:`Batch`, which receives the replies.
         """
         origin, sequence, previous = group.numbers
         skipped = self.admit(origin, sequence, previous)
@@ -120,7 +121,11 @@ class ForwardingSessions:
         return [self._run_group(context, group, requests, True) for group, requests in pairs]
 
     def admit(self, origin: int, sequence: int, previous: int) -> Skipped | None:
-        """Record a batch as applied, or return why it must be skipped."""
+        """Decide whether to apply batch number ``sequence`` of the writes forwarded by the node ``origin``.
+
+        Return the reason to skip the batch if it is a duplicate, or if the preceding batch, ``previous``, has not been
+        applied. Otherwise record the batch as applied and return None.
+        """
         last = self.last.get(origin, 0)
         if sequence <= last:
             return Skipped.DUPLICATE

@@ -116,19 +116,20 @@ class Quarantine:
         return min((strikes.until_ms for strikes in self.strikes.values()), default=None)
 
     def expect_records(self, index: int, count: int) -> None:
-        """Note that ``count`` commands of log entry ``index`` were skipped because they had been aborted.
+        """Record that this replica skipped ``count`` commands of log entry ``index``, because the cluster had aborted
+        them after they failed to apply.
 
-        Each abort is also logged as a record in a later entry. :meth:`confirm` checks those records off as they are
-        applied.
+        For each aborted command, a later log entry holds an abort record. :meth:`confirm` checks those records off as
+        they are applied.
         """
         self._unconfirmed[index] = count
         self._changed()
 
     def confirm(self, index: int) -> bool:
-        """Account for one abort record, a log record that orders replicas to skip a failing command of the earlier
-        entry ``index``.
+        """Check off one abort record. An abort record is a log record that orders all replicas to skip a failing
+        command in the earlier log entry ``index``.
 
-        Return True if this replica did skip a command of that entry and was still expecting its abort record (see
+        Return True if this replica has already skipped a command of that entry and was waiting for the record (see
         :meth:`expect_records`).
         """
         left = self._unconfirmed.pop(index, 0)

@@ -165,10 +165,11 @@ def require_other_voter(diagnosis: Diagnosis, peers: Mapping[str, str]) -> None:
 
 
 def set_aside(directory: DataDirectory, diagnosis: Diagnosis, new_disk_id: str) -> str:
-    """Move the node's data aside so that the node waits for readmission, and return the data's new path.
+    """Move the node's damaged data aside, and return the data's new path. The node then starts empty and waits for its
+    peers to readmit it.
 
-    Raises PersistenceError or OSError; then either nothing changed, or the next start or ``raftkv repair`` completes
-    the move.
+    Raises PersistenceError or OSError. After such an error, either nothing has changed, or the next start or ``raftkv
+    repair`` completes the move.
     """
     for item in (directory.log_path, directory.snapshot_path):
         if Path(item).is_mount():  # check first: a move of a mount point could never be completed

@@ -80,8 +80,8 @@ def instrument(dump: bytes) -> bytes | None:
 def _without_tail_calls(dump: bytes) -> bytes | None:
     """Return the bytecode with all tail calls turned into plain calls, or None if the script needs any other rewriting.
 
-    This is the fast path of :func:`instrument`. It applies to a script that needs no inserted runtime checks and
-    defines no function, so that all its tail calls go to the library.
+    This is the fast path of :func:`instrument`, for a script that needs no inserted runtime checks and defines no
+    function. Every tail call in such a script goes to a library function, so all of them can be converted.
     """
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]

@@ -81,10 +81,10 @@ class Tracking:
             self.changed(0, next(iter(self._readers)))
 
     def read_elsewhere(self, client: Client, keys: Iterable[bytes]) -> None:
-        """Send ``client`` an immediate invalidation for keys whose read cannot be tracked, such as keys read on another
-        node.
+        """Send ``client`` an immediate cache invalidation for ``keys``.
 
-        These keys may already have changed since they were read.
+        This is for reads that this node cannot track, such as reads that ran on another node. The keys may already have
+        changed since such a read.
         """
         for key in keys:
             self._invalidate(client.id, key)

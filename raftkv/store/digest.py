@@ -61,8 +61,9 @@ def slot_digest(database: Database, slot: int) -> int:
 
 
 def _tolerant_digest(database: Database, bucket: dict[bytes, Any], failed: dict[bytes, Exception] | None = None) -> int:
-    """Return the digest of a slot's keys. A key whose value raises contributes only its name and is added to
-    ``failed``.
+    """Return the digest of the keys and values in one hash slot, tolerating corrupt values.
+
+    If hashing a value raises an exception, only the key's name is hashed, and the key is recorded in ``failed``.
     """
     try:
         return _bucket_digest(database, bucket)

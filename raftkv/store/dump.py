@@ -216,12 +216,12 @@ def _key_bodies(index: int, database: Database) -> Iterator[bytes]:
 
 
 def copy_without_refcounts(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
-    """Copy a slot's dict without touching the reference count of any key or value. Return the dict itself if that is
-    impossible.
+    """Copy the dict of one hash slot without touching the reference count of any key or value. If the dict cannot be
+    copied that way, return the original.
 
-    In a forked child, each reference count update dirties the object's page and triggers copy-on-write, so visiting
-    every key would double memory use. :mod:`marshal` traverses a dict of bytes with borrowed references, in format
-    versions that predate shared references.
+    This saves memory in the forked child that writes a snapshot. There, each reference count update triggers
+    copy-on-write of a page, so visiting every key would double memory use. The copy uses an old :mod:`marshal` format,
+    in which a dict of bytes is traversed without changing reference counts.
     """
     try:
         raw = marshal.dumps(bucket, _MARSHAL_VERSION)
@@ -278,7 +278,9 @@ def parse_end_frame(tail: bytes) -> tuple[int, int]:
 # ------------------------------------------------------------------ load
 @contextmanager
 def _without_gc() -> Iterator[None]:
-    """Disable the garbage collector. All loaded objects survive, and scanning them would double the load time."""
+    """Disable Python's garbage collector while a snapshot is loaded. None of the loaded objects is garbage, and
+    scanning them would double the load time.
+    """
     enabled = gc.isenabled()
     gc.disable()
     try:

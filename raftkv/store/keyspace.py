@@ -378,8 +378,8 @@ class Database:
         return self._expires
 
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
-        """Return a random sample of ``count`` keys that have a TTL, possibly with repeats, or all of them if there are
-        no more.
+        """Return a random sample of ``count`` keys that have a TTL, possibly with repeats. If at most ``count`` keys
+        have a TTL, return all of them.
         """
         if count >= len(self._expires):
             return list(self._expires)
@@ -541,10 +541,11 @@ class Keyspace:
         self.snapshot_version = max(self.snapshot_version, value_type.snapshot_version)
 
     def may_hold(self, value_type: ValueType[Any]) -> bool:
-        """Return False only if this keyspace has certainly never held a value of ``value_type``.
+        """Return whether this keyspace may ever have held a value of ``value_type``. False is certain, but True may be
+        a false positive.
 
-        The keyspace remembers only the highest snapshot version that its types have needed, so True may be a false
-        positive.
+        The keyspace does not track each type. It records only the highest snapshot format version that any of its
+        values has needed, and compares that with the version that ``value_type`` needs.
         """
         return self.snapshot_version >= value_type.snapshot_version
 
@@ -582,7 +583,9 @@ class Keyspace:
                     database.watched(key)
 
     def release(self, slots: int) -> bool:
-        """Free about ``slots`` slots of a keyspace that is no longer in use. Return False once nothing is left."""
+        """Free part of a discarded keyspace: about ``slots`` hash slots. Return False once everything has
+        been freed.
+        """
         for database in self.databases:
             slots -= database.release(slots)
             if slots <= 0:

@@ -82,7 +82,9 @@ class Environment(Protocol):
 
 
 class SimReplica(Replica):
-    """The production replica, with checks before each apply."""
+    """The production Raft replica, extended to run the simulator's invariant checks before each log entry is
+    applied.
+    """
 
     member: SimMember
 
@@ -198,7 +200,7 @@ class SimMember:
         return self.replica.membership.on_handshake(other.id, other.disk_id, other.address, standing, other.former)
 
     def _on_configuration(self, configuration: Configuration) -> None:
-        """Reconnect to new members with a fresh handshake, as the real links do."""
+        """After a membership change, reconnect to each new member with a fresh handshake, as a production node does."""
         for peer in configuration.ids:
             if peer not in self._linked_for and peer != self.id:
                 self.later(0.0, self.world.network.redial, self.id, peer)
@@ -209,7 +211,7 @@ class SimMember:
         self.call(self.replica.membership.on_refused, peer, verdict)
 
     def dials(self, peer: str) -> bool:
-        """Return whether this node dials ``peer`` on its own initiative."""
+        """Return whether this node opens a connection to ``peer`` without waiting for ``peer`` to connect first."""
         if not self.registers:
             return True
         known = self.replica.membership.latest.ids
@@ -298,7 +300,9 @@ class SimMember:
         world.checks.on_boot(self)
 
     def _open_storage(self, directory: DataDirectory, options: LogOptions) -> tuple[TimedLog, SnapshotStore]:
-        """Open the log and snapshots. Like the server, quarantine corrupt data and restart under a new disk id."""
+        """Open the log and snapshots. If they are corrupt, do what the real server does: move the data aside, and start
+        empty under a new disk id.
+        """
 
         def opened() -> tuple[TimedLog, SnapshotStore]:
             own = replace(options, salt=zlib.crc32(directory.disk_id.encode()))
@@ -516,8 +520,8 @@ class SimMember:
 
     @property
     def knows_time(self) -> bool:
-        """Whether this node has learned a leader's time since it started. If not, it would start from its own wall
-        clock on becoming the leader.
+        """Whether this node has sampled a leader's clock since the node started. A node that becomes leader without a
+        sample timestamps entries from its own wall clock.
         """
         return self.serving.time.is_known
 
@@ -555,8 +559,8 @@ class SimMember:
         return reply
 
     def propose(self, group: bytes, done: Done) -> None:
-        """Propose a log entry that holds the single request ``group``. ``done`` is later called with the request's
-        result or an error.
+        """Propose a log entry that holds one encoded client request, ``group``. ``done`` is later called with the
+        request's result or an error.
         """
         reply = self._track_request(done)
 

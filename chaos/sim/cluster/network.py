@@ -244,8 +244,8 @@ class Network:
     def reaches(self, source: str, target: str) -> bool:
         """Return whether a message sent now from ``source`` is expected to reach ``target``.
 
-        A crashed target counts as reachable unless the network is cut, because its host still answers by refusing the
-        connection.
+        A crashed ``target`` counts as reachable, because its host still answers by refusing the connection. Only a
+        network cut makes a crashed node unreachable.
         """
         link = self.links[source, target]
         return (source, target) not in self.cuts and (not self._members[target].up or (link.up and not link.dead))

@@ -1,5 +1,7 @@
-"""Simulates a node's ``apply-progress`` file, in which a replica records the entry that it is applying, so that it can
-tell after a restart whether it was killed inside that entry.
+"""Simulates a node's ``apply-progress`` file.
+
+A replica records in this file which log entry it is applying. After a restart, the file shows whether the process was
+killed while applying that entry.
 """
 
 from __future__ import annotations

@@ -63,8 +63,10 @@ class MemoryChecks:
         return [CacheClient(self.world, f"cache-{number}", self) for number in range(count)]
 
     def budget_of(self, member: SimMember) -> MemoryBudget:
-        """Return the memory budget, which enforces ``maxmemory``, of the node's current process. The first call after
-        each start creates the budget and begins checking every entry that the node applies.
+        """Return the :class:`MemoryBudget` that enforces ``maxmemory`` on the simulated node ``member``.
+
+        The first call after each start of the node creates the budget. From then on, memory use is checked after every
+        entry that the node applies.
         """
         machine, known = member.machine, self._budgets.get(member.id)
         if known is not None and known[0] is machine:
@@ -113,8 +115,10 @@ class MemoryChecks:
 
 
 class CacheClient(SequentialClient):
-    """A client that fills a cache under ``maxmemory``. Like the production proposer, it proposes each request on the
-    leader as one log entry, preceded by the leader's eviction decisions.
+    """A simulated client that fills a cache limited by ``maxmemory``.
+
+    The client proposes each request directly on the leader, as one log entry. As in production, the leader's eviction
+    decisions come before the request.
     """
 
     def __init__(self, world: SimCluster, name: str, checks: MemoryChecks) -> None:

@@ -34,11 +34,11 @@ def documents_allowed(ctx: Context) -> bool:
 
 
 def record_json_use(ctx: Context, text: bytes) -> None:
-    """Mark the keyspace as using JSON if the script source ``text`` mentions a JSON command and the current log entry
-    has cluster version 3.
+    """Mark the keyspace as using JSON if the script source ``text`` mentions a JSON command. This applies only while
+    the log entry being applied has cluster version 3.
 
-    The mark lets later entries of version 1 or 2 use JSON documents too. Version 4 needs no mark, because a
-    lower-version entry never follows a version 4 entry.
+    JSON documents normally need version 3. Once the keyspace is marked, later log entries of version 1 or 2 may use
+    them too. Version 4 needs no mark, because a lower-version entry never follows a version 4 entry.
     """
     if ctx.version == V3 and _mentions_json_command(text):
         ctx.keyspace.mark_used(JSON)

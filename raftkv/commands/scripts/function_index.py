@@ -39,9 +39,10 @@ class FunctionIndex:
         }
 
     def find(self, name: bytes) -> Function | None:
-        """Return the function called ``name``, ignoring case from cluster version 4 on.
+        """Return the Lua function called ``name``, or None. From cluster version 4 on, the lookup ignores case.
 
-        Earlier versions accepted names that differ only in case. An exact match wins, then the function loaded first.
+        Earlier versions allowed function names that differ only in case, so several functions may match. An exact match
+        is preferred. Without one, the matching function that was loaded first is returned.
         """
         return self.by_name.get(name) or self._by_lower_name.get(name.lower())
 

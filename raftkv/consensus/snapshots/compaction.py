@@ -77,10 +77,10 @@ class Retention:
         return self._first_kept(frozenset())
 
     def first_needed(self) -> int:
-        """Return the first log index that an explicit COMPACT must retain.
+        """Return the first log index that the COMPACT command must retain.
 
-        Unlike :meth:`first_kept`, this ignores entries kept only as a precaution: for offline members, or in case the
-        newest snapshot is corrupt.
+        Automatic compaction (:meth:`first_kept`) also retains entries as a precaution: for offline members, or in case
+        the newest snapshot is corrupt. COMPACT may delete those entries.
         """
         return self._first_kept(PRECAUTIONARY_HOLDS)
 

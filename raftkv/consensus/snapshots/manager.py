@@ -175,7 +175,7 @@ class Snapshots:
         return None if self.newest is None else self._store.read(self.newest)
 
     def request(self) -> None:
-        """Request a snapshot at pysyncobj's next tick. None is written if the newest snapshot is up to date and its
+        """Request a snapshot at pysyncobj's next tick. Nothing is written if the newest snapshot is up to date and its
         file still exists.
         """
         if not self.is_pending:
@@ -203,10 +203,10 @@ class Snapshots:
             self.request()
 
     def settle(self) -> None:
-        """Report the outcome of a snapshot request for which pysyncobj's tick did not start writing a snapshot.
+        """Finish a snapshot request if pysyncobj's tick did not start writing a snapshot for it.
 
-        The request succeeded if nothing was applied since the newest snapshot. It failed if the state machine's data is
-        marked invalid.
+        The request is reported as a success, because nothing was applied since the newest snapshot. If the state
+        machine's data is marked invalid, the request is reported as a failure instead.
         """
         if self._requested:
             self._requested = False
@@ -322,7 +322,8 @@ class Snapshots:
 
 
 def continues_from(log: WriteAheadLog, meta: Meta) -> bool:
-    """Return whether the log holds the snapshot's last entry, with the same term, and the entry before it.
+    """Return whether the log holds the last two entries that the snapshot ``meta`` covers. The last one must have the
+    term recorded in the snapshot.
 
     If not, installing the snapshot discards the whole log.
     """

@@ -203,7 +203,10 @@ class Links:
         self.set_members(self._members)
 
     def set_members(self, members: dict[str, str]) -> None:
-        """Set the peers and their addresses. Stop dialling all other nodes, except those that need replies."""
+        """Set the cluster members to keep connections to, as a mapping from node id to address.
+
+        Stop dialling non-members, except those that have connected to this node and so need a connection for replies.
+        """
         self._members = members
         if self._server is None:
             return
@@ -252,7 +255,9 @@ class Links:
             inbound[2].transport.abort()
 
     def drop_older(self) -> None:
-        """Disconnect peers that do not support the cluster version. The next handshake reports the reason to them."""
+        """Disconnect the peers whose release is too old for the current cluster version. A peer learns the reason in
+        the handshake when it reconnects.
+        """
         for peer in [peer for peer, info in self.info.items() if info.version < self.cluster_version()]:
             self.drop(peer)
 
@@ -281,7 +286,9 @@ class Links:
         return link is not None and link.send_threadsafe(message)
 
     def addresses(self, peer: str) -> list[str]:
-        """Return the addresses of ``peer``, best first: from its handshake, the configuration, then the settings."""
+        """Return the known addresses of ``peer`` in order of preference: the one that the peer reported in its
+        handshake, the one in the Raft configuration, and the one in this node's settings.
+        """
         info = self.info.get(peer)
         reported = info.peer_address if info is not None else ""
         return list(dict.fromkeys(filter(None, (reported, self._members.get(peer, ""), self._known.get(peer, "")))))
@@ -296,8 +303,8 @@ class Links:
         return peer in self._inbound and self.connected(peer)
 
     def linked(self, peer: str) -> bool:
-        """Return whether either connection with ``peer`` is open, so that :attr:`info` describes its running
-        process.
+        """Return whether the inbound or the outbound connection with ``peer`` is open. If so, the peer's handshake
+        details in :attr:`info` are up to date.
         """
         return peer in self._inbound or self.connected(peer)
 
@@ -345,7 +352,11 @@ class Links:
         return text
 
     async def _wait_to_redial(self, peer: str, seconds: float) -> bool:
-        """Wait before redialling. Return True early if ``peer`` dials in, because it is up and needs replies."""
+        """Wait up to ``seconds`` before the next attempt to connect to ``peer``.
+
+        Return True early if ``peer`` connects to this node meanwhile. The peer is then known to be up, and replies to
+        it need an outbound connection.
+        """
         called = self._dialled_in[peer]
         try:
             async with asyncio.timeout(seconds):

@@ -163,8 +163,10 @@ class Follower:
 
     # ------------------------------------------------------------ links and full syncs
     def _connect(self) -> None:
-        """Connect to each Redis master that is not connected yet. The data of their full syncs is written to the raftkv
-        cluster only after all of it has been read.
+        """Connect to each Redis master that is not connected yet.
+
+        A new connection may begin with a full sync. The data of all full syncs is read into memory first, and only then
+        written to the raftkv cluster.
         """
         if self._view is not None:
             self._view = rediscover(self._view)
@@ -281,8 +283,8 @@ class Follower:
     def _measure(self) -> str:
         """Poll the replication offset of every Redis server, to measure the import's lag.
 
-        Return why the offsets cannot show that the import has caught up, such as a failover, or an empty string if they
-        can.
+        Return an empty string if the measurement can be trusted. Otherwise return the reason, such as a Redis failover
+        in progress.
         """
         obstacles = [shard.measure() for shard in self._shards]
         if self._view is not None:

@@ -33,9 +33,10 @@ class PasswordVerifier:
         self._thread = ThreadPoolExecutor(1, "passwords")
 
     def matches_fast(self, password: bytes, stored: Sequence[bytes]) -> bool:
-        """Return whether the password matches one of the ``stored`` hashes, without computing a slow hash.
+        """Return whether the password matches one of the ``stored`` hashes, using only cheap checks.
 
-        Slow hashes are checked only against the cache, so False is final only after :meth:`verify_slow` has run.
+        A deliberately slow hash is never computed here: it matches only if an earlier successful check is cached. So
+        after a False result, the caller must still try :meth:`verify_slow`.
         """
         mark = self._fast_hash(password)
         if any(hmac.compare_digest(self._cache.get(item, b""), mark) for item in stored):

@@ -101,7 +101,9 @@ class Suggestion(NamedTuple):
 
 
 def suggest_ttl(usage: Usage) -> Suggestion:
-    """Suggest the shortest TTL with which the key almost always still exists at its next access."""
+    """Suggest a TTL for a key from its access history. The suggestion is a multiple of the average time between
+    accesses, so that the key rarely expires before its next access.
+    """
     count = usage.count
     candidates = [
         (pauses * usage.first_s / uses, f"{verb} every {usage.first_s / uses:.3g} s on average; {pauses} times that")

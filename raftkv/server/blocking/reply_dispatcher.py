@@ -73,7 +73,9 @@ _decode = msgspec.msgpack.Decoder(Message).decode
 
 
 class LeadershipView(Protocol):
-    """The dispatcher's view of leadership and of the other members."""
+    """What :class:`ReplyDispatcher` needs from the Raft layer: this node's leadership status, the liveness of the other
+    members, and a way to send them messages.
+    """
 
     @property
     def term(self) -> int: ...
@@ -87,11 +89,13 @@ class LeadershipView(Protocol):
         ...
 
     def is_from_current_term(self, index: int) -> bool:
-        """Return whether the entry was created in the current term."""
+        """Return whether the log entry at ``index`` was created in the current term."""
         ...
 
     def origin_state(self, origin: bytes) -> OriginState:
-        """Return whether this incarnation of a node is reachable, silent or known to have ended."""
+        """Return whether the process ``origin`` is reachable, not responding, or known to have exited. ``origin``
+        identifies one run of a node.
+        """
         ...
 
     def send(self, node: str, data: bytes) -> bool:
@@ -170,7 +174,9 @@ class ReplyDispatcher:
         self._schedule()
 
     def _check_leader(self) -> bool:
-        """Return whether this node is the leader, and reset the state left from an earlier term as leader."""
+        """Return whether this node is the leader. On the first call in a new term as leader, also discard the unsent
+        replies and other state from earlier terms.
+        """
         leads = self._leadership.is_leader
         if leads and self._term != self._leadership.term:
             self._term = self._leadership.term
@@ -250,8 +256,10 @@ class ReplyDispatcher:
             self._deliver(message.replies)
 
     def resend_deliveries(self, node: str) -> None:
-        """Tell a reconnected node which replies are known to have been delivered to blocked clients, because it may
-        have lost messages or restarted.
+        """Tell ``node``, which has just reconnected, which replies to blocking commands are known to have been
+        delivered to their clients.
+
+        ``node`` may have missed the earlier announcements of those deliveries, or forgotten them in a restart.
         """
         if self._last_delivered:
             self._leadership.send(node, _encode_message(Message(self._clients.origin, before=self._last_delivered)))
@@ -263,8 +271,10 @@ class ReplyDispatcher:
             self._leadership.send(node, _encode_message(message))
 
     def track_origin(self, origin: bytes) -> None:
-        """Start recording which replies a newly connected node (``origin``) announces as delivered to its blocked
-        clients.
+        """Start tracking the deliveries of the newly connected node ``origin``.
+
+        A node announces to its peers each reply that it delivers to a blocked client. Those announcements show which
+        replies were delivered if the node dies.
         """
         self._known_since[origin] = self._known_since.pop(origin, 0)
         if len(self._known_since) > MAX_ORIGINS:

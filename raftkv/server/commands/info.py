@@ -228,8 +228,9 @@ def _replication(node: Node, status: ReplicationStatus) -> Fields:
 
 
 def _redis_replicas(node: Node) -> Fields:
-    """Report the Redis servers that replicate this node. Cutover is safe once none has pending or
-    unacknowledged data.
+    """Return the INFO fields for the Redis servers that replicate from this node.
+
+    An operator can safely switch clients over to those servers once none of them has data pending or unacknowledged.
     """
     fields: Fields = {}
     for at, stream in enumerate(node.replicas):

@@ -1,4 +1,6 @@
-"""RAFT.VERIFY and RAFT.REPAIR: compare the replicas on demand, and choose a source when no majority agrees."""
+"""RAFT.VERIFY compares the replicas' state digests on demand. RAFT.REPAIR lets an operator choose the member whose
+state to copy when no majority of replicas agrees.
+"""
 
 from __future__ import annotations
 

@@ -111,7 +111,11 @@ def _sequence(reader: _Reader, syntax: str) -> tuple[tuple[Argument, ...], bool]
 
 
 def _append_optional(found: list[Argument], alternatives: list[tuple[Argument, ...]], *, repeated: bool) -> None:
-    """Append an optional group. If it repeats the preceding arguments (``key [key ...]``), mark those as repeatable."""
+    """Append a bracketed, optional part of a command's syntax to the arguments ``found`` so far.
+
+    If that part only repeats the preceding arguments, as in ``key [key ...]``, mark the preceding arguments as
+    repeatable instead.
+    """
     group = alternatives[0]
     if repeated and len(alternatives) == 1 and found and tuple(found[-len(group) :]) == group:
         del found[-len(group) :]

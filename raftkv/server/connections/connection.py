@@ -178,9 +178,10 @@ class Connection(Dispatcher):
 
     # ------------------------------------------------------------ pipelines
     def _start_scanned(self, data: bytes, count: int, kind: int, counts: dict[bytes, int], last: bytes) -> bool:
-        """Start a pipeline that :func:`raftkv.fast.scan` has classified without parsing it.
+        """Start a pipeline of ``count`` commands straight from its raw bytes. :func:`raftkv.fast.scan` has already
+        determined the pipeline's ``kind``, such as read or write.
 
-        Return False if it must wait, because requests of another kind (read or write) are in flight.
+        Return False if the pipeline must wait, because this connection has requests of another kind in flight.
         """
         if self._requests and kind != self._kind:
             return False

@@ -72,7 +72,9 @@ class Dispatcher(ReplySequencer):
         """The task that awaits the reply to an asynchronous server command."""
 
     def _dispatch(self, commands: list[Argv], first: Resolution | None) -> None:
-        """Run commands one at a time. Their replies are buffered, because a system call per reply would dominate."""
+        """Run commands one at a time, and send their replies in one write. A system call per reply would cost more than
+        the commands themselves.
+        """
         if len(commands) == 1 or self._coalesced is not None:
             self._dispatch_each(commands, first)
             return
@@ -136,8 +138,8 @@ class Dispatcher(ReplySequencer):
         self._catch_up_error = None
 
     def _check_debugging(self, resolved: ResolvedCommand) -> None:
-        """Track whether the client has turned on SCRIPT DEBUG, which is unsupported, and reject its EVAL commands if
-        so.
+        """Track whether the client has turned on SCRIPT DEBUG, which raftkv does not support. While debugging is on,
+        reject the client's EVAL commands.
 
         Rejecting SCRIPT DEBUG itself is not enough: ``redis-cli --ldb`` ignores that error and sends the script anyway.
         """

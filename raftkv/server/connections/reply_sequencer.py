@@ -244,7 +244,9 @@ class ReplySequencer(ReplyWriter):
         self._enter(BATCHED)
 
     def _hold(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        """Return ``commands``, which cannot start yet, to the backlog, and wait until they are retried."""
+        """Put ``commands`` back at the front of the connection's queue, because they cannot start yet. The connection
+        then waits until :meth:`retry` is called.
+        """
         self._backlog.appendleft((commands, raw, first))
         self._enter(WAITING)
 
@@ -253,7 +255,9 @@ class ReplySequencer(ReplyWriter):
         self._continue_from(WAITING)
 
     def suspend(self) -> None:
-        """Start no more commands until the current one has replied and called :meth:`resume`."""
+        """Start no more of this connection's commands until :meth:`resume` is called, after the current command has
+        replied.
+        """
         self._enter(SUSPENDED)
 
     def resume(self) -> None:
@@ -291,7 +295,10 @@ class ReplySequencer(ReplyWriter):
     def defer_reply(
         self, resolved: ResolvedCommand, convert: Callable[[Any], Reply]
     ) -> Callable[[Any, RaftKVError | None], None]:
-        """Suspend the connection. Return a callback that replies to the command with the converted result and resumes it."""
+        """Suspend the connection for a command that replies later, and return the command's completion callback.
+
+        The callback sends ``convert(result)`` or the error as the reply, and then resumes the connection.
+        """
         started = self.node.clock.monotonic()
         self.suspend()
 
@@ -317,7 +324,9 @@ class ReplySequencer(ReplyWriter):
             self.close()
 
     def command_failed(self, error: Exception) -> UnknownOutcomeError:
-        """Return the reply to a server command that raised unexpectedly. The connection closes once it is sent."""
+        """Return the "unknown outcome" error reply for a command whose handler raised an unexpected exception. Also
+        mark the connection to be closed after that reply.
+        """
         containment.handle("command", error)
         self.client.closing = True
         return UnknownOutcomeError(

@@ -22,8 +22,10 @@ from raftkv.server.connections.transactions import exec_, is_completed_retry, ru
 
 @dataclass(frozen=True, slots=True)
 class SessionRequest:
-    """What the RAFT.SESSION RUN handler returns instead of a reply. The connection submits it as a pending request, so
-    that several such commands can be in flight at once.
+    """A write to be executed at most once, as parsed from a RAFT.SESSION RUN command.
+
+    The command's handler returns this object instead of a reply. The connection then submits the write without waiting
+    for the result, so that several such writes can be in flight at once.
     """
 
     inner: Argv

@@ -159,7 +159,9 @@ class Archiver(Component):
 
     # ------------------------------------------------------------ log retention
     def first_needed(self) -> int:
-        """Return the first index that the log must retain for the archive, or 1 while that is unknown."""
+        """Return the first log index that the archiver still needs, so that compaction keeps it. Return 1, which keeps
+        the whole log, until the archive's position is known.
+        """
         if self._retain_from:
             return self._retain_from
         return max(1, self._view.archived.index) if self._view is not None else 1
@@ -392,8 +394,8 @@ class Archiver(Component):
 
     # ------------------------------------------------------------ shutdown
     async def stop(self) -> None:
-        """Flush the buffered entries, waiting at most STOP_S. Anything unwritten stays in the log for the
-        next start.
+        """Write the buffered entries to the archive and stop, waiting at most STOP_S seconds. Entries that were not
+        archived stay in the Raft log for the node's next start.
         """
         self._stopping = True
         self._stopped = asyncio.Event()

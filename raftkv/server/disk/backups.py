@@ -57,7 +57,10 @@ class Backups(Component):
         return len(self._held)
 
     def hold(self, snapshot: OpenSnapshot, eventual: OpenSnapshot | None = None) -> int:
-        """Hold a snapshot and return its backup id. At the limit, close the snapshot and raise BusyError."""
+        """Keep a snapshot file open for a backup client to read, and return the new backup's id.
+
+        If HELD_MAX backups are already in progress, close the snapshot and raise BusyError.
+        """
         held = _HeldSnapshot(snapshot, self._monotonic(), eventual=eventual)
         if len(self._held) >= HELD_MAX:
             held.close()

@@ -133,7 +133,9 @@ class Integrity(Component):
         self._replica.verifier.open_round()
 
     def repair_from(self, source: str) -> None:
-        """Replace this node's state with that of ``source``. Raises RaftKVError when that cannot begin."""
+        """Start replacing this node's state with a snapshot from the member named ``source``. Raises RaftKVError if the
+        repair cannot start.
+        """
         core = self._replica.core
         if core.halted:
             raise NodeStoppedError(core.halted)

@@ -26,7 +26,7 @@ PROPOSE_RETRY_S: Final = 2.0
 
 
 def alarm_group(argv: Argv) -> Group:
-    """Wrap a command that raises or clears an alarm for inclusion in a log entry."""
+    """Encode the command ``argv``, which raises or clears a cluster alarm, as an item of a Raft log entry."""
     return Group(ALARM, 0, 1, encode_commands([argv]))
 
 

@@ -91,7 +91,9 @@ class Evictor:
 
     # ------------------------------------------------------------ events
     def before_commands(self) -> None:
-        """Set how much memory the next commands may add."""
+        """Before client commands run on eventual databases, limit the memory that they may add to what is left under
+        ``maxmemory``.
+        """
         budget, growth = self._budget, self._runner.growth
         room = None
         if budget.limit:
@@ -208,7 +210,7 @@ class Evictor:
 
 
 def _remaining(owed: int, freed: int) -> int:
-    """Return how many of the ``owed`` bytes remain to be evicted after ``freed`` bytes were. If nothing could be freed,
-    give up and return 0.
+    """Return how many bytes remain to be evicted, given a target of ``owed`` bytes of which ``freed`` were just
+    evicted. If ``freed`` is 0, eviction is making no progress, so give up and return 0.
     """
     return max(owed - freed, 0) if freed else 0

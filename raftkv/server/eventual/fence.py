@@ -43,7 +43,9 @@ class WriteFence:
         self._contact_until: float | None = None
 
     def start(self) -> None:
-        """Start the period in which the node waits for its first contact with a member."""
+        """Start the startup timer during which commands wait for this node's first contact with another member. That
+        contact reveals whether this node was removed from the cluster while it was down.
+        """
         self._contact_until = self._monotonic() + CONTACT_S
 
     @property
@@ -81,7 +83,8 @@ class WriteFence:
     def step(self, now: float) -> None:
         """Stop accepting writes to eventual databases if this node was removed from the cluster.
 
-        If its removal was announced but has not happened, check with a read barrier whether the node is still a member.
+        Writes also stop when the leader announces that it will remove this node. If no removal follows, request a read
+        barrier to confirm that this node is still a member, so that writes can resume.
         """
         if self._raft.replica.membership.removed:
             self._fence()

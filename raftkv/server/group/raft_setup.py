@@ -88,9 +88,10 @@ def make_replica(
 
 
 def _open_progress(directory: DataDirectory, report: Report) -> ApplyProgress:
-    """Open the file that remembers across restarts which log entries failed to apply.
+    """Open the ``apply-progress`` file, which remembers across restarts which log entries failed to apply.
 
-    If it cannot be written, keep that record in memory, because a full disk must not keep a node from starting.
+    If the file cannot be written, track those failures in memory only, because a full disk must not keep a node from
+    starting.
     """
     try:
         return ApplyProgress.open(directory.path)

@@ -106,9 +106,10 @@ class EvictionSelector:
         return rows
 
     def _draw(self, usage: MemoryUsage, share: float, most: int) -> list[Row]:
-        """Sample the fraction ``share`` of a database's evictable keys, and return eviction candidates from the sample.
+        """Randomly sample the fraction ``share`` of a database's evictable keys, and return the best candidates for
+        eviction.
 
-        The result includes at least the ``most`` sampled keys that should be evicted first.
+        The result includes the sample's top ``most`` keys under the eviction policy, and may include more.
         """
         database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())

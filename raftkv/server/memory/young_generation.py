@@ -20,7 +20,9 @@ CHECK_EVERY_CPU_S: Final = 0.05
 
 
 class YoungGenerationLimit(Component):
-    """Limits the real size of the young generation."""
+    """Triggers Python's garbage collector when its youngest generation holds too many objects, so that no collection
+    pauses the node for long.
+    """
 
     def __init__(self, cpu_time_s: Callable[[], float]) -> None:
         self._cpu_time_s = cpu_time_s
@@ -30,7 +32,9 @@ class YoungGenerationLimit(Component):
         """Collections started here since the last full collection."""
 
     def step(self) -> None:
-        """Collect the two young generations if the youngest has outgrown the limit."""
+        """Run Python's garbage collector on generations 0 and 1 if generation 0 holds more than MAX_YOUNG_OBJECTS
+        objects.
+        """
         now_s = self._cpu_time_s()
         if now_s - self._checked_s < CHECK_EVERY_CPU_S:
             return

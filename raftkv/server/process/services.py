@@ -1,4 +1,4 @@
-"""The services that a process shares with its Raft groups."""
+"""The process-wide services, such as the clock, logger and metrics, that all Raft groups in a server process share."""
 
 from __future__ import annotations
 

@@ -44,7 +44,9 @@ class Readers:
         self._others = WeakValueDictionary[Consistency, Reader]()
 
     def of(self, consistency: Consistency) -> Reader:
-        """Return the reader for a consistency level. It is kept only as long as a connection uses it."""
+        """Return the :class:`Reader` for a consistency level, creating it if needed. Except for the linearizable level,
+        a reader is cached only while some connection uses it.
+        """
         if consistency is LINEARIZABLE:
             return self.linearizable
         found = self._others.get(consistency)
@@ -192,7 +194,11 @@ class Reader:
         self._account.hits += total - missed
 
     def _run_unpipelined(self, context: Context, batch: UnpipelinedBatch, ahead: list[UnpipelinedBatch]) -> None:
-        """Execute a batch on the fast path as far as possible, and the remaining commands one by one."""
+        """Execute a batch of single reads from different clients, and send the replies.
+
+        The fast path runs as many of the reads as it can, and the rest run one by one. Reads that must run again later
+        (see :meth:`_run_later`) are added to ``ahead``.
+        """
         machine, keyspace = self._machine, context.keyspace
         try:
             replies, missed = batch.run(machine.runner, context)

@@ -99,7 +99,11 @@ class NodeTls:
                 port.close()
 
     async def poll(self) -> None:
-        """Check the files once. Rejected files are retried every time, because a certificate may have become valid."""
+        """Read the TLS files, and reload them once two consecutive polls have found the same new content.
+
+        Files that were rejected are tried again on every poll, because a certificate's validity period may have begun
+        meanwhile.
+        """
         before = self._seen
         try:
             self._seen = await asyncio.to_thread(read_files, self._settings)  # on a thread, because the disk may stall

@@ -42,17 +42,21 @@ class MemberVersion(NamedTuple):
 
     @property
     def accepted(self) -> int:
-        """The highest cluster version that this member currently agrees to. A disconnected member blocks any upgrade.
+        """The highest cluster version that this member currently allows. A connected member allows the limit that it
+        announced in its handshake. A disconnected member allows only version 1, and so blocks any upgrade.
 
-        The exception is a member last seen running the old release 412f4ba, which supports version 3. Its announced
-        limit applies even while it is down. A leader running that release never raises the cluster version, so the next
-        leader has to raise it. Otherwise the next leader would refuse commands that worked a moment before.
+        The exception is a member last seen running the old release 412f4ba, which supports version 3. That member's
+        announced limit applies even while the member is down. The reason is that a 412f4ba leader accepts version 3
+        commands without raising the cluster version. Its successor must be able to raise the version, or else would
+        refuse commands that worked a moment before.
         """
         return self.limit if self.connected or self.supported == V3 else V1
 
 
 class ClusterVersion:
-    """One node's view of the cluster version and of the members that hold it back."""
+    """Tracks the cluster version, which determines the commands that log entries may use, and which members prevent an
+    upgrade to a higher version.
+    """
 
     def __init__(self, raft: RaftNode, machine: StateMachine, log: Logger) -> None:
         self._raft = raft
@@ -66,7 +70,9 @@ class ClusterVersion:
 
     # ------------------------------------------------------------ members
     def _members(self) -> list[MemberVersion]:
-        """Return every member that constrains the version, learners included."""
+        """Return the version support of each member, including learners. A member that has never connected is left out,
+        so it cannot block an upgrade.
+        """
         me, links = self._raft.me, self._raft.links
         found = [MemberVersion(me.node_id, me.version, me.version_limit, connected=True)]
         for member in self._raft.replica.membership.latest.members:
@@ -160,11 +166,12 @@ class ClusterVersion:
 
     # ------------------------------------------------------------ a follower of an older leader
     def forwardable(self, leader: str, held: Held) -> Held:
-        """Return the requests in ``held`` that may be forwarded to ``leader``, and reject those that need too high a
-        cluster version.
+        """Return the requests in ``held`` that may be forwarded to ``leader``. Reject commands that are too new for the
+        cluster.
 
-        A leader that supports version 4 or later does this check itself. An older leader appends whatever it receives
-        to the log. In that case this follower rejects any command whose version is above a member's announced limit.
+        A leader that supports cluster version 4 or later rejects such commands itself, so nothing is filtered. An older
+        leader would append them to the log unchecked. With such a leader, this follower rejects each command that needs
+        a higher version than some member allows.
         """
         if self._machine.cluster_version >= V4 or self._raft.supports(leader, V4):
             return held

@@ -30,7 +30,7 @@ delay Raft traffic, and one above 640 MiB would break the link.
 
 
 class ForwardReceiver:
-    """Serves forwarded requests on the node that their sender believes to be the leader."""
+    """Handles the writes that other nodes forward to this node because they believe that it is the leader."""
 
     def __init__(
         self,
@@ -223,7 +223,9 @@ class _RemoteBatch(PendingRequest):
 
 
 def is_remote(request: PendingRequest) -> bool:
-    """Return whether another node forwarded this request. If so, only that node may retry it."""
+    """Return whether ``request`` was forwarded here by another node. Only the forwarding node may retry such
+    a request.
+    """
     return isinstance(request, _RemoteRequest | _RemoteGroup | _RemoteBatch)
 
 

@@ -127,7 +127,11 @@ class Forwarder(Component):
         self._outbox.append(request)
 
     def take_back(self, requests: Sequence[PendingRequest]) -> None:
-        """Retry requests that were definitely not applied because this node is not the leader."""
+        """Queue write requests for another attempt, after this node could not propose them because it is not the
+        leader.
+
+        A request that another node forwarded here fails instead, so that the sender retries it.
+        """
         was_scheduled = bool(self._outbox or self._returned)
         for request in (*requests, *self._proposer.take_back()):  # those still queued there must not overtake them
             if is_remote(request):
@@ -298,9 +302,11 @@ class Forwarder(Component):
         self.retry()
 
     def _expire_sent(self, now: float) -> None:
-        """Fail, with an unknown outcome, the overdue requests that were forwarded outside a :class:`ForwardSession`.
+        """Fail overdue forwarded requests with an "unknown outcome" error. This covers only requests that cannot be
+        resent safely, because they were sent without the deduplication of a :class:`ForwardSession`.
 
-        A request also fails before its deadline if the leader that it was sent to has been replaced and is unreachable.
+        A request also fails before its deadline if it was sent to a leader that has since been replaced and is
+        unreachable.
         """
         leader = self._raft.leader_id
         gone = {sent.peer for sent in self._sent.values() if leader not in {"", sent.peer}}

@@ -42,8 +42,8 @@ class LeaderTime:
 
     @property
     def is_known(self) -> bool:
-        """Whether this node has sampled a leader's time since startup. If it has not and it becomes leader, it starts
-        from its own wall clock.
+        """Whether this node has sampled a leader's clock since startup. A node that becomes leader without a sample
+        timestamps entries from its own wall clock.
         """
         return self._uncertainty_ms < math.inf
 

@@ -23,10 +23,11 @@ from raftkv.versions import LATEST
 def screen(
     request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
 ) -> PendingRequest | None:
-    """Return ``request`` without the commands that are too new for cluster version ``version``. Those get errors.
+    """Return ``request`` without the commands that are too new for cluster version ``version``. The client gets an
+    error reply for each removed command.
 
-    A transaction is allowed or refused as a whole. If nothing is allowed, complete the request with errors and return
-    None.
+    A transaction is allowed or refused as a whole. If no command is allowed, complete the request with errors and
+    return None.
     """
     if version == LATEST:
         return request

@@ -79,9 +79,10 @@ class ValueType(ABC, Generic[T]):
         """Return the reply of OBJECT ENCODING: the encoding that Redis 7.0 would use with its default thresholds."""
 
     def eventual_error(self, database: int, *, restore: bool = False) -> CommandError:
-        """Return the error for using this type in an eventually consistent database that does not support it.
+        """Return the error for an attempt to use this value type in an eventually consistent database, for types that
+        such databases do not support.
 
-        ``restore`` selects the message for RESTORE.
+        ``restore`` selects the message for the RESTORE command.
         """
         reason = f"{self.eventual_refusal}. Use a linearizable database"
         if restore and self.eventual_restore_refusal:
@@ -151,7 +152,9 @@ class ValueType(ABC, Generic[T]):
         """Return the commands that add one or more elements to ``key``, creating it if necessary."""
 
     def replace_command(self, _key: bytes, _elements: list[Any], _expire_at_ms: int | None, /) -> list[bytes] | None:
-        """Return one command that overwrites a key of any type and sets its TTL, or None if there is none."""
+        """Return a single command that overwrites a key of any type with the given elements and expiry time, as SET
+        does. Return None if this value type has no such command.
+        """
         return None
 
     def equal(self, value: T, other: T, /) -> bool:
