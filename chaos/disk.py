@@ -101,8 +101,8 @@ class Inode:
         del self.durable[len(self.content) :]
 
     def sync_newest(self) -> None:
-        """Make only the newest write durable, and patch older unsynced writes so that they cannot overwrite
-        it later.
+        """Make only the newest write durable. Where an older unsynced write overlaps it, copy the new bytes into the
+        older write, so that syncing the older write later cannot bring back stale data.
         """
         offset, data = self.unsynced.pop()
         put(self.durable, data, offset)

@@ -38,8 +38,9 @@ EMPTY: Final = _HEADER.ljust(_PROMISE_AT + _PROMISE.size, b"\0")
 class Promise(NamedTuple):
     """A replica's report that it cannot apply log entry ``entry`` of ``term``, and its promise not to try again.
 
-    An entry holds groups of commands; ``group`` and ``command`` are the indexes of the command that failed. ``aborts``
-    is the number of abort records (orders to skip a command of the entry) that the failed attempt obeyed.
+    An entry holds groups of commands; ``group`` and ``command`` are the indexes of the command that failed. The cluster
+    can tell replicas to skip a failing command by logging an abort record. ``aborts`` is the number of such records
+    that the failed attempt obeyed.
     """
 
     entry: int
@@ -50,9 +51,11 @@ class Promise(NamedTuple):
 
 
 class ApplyProgress:
-    """Records how far a replica has got in applying log entries, so that it can tell after a crash which entry failed.
+    """Records how far a replica has got in applying log entries, so that after a crash the replica can tell which entry
+    failed.
 
-    The record is stored in ``buffer``, and ``sync`` makes it durable. Without them, it is kept only in memory.
+    The record is stored in ``buffer``, and calling ``sync`` makes the buffer durable. If both arguments are omitted,
+    the record is kept only in memory.
     """
 
     def __init__(self, buffer: bytearray | mmap.mmap | None = None, sync: Callable[[], object] = lambda: None) -> None:
@@ -103,8 +106,8 @@ class ApplyProgress:
 
     @property
     def promise(self) -> Promise:
-        """The entry that this replica last reported as failed and promised not to retry. ``entry`` is 0 if it never
-        has.
+        """The log entry that this replica last reported as failed and promised not to retry. The ``entry`` field is 0
+        if the replica has never reported a failure.
         """
         return Promise(*_PROMISE.unpack_from(self._buffer, _PROMISE_AT))
 

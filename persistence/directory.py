@@ -128,9 +128,10 @@ class DataDirectory:
 
     @property
     def lost_log(self) -> str:
-        """A description of how the recorded log was lost (missing or replaced), or empty if it seems present.
+        """A message saying that this node's write-ahead log is missing, or is not the log that the identity file
+        records. Empty if the right log seems to be present.
 
-        Corruption is not reported here; opening the log detects it. Raises OSError.
+        Corruption is not reported here; it is detected when the log is opened. Raises OSError.
         """
         if not self.identity.log_id:
             return ""
@@ -241,14 +242,14 @@ class DataDirectory:
         self._set_identity(self.identity._replace(disk_id=disk_id, next_cluster_id=cluster_id))
 
     def finish_move(self) -> None:
-        """Complete the move to another cluster: the cluster id given to :meth:`begin_move` becomes the
-        directory's own.
+        """Finish moving this data directory to another cluster. The cluster id that was given to :meth:`begin_move`
+        replaces the old cluster id in the identity file.
         """
         target = self.identity.next_cluster_id
         self._set_identity(self.identity._replace(cluster_id=target, next_cluster_id="", repairs=()))
 
     def begin_log(self, salt: int) -> None:
-        """Record the log's salt (the random number that identifies it) in the identity file, so that a missing or
+        """Record the log's salt (a random number that identifies the log) in the identity file, so that a missing or
         replaced log can be detected later.
 
         Call this after opening the log and before writing a term, vote or entry. ``salt`` comes from the newest
@@ -259,10 +260,12 @@ class DataDirectory:
             self._set_identity(self.identity._replace(log_id=f"{salt:016x}" if salt else ""))
 
     def set_aside(self, new_disk_id: str, notes: bytes) -> str:
-        """Move the log and snapshots aside, continue empty under ``new_disk_id`` (random), and return their new path.
+        """Move the log and snapshots to a ``damaged-N`` directory, and return that directory's path. The data directory
+        continues empty, with the random ``new_disk_id`` as its id.
 
-        ``notes`` is saved next to them as :data:`REPORT_FILE`. The log and snapshots must be closed. Raises OSError;
-        then either nothing changed, or the next :meth:`open` or :meth:`finish_setting_aside` completes the move.
+        ``notes`` is saved with the moved files as :data:`REPORT_FILE`. The log and snapshots must be closed. Raises
+        OSError; then either nothing changed, or the next :meth:`open` or :meth:`finish_setting_aside` completes the
+        move.
         """
         old = self.identity
         if old.next_cluster_id:

@@ -121,9 +121,10 @@ def _require_process_order(key: str, history: Sequence[Operation], checker: Chec
     """Raise UndecidedError if a key's history may pass ``checker`` only because equal timestamps hide the order of a
     client's operations.
 
-    Operations with equal timestamps count as concurrent, but two operations of one client process never are. So their
-    timestamps are moved apart by the smallest possible steps, and the history is checked again. Moving them also orders
-    them relative to other processes, so a failure of this second check does not prove a violation.
+    Operations with equal timestamps count as concurrent, although one client's operations are always sequential. So
+    this function moves such timestamps apart by the smallest possible steps, and checks the history again. The move
+    also imposes an order between different clients. A failure of the second check is therefore not proof of a
+    violation.
     """
     ends: dict[int, tuple[float, int]] = {}
     moved, touching = [], False
@@ -174,8 +175,8 @@ def _require_final_read(history: Sequence[Operation], writes: Iterable[Operation
 
 
 def _check_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Check that a read contains every element that was acknowledged, or seen by another read, before it was
-    invoked.
+    """Check the history of one set. Each read must contain every element known to be present when the read began: one
+    whose add was acknowledged, or that an earlier read returned.
     """
     adds: defaultdict[Hashable, list[Operation]] = defaultdict(list)
     for operation in history:

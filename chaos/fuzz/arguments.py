@@ -1,7 +1,8 @@
-"""Values for the placeholders in a command's syntax: ordinary ones, and boundary values.
+"""The values that the fuzzer uses for the placeholders in a command's syntax, such as ``count``: ordinary values and
+boundary values.
 
-A placeholder without an entry here gets :data:`ANY`, so a new command is fuzzed without any change to this file. It
-needs an entry only if the command never succeeds without one, which a test checks.
+A placeholder that is not listed here gets :data:`ANY`, so a new command is fuzzed without any change to this file. List
+a placeholder only if its command would otherwise never succeed. A test detects such commands.
 """
 
 from __future__ import annotations

@@ -96,7 +96,9 @@ class Generator:
         return argv
 
     def count_keys(self, argv: Argv) -> None:
-        """Fill in ``numkeys``, now that the keys after it are known."""
+        """Fill in the ``numkeys`` argument of a generated command, now that the keys that follow that argument have
+        been generated.
+        """
         if self.numkeys_at:
             argv[self.numkeys_at], self.numkeys_at = b"%d" % self.keys, 0
 

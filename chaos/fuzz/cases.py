@@ -172,7 +172,9 @@ class CaseGenerator:
         return [group_of(batch.TXN, database, calls)._replace(watches=watches)]
 
     def _in_session(self, database: int) -> list[Group]:
-        """Generate requests of a client session. The last request may be a retry."""
+        """Generate requests that carry a client session's sequence numbers, by which the cluster detects retries. The
+        last request is sometimes sent twice, as a retry.
+        """
         calls = self._calls()
         groups = [group_of(batch.TXN, database, calls[1:])] if calls[1:] else []
         groups.append(group_of(batch.PLAIN, database, calls[:1]))
@@ -203,8 +205,9 @@ class CaseGenerator:
         return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
-        """Occasionally add a control record to ``groups``, the requests of one log entry. The record sets a memory
-        limit, declares memory full, or declares a disk full. The next call adds the record that undoes it.
+        """Occasionally add a record that restricts writes to ``groups``, the requests of one log entry. The record sets
+        a memory limit, declares memory full, or declares a disk full. The next call to this method adds a record that
+        lifts the restriction.
         """
         at, draw = self._rng.randint(0, len(groups)), self._rng.random()
         if self._end_of_limit is not None:

@@ -38,7 +38,7 @@ class Case(NamedTuple):
 
     @classmethod
     def of(cls, mode: str, seed: int, length: int, release: Path | None = None) -> Case:
-        """Create a case, resolving :data:`MIXED` to a concrete mode."""
+        """Create a fuzz case. If ``mode`` is :data:`MIXED`, the seed selects one of the other fuzzing modes."""
         return cls(_MIX[seed % len(_MIX)] if mode == MIXED else mode, seed, length, release)
 
     def steps(self) -> list[Step]:

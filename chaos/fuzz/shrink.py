@@ -6,7 +6,11 @@ from collections.abc import Callable
 
 
 def shrink(size: int, fails: Callable[[list[int]], bool], runs_max: int) -> list[int]:
-    """Return the items, numbered 1 to ``size``, that the failure needs. Call ``fails`` at most ``runs_max`` times."""
+    """Shrink a failing fuzz case whose items are numbered 1 to ``size``. Return the numbers of the items that are
+    needed to reproduce the failure.
+
+    ``fails`` returns whether a list of items still fails, and is called at most ``runs_max`` times.
+    """
     kept, width, runs = list(range(1, size + 1)), size, 0
     while True:
         width, before = max(min(width, len(kept)) // 2, 1), len(kept)

@@ -28,8 +28,8 @@ def entry(index: int) -> ArchivedEntry:
 
 
 class _StubObserver:
-    """Stands in for the object that inspects a snapshot while it is archived as a base backup. Reports a fixed
-    timestamp and key count without parsing the snapshot.
+    """Stands in for the object that inspects a snapshot while the snapshot is archived as a base backup. Reports a
+    fixed timestamp and key count without parsing anything.
     """
 
     def __init__(self, index: int) -> None:

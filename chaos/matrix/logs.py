@@ -211,8 +211,10 @@ class LogScenario:
 
 
 class FullDiskScenario(LogScenario):
-    """Fills the disk during a log write, a segment rollover and a segment preallocation. The disk space that a node
-    reserves for such emergencies is released and allocated again.
+    """A crash matrix scenario that fills the disk during a log write, a segment rollover and a segment preallocation.
+
+    A node keeps some disk space in reserve for such emergencies. The scenario also covers releasing that reserve and
+    allocating it again.
     """
 
     def prepare(self, disk: CellDisk) -> None:

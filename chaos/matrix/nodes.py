@@ -251,7 +251,9 @@ class NodeScenario:
                 VERBS["elect"](self.script, Arguments([candidate.id]))
 
     def _compare(self, *, damaged: bool) -> None:
-        """Check that all nodes agree and that the list matches the clients' replies. Raises DataLossError."""
+        """Check that all nodes have the same state, and that the Redis list that the clients pushed to agrees with the
+        replies they got. Raises DataLossError.
+        """
         self.check()
         digests = {member.machine.digest() for member in self.stage.members.values()}
         if len(digests) > 1:

@@ -157,11 +157,11 @@ def reached(site: Site, call_sites: set[tuple[str, int, str]]) -> bool:
 
 
 def location_of(frame: FrameType | None) -> CallLocation:
-    """Return where the production code made a disk call, given the call's stack ``frame``.
+    """Return the file, line and phase at which the production code made a disk call, given the call's stack ``frame``.
 
-    The file and line are those of the innermost production function. The phase is a label for the activity in progress,
-    such as ``roll`` for starting a new log segment. It comes from the innermost function listed in :data:`PHASES`. If
-    no listed function is on the stack, it is the name of the innermost production function.
+    The file and line are those of the innermost production function. The phase labels the activity in progress, such as
+    ``roll`` for starting a new log segment. :data:`PHASES` maps functions to labels, and the innermost listed function
+    on the stack decides. If there is none, the phase is the name of the innermost production function.
     """
     where: tuple[str, int] | None = None
     phase = own = ""

@@ -127,10 +127,10 @@ class SnapshotStoreScenario:
 
 
 class StateRepairScenario:
-    """Replaces all snapshots of a diverged replica with a snapshot received from another node.
+    """A crash matrix scenario that replaces all snapshots of a diverged replica with a snapshot from another node.
 
-    The received snapshot has the same name as one of the old ones, and there are more old snapshots than the store
-    keeps in ``replaced/``.
+    It covers two edge cases. The received snapshot has the same file name as an old one. And the old snapshots are too
+    many for ``replaced/``, the directory where the store keeps a few of them.
     """
 
     OLD: Final = range(10, 11 + REPLACED_MAX)

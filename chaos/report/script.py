@@ -1,7 +1,8 @@
-"""The report's only JavaScript: a cursor that follows the pointer across all plots and shows the values at that time.
+"""The HTML report's only JavaScript: a cursor that follows the pointer across all plots and shows the values at that
+time.
 
-The report is complete without it. The script takes its data from the page: the table of time slices and the titles of
-the bars.
+The report is complete without this script. The script takes its data from the page: the table of time slices and the
+titles of the bars.
 """
 
 from __future__ import annotations

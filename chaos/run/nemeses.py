@@ -67,7 +67,9 @@ def select_nemeses(names: str) -> list[Nemesis]:
 
 # ---------------------------------------------------------------- links
 def _partition(target: Target, *sides: list[int]) -> str:
-    """Drop all traffic between the sides, leaving the connections open, and return a description of the partition."""
+    """Partition the cluster into ``sides``, each a list of nodes, and return a description of the partition. Traffic
+    between different sides is dropped, but connections stay open.
+    """
     for side in sides:
         for other in sides:
             if side is not other:

@@ -59,7 +59,9 @@ def checks_of(check_results: Iterable[CheckResult]) -> list[dict[str, Any]]:
 
 
 def violations_of(check_results: Iterable[CheckResult], operations: Sequence[Operation]) -> list[dict[str, Any]]:
-    """Return the first violations of each model, with their surrounding operations."""
+    """Return the ``violations`` list of ``results.json``: the first few violations that each checker found, with the
+    operations around each violation.
+    """
     return [
         {
             "check": result.model,

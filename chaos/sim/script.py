@@ -103,13 +103,17 @@ def play(script: Script, block: Block) -> list[str]:
 
 
 def prepared(stack: ExitStack) -> Script:
-    """Return a fresh script context. Closing ``stack`` undoes its global patches."""
+    """Return a fresh context in which to run a golden script. Closing ``stack`` undoes the global patches that the
+    context made.
+    """
     stack.enter_context(pinned())
     return Script(stack)
 
 
 def played(text: str) -> str:
-    """Run a script and return its text with the actual output. Raises ScriptError."""
+    """Run a golden script. Return the script's text, with each block's expected output replaced by the actual output.
+    Raises ScriptError.
+    """
     blocks, rest = parse(text)
     lines: list[str] = []
     with ExitStack() as stack:
@@ -124,7 +128,9 @@ def played(text: str) -> str:
 
 
 def difference(path: Path) -> str:
-    """Return a diff between the file and the script's actual output, or an empty string. Raises ScriptError."""
+    """Run the golden script at ``path``, and return a diff between its expected and actual output (empty if they
+    agree). Raises ScriptError.
+    """
     text = path.read_text(encoding="utf-8")
     now = played(text)
     return "\n".join(difflib.unified_diff(text.splitlines(), now.splitlines(), str(path), "played now", lineterm=""))

@@ -65,8 +65,11 @@ def _rows(a: bytes, b: bytes) -> list[int]:
 
 
 def _length_before(row: int, columns: int) -> int:
-    """Return the LCS length at column ``columns`` of a bit-encoded matrix row: the number of clear bits below that
-    position.
+    """Return the longest common subsequence (LCS) length at column ``columns`` of one row of the dynamic programming
+    matrix.
+
+    ``row`` has one bit per column, and a bit is clear where the length grows by one. The result is therefore the number
+    of clear bits below position ``columns``.
     """
     return columns - (row & ((1 << columns) - 1)).bit_count()
 

@@ -165,7 +165,7 @@ def _nearest(value: int, bits: int) -> int:
 
 
 def _decimal(whole: int) -> str:
-    """Return ``str(whole)`` for up to 4933 digits, which exceeds CPython's conversion limit."""
+    """Return ``str(whole)`` for a number of up to 4933 digits. CPython's own ``str`` refuses integers that long."""
     if whole < _INT_LIMIT:
         return str(whole)
     high, low = divmod(whole, _INT_LIMIT)

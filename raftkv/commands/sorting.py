@@ -101,8 +101,9 @@ def _option_pairs(argv: Argv) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _lookup(db: Database, pattern: bytes) -> Lookup:
-    """Compile a pattern in which ``*`` stands for the element: ``weight_*`` reads a string, ``person_*->name`` a hash
-    field.
+    """Return a function that looks up the value that a BY or GET pattern of SORT gives for an element.
+
+    ``*`` in the pattern stands for the element: ``weight_*`` reads a string, and ``person_*->name`` reads a hash field.
     """
     if pattern == _ITSELF:
         return lambda element: element

@@ -92,8 +92,7 @@ class JournalAdapter(Journal):
 
     pysyncobj addresses entries by their offset from the first entry. To pysyncobj, the log appears to start at index
     ``view_first``. The real log may start earlier, because old entries are retained for slow followers. Those entries
-    are hidden while a snapshot is loaded: pysyncobj accepts that the log continues a snapshot only if the log starts
-    where the snapshot ends.
+    are hidden while a snapshot is loaded, because pysyncobj requires the log to start exactly where the snapshot ends.
     """
 
     def __init__(self, log: WriteAheadLog, snapshot_index: int) -> None:

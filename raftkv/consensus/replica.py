@@ -248,8 +248,8 @@ class Replica:
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from another member.
 
-        Afterwards, if ``core.wants_tick``, call :meth:`tick` soon, or just :meth:`advance` if ``core.changed`` is
-        false. One such call can cover many messages.
+        If ``core.wants_tick`` is set afterwards, the caller must soon call :meth:`tick`. The cheaper :meth:`advance` is
+        enough if ``core.changed`` is false. One call of either method can follow many messages.
         """
         core = self.core
         if core.halted or not self._started:
@@ -511,10 +511,11 @@ class Replica:
     # ------------------------------------------------------------ leadership
     @property
     def leader_id(self) -> str:
-        """The current leader's id; empty if there is none or it has been silent for an election timeout.
+        """The current leader's id. Empty if there is no leader, or if the leader has been silent for an election
+        timeout.
 
-        The timeout is needed because pysyncobj remembers a leader until a new term begins, which never happens without
-        a majority.
+        The timeout is needed because pysyncobj remembers a leader until a new term begins, and no new term begins while
+        a majority is unreachable.
         """
         engine = self.core.engine
         return self._effective_leader(engine.leader_id, leads=engine.is_leader)

@@ -166,7 +166,9 @@ class Replication:
         self.on_left()
 
     def is_alive(self, peer: str) -> bool:
-        """Return whether ``peer`` has sent something recently and its outbound link is up."""
+        """Return whether ``peer`` has sent something within the minimum election timeout, and this node's link to
+        ``peer`` is up.
+        """
         is_recent = self._core.monotonic() - self.contact.get(peer, -1e9) < self._core.timing.election_min_s
         return is_recent and peer not in self._down
 

@@ -65,8 +65,8 @@ class StallGuard:
         self.stalled = 0.0 < core.timing.stall_s <= self.waits_s
 
     def tick(self) -> None:
-        """If this node is the leader and its disk has stalled, transfer leadership to a voter that has the entries
-        still waiting for that disk.
+        """If this node is the leader and its disk has stalled, transfer leadership. The successor must be a voter that
+        already holds the log entries that this node is still waiting to sync.
 
         No transfer starts within ``COOLDOWN_S`` of becoming leader or of the previous attempt.
         """

@@ -96,8 +96,8 @@ class Peer:
     restore_gap_s: float = RESTORE_FIRST_S
 
     def require(self, shard: int, stamps: Iterable[Timestamp]) -> None:
-        """Schedule sending a whole shard (a range of hash slots) to this peer, which lacks the operations with the
-        timestamps ``stamps``.
+        """Schedule sending a whole shard (a range of hash slots) to this peer, because the peer lacks some CRDT
+        operations. ``stamps`` holds the timestamps of those operations.
 
         Repeated calls add to the set of missing operations. The transfer is cancelled if the peer gets all of them from
         another member first.
@@ -108,7 +108,7 @@ class Peer:
 
     @property
     def needed(self) -> int:
-        """The oldest backlog position that may still be sent to the peer."""
+        """The oldest position in this node's backlog of CRDT operations that may still have to be sent to the peer."""
         return self.next_position if self.transfer is None else min(self.next_position, self.transfer.position)
 
 

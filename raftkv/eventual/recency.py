@@ -14,10 +14,11 @@ ELEMENTS_PER_RECORD: Final = 8
 
 
 class WriteJournal:
-    """A bounded list of the most recently written elements of a large container, to find new writes without a scan.
+    """A bounded list of the most recently written elements of a large container, used to find new writes without
+    scanning the container.
 
-    The list is divided into chunks. Each starts with a checkpoint: a version vector that covers every write before the
-    chunk.
+    The list is divided into chunks. Each chunk is stored with a version vector that covers every write made before that
+    chunk began.
     """
 
     __slots__ = ("bound", "chunks", "top")

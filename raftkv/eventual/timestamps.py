@@ -86,6 +86,8 @@ class HybridClock:
 
     @property
     def now_ms(self) -> int:
-        """The current time, which never decreases. Read it before running commands, to catch up with the wall clock."""
+        """The clock's current time in milliseconds, which never decreases. Reading this property also advances the
+        clock to the wall-clock time, so read it before running commands.
+        """
         self.time = max(self.time, self.wall_ms() << COUNT_BITS)
         return self.time >> COUNT_BITS

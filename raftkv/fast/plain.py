@@ -141,8 +141,8 @@ def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[byt
 def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
     """Delete keys in order, stopping at the first key that a client is blocked on.
 
-    Return the number of keys processed and the change in the database's key count. This Python stand-in for the C
-    function does nothing: :meth:`raftkv.store.keyspace.Database.delete` defines the behaviour.
+    Return the number of keys processed and the change in the database's key count. Only the C version does this work.
+    This Python version does nothing, so the caller falls back to :meth:`raftkv.store.keyspace.Database.delete`.
     """
     return 0, 0
 

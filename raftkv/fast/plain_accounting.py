@@ -149,7 +149,9 @@ class MemoryAccounting:
 
     # ------------------------------------------------------------ other nodes
     def take_reads(self) -> tuple[list[bytes], bytes]:
-        """Return the keys that were accessed only on this node since the last call, and their LFU counters."""
+        """Return the keys that this node's clients have read since the last call, and their LFU counters. Reads are not
+        in the Raft log, so other nodes learn of them only from this report.
+        """
         keys, self._reads = list(self._reads), {}
         return keys, bytes(self._count(self._rows[key]) if key in self._rows else 0 for key in keys)
 

@@ -329,7 +329,7 @@ class BlockedClients:
         return len(clients)
 
     def _undo(self, context: Context, blocked: BlockedCommand) -> None:
-        """Put back the elements that a command took, as far as is still possible."""
+        """Put back the elements that a blocking command such as BLPOP popped, as far as is still possible."""
         before, context.db_index = context.db_index, blocked.database
         full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
@@ -378,10 +378,10 @@ class BlockedClients:
         return True
 
     def _complete(self, blocked: BlockedCommand, reply: Reply, argv: Argv | None = None) -> None:
-        """Give a blocked command its reply and remove it from the queues of its keys.
+        """Give a blocked command its reply, and remove the command from the queues of its keys.
 
-        If the reply comes from running a command, ``argv`` is that command. It is used to record how to put the popped
-        elements back, in case the reply is never delivered.
+        If the reply comes from running a command, ``argv`` is that command. ``argv`` is used to record how to put the
+        popped elements back, in case the reply is never delivered.
         """
         self._toggle_checksum(blocked)
         self._dequeue(blocked)
@@ -464,7 +464,7 @@ class BlockedClients:
             heapq.heapify(self._deadlines)
 
     def _watch_key(self, number: int, key: bytes) -> None:
-        """Make the database report changes to the key."""
+        """Make database ``number`` report changes to ``key``, so that the clients blocked on that key can be served."""
         database = self._keyspace.databases[number]
         if database.awaited is None:
             database.awaited = {}
@@ -539,7 +539,7 @@ def block_group(
 ) -> Group:
     """Build the log record that runs a blocking command for a client that is connected to the node ``origin``.
 
-    Proposing the same record again is safe, and is how the node learns an outcome that it missed.
+    Proposing the same record again is safe. If the node has missed the command's reply, it does so to get the reply.
     """
     numbers = [b"%d" % number for number in (client, sequence, timeout_ms)]
     session = [] if run is None else [run.session, b"%d" % run.sequence, b"%d" % run.acknowledged]
@@ -562,7 +562,8 @@ def unblock_group(origin: bytes, client: int, sequence: int, *, error: bool) -> 
 def origin_unreachable_group(origin: bytes, unsent: Iterable[tuple[int, int]]) -> Group:
     """Build the log record that drops the blocked clients of the unreachable node ``origin``.
 
-    ``unsent`` lists, as (client, sequence), the replies that were not sent to that node. Their elements are put back.
+    ``unsent`` lists, as (client, sequence), the replies that were not sent to that node. The elements that were popped
+    for those replies are put back into their keys.
     """
     return _control_group(GONE, origin, *(number for item in unsent for number in item))
 

@@ -87,7 +87,9 @@ class InterestIndex(Generic[T]):
         return found
 
     def may_be_in(self, raw: Buffer) -> bool:
-        """Return False only if the raw commands certainly mention no subscribed key."""
+        """Return whether the RESP-encoded commands in ``raw`` may mention a subscribed key. False is certain; True may
+        be a false positive.
+        """
         if len(self._subscribers) > SEARCHED_MAX:
             return True
         if self._names is None:
@@ -105,7 +107,9 @@ class ChangeCollector(Generic[T]):
         on_first: Callable[[], object] = lambda: None,
         on_gap: Callable[[], None] = lambda: None,
     ) -> None:
-        """``on_first`` is called when the buffer becomes non-empty, and ``on_gap`` when a snapshot skips entries."""
+        """``on_first`` is called when a key change is added to the empty buffer. ``on_gap`` is called when a snapshot
+        is installed, because the changes of the log entries that the snapshot covers are then missed.
+        """
         self._machine = machine
         self._interests = interests
         self._on_first = on_first

@@ -29,9 +29,11 @@ KEPT: Final = 64
 
 
 class DigestVerifier:
-    """Computes rolling digests of the state and compares them with the leader's. An interval of 0 disables it.
+    """Computes rolling digests of this replica's state and compares them with the leader's digests. An ``interval`` of
+    0 disables the verifier.
 
-    ``on_digest(index, digest)`` is called with each local digest, and the leader's server proposes it.
+    ``on_digest(index, digest)`` is called with each local digest. On the leader, that callback proposes the digest as a
+    log entry.
     """
 
     def __init__(self, digest: StateDigest, interval: int) -> None:
@@ -65,10 +67,11 @@ class DigestVerifier:
         self._local_digests: dict[int, int] = {}
 
     def after_entry(self, index: int, others: int = 0) -> None:
-        """Digest the hash slots that are due after entry ``index``. Every ``interval`` entries, combine and record the
-        results.
+        """Do the next piece of hashing for the state digest, after log entry ``index`` was applied.
 
-        ``others`` is a checksum of the state outside the databases, or 0 if there is none.
+        The hash slots are hashed a few at a time. Every ``interval`` entries, these partial hashes are combined into
+        one digest, which is recorded. ``others`` is a checksum of the state outside the databases, or 0 if there is
+        none.
         """
         if not self.interval:
             return

@@ -71,7 +71,7 @@ def idempotent_group(
 ) -> Group:
     """Build the log record that runs ``commands`` unless ``user`` has used the idempotency key ``name`` before.
 
-    Without commands, it only looks up the earlier result.
+    If ``commands`` is empty, the record only looks up the result that is cached for that key.
     """
     return control_group(
         RECEIPTS,
@@ -96,10 +96,10 @@ class IdempotencyCache:
         self.checksum = 0
 
     def apply(self, context: Context, args: Argv) -> Reply:
-        """Run a transaction unless its idempotency key was used before, and return ``[log index, 1 if replayed else 0,
-        replies]``.
+        """Run a transaction, unless its idempotency key was used before; in that case reuse the cached replies.
 
-        A lookup without commands returns None if the idempotency key is unknown.
+        Return ``[log index, 1 if the replies were cached else 0, replies]``. A request without commands only looks up
+        the idempotency key, and returns None if the key is unknown.
         """
         if len(args) != 6 or {len(args[0]), len(args[1])} != {DIGEST_BYTES}:
             raise CommandError("an order for a receipt takes name, fingerprint, protocol, window, room and commands")

@@ -1,7 +1,7 @@
-"""The replicated record of which databases are eventual, so that all nodes agree on each database's mode.
+"""Records in the Raft log which databases are eventually consistent, so that all nodes agree on each database's mode.
 
-The state machine holds no data of an eventual database, and accessing one through it is an error. In a log entry, a
-mode change is a group of kind MODES whose command is ``EVENTUAL number ...``.
+The Raft state machine holds no data for such a database, and raises an error if a command tries to access one. In a log
+entry, a mode change is a group of kind MODES whose command is ``EVENTUAL number ...``.
 """
 
 from __future__ import annotations

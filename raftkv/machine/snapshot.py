@@ -4,8 +4,9 @@ The stream consists of a u32 length (big-endian), that many bytes of msgpack (:c
 (:mod:`raftkv.store.dump`).
 
 Loading a million keys takes a second or two. So a node that receives a snapshot builds the new state as the chunks
-arrive, a few milliseconds each, and serves its old state until :meth:`raftkv.machine.machine.StateMachine.adopt` swaps
-them. The cost is that it holds both states in memory meanwhile.
+arrive, in a few milliseconds per chunk. The node serves its old state until
+:meth:`raftkv.machine.machine.StateMachine.adopt` swaps in the new one. The cost is that both states are in memory until
+then.
 """
 
 from __future__ import annotations
@@ -106,12 +107,16 @@ class StagedSnapshot:
             self.state.cluster_version = _implied_cluster_version(self.state, self.keyspace)
 
     def release(self, slots: int) -> bool:
-        """Free part of the replaced keyspace. Return False when nothing is left."""
+        """Free about ``slots`` hash slots of the keyspace that this object holds, once that keyspace is no longer in
+        use. Return False when nothing is left to free.
+        """
         return self.keyspace.release(slots)
 
 
 def _implied_cluster_version(state: SnapshotHeader, keyspace: Keyspace) -> int:
-    """Return the lowest cluster version under which a snapshot of formats 1 to 5 can have been written."""
+    """Infer the cluster version for a snapshot in one of the old formats (1 to 5). Return the lowest version that could
+    have produced the snapshot's format and value types.
+    """
     if state.version >= _FORMATS[V3] or keyspace.may_hold(JSON):
         return V3
     return V2 if state.version > _FORMATS[V1] or keyspace.may_hold(STREAM) else V1

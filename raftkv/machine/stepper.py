@@ -1,7 +1,8 @@
-"""Applies a log entry one command at a time. This serves to find the command that makes an entry fail, and to skip
-commands that the cluster has aborted for that reason.
+"""Applies a log entry one command at a time. This mode is used to find the command that makes an entry fail, and to
+skip commands that the cluster has aborted because they failed.
 
-Normally commands run in bulk, and their positions are not tracked. Both ways give the same state and replies.
+Normally an entry's commands run in bulk, without tracking which one is running. Both modes give the same state and
+replies.
 """
 
 from __future__ import annotations
@@ -54,8 +55,11 @@ class Stepper:
         self._first = self._next = 0
 
     def admit_housekeeping(self) -> bool:
-        """Return whether this log entry may run its housekeeping, which expires keys, sessions and blocked clients.
-        Like a command, housekeeping can be aborted or quarantined after it fails.
+        """Return whether the housekeeping step of the current log entry may run. Housekeeping expires keys, sessions
+        and blocked clients.
+
+        The step is skipped if it failed earlier and the cluster has aborted or quarantined it, as happens to a failing
+        command.
         """
         self.move_to(HOUSEKEEPING)
         return self._refusal([(HOUSEKEEPING, HOUSEKEEPING_COMMAND)]) is None

@@ -82,8 +82,8 @@ class Watches:
         """Install a change callback on every database if any key is watched or a listener is registered. Otherwise
         remove the callbacks.
 
-        Each callback reports a fixed database number. This stays correct after SWAPDB, because SWAPDB leaves each
-        callback at its number.
+        Each callback reports a fixed database number. SWAPDB does not invalidate these numbers, because it swaps the
+        data but not the callbacks.
         """
         for number, database in enumerate(self._keyspace.databases):
             database.watched = _Reporter(self, number) if self.by_key or self.listeners else None

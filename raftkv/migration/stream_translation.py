@@ -32,7 +32,11 @@ _OPTION_LENGTHS: Final = {
 
 
 def xadd_or_xtrim(argv: Argv, database: Database) -> Iterator[Argv | Skipped]:
-    """Translate XADD and XTRIM. Redis propagates ``~`` as an exact trim but keeps LIMIT, which replicas ignore."""
+    """Translate an XADD or XTRIM from a newer Redis into commands that raftkv supports.
+
+    When Redis replicates an approximate trim (``~``), it sends an exact trim but leaves the LIMIT option in. Redis
+    replicas ignore that LIMIT, so it is dropped here.
+    """
     key, at, options = argv[1], 2, dict[bytes, Argv]()
     while at < len(argv) and (word := argv[at].upper()) in _OPTION_LENGTHS:
         end = at + _OPTION_LENGTHS[word] + (word in {b"MAXLEN", b"MINID"} and argv[at + 1] in {b"=", b"~"})

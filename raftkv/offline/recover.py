@@ -236,11 +236,13 @@ class StoppedNode:
             )
 
     def recover(self, cluster_id: str, new_disk_id: str) -> int:
-        """Make this node the only member of cluster ``cluster_id``, and return the new configuration's index.
+        """Make this node the only member of the new cluster ``cluster_id``, and return the log index of the new
+        configuration.
 
-        ``new_disk_id`` is used if the directory has no disk id or its disk was removed from the cluster. After a
-        RaftKVError, either nothing changed or the command can be rerun, as the message explains. Raises ConfigError if
-        the directory already belongs to ``cluster_id``, for example when a completed recovery is rerun.
+        ``new_disk_id`` becomes the id of the data directory if the directory has none, or if the node had been removed
+        from the old cluster. After a RaftKVError, either nothing changed or the command can be rerun, as the message
+        explains. Raises ConfigError if the directory already belongs to ``cluster_id``, for example when a completed
+        recovery is rerun.
         """
         self._reject_old_cluster_id(cluster_id)
         report, directory = self.report, self._directory

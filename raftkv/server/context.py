@@ -131,7 +131,7 @@ class Node(Protocol):
         ...
 
     def reset_statistics(self) -> None:
-        """CONFIG RESETSTAT."""
+        """Reset the node's statistics, for CONFIG RESETSTAT."""
         ...
 
     def process_usage(self) -> ProcessUsage:

@@ -85,10 +85,10 @@ class Cell(NamedTuple):
         return self.bits << shift, self.bits + 1 << shift
 
     def neighbour(self, north: int, east: int) -> Cell:
-        """Return the cell that is ``north`` rows and ``east`` columns away, wrapping around the map in both directions.
+        """Return the cell that is ``north`` rows and ``east`` columns away, wrapping around the edges of the map.
 
-        A location at the maximum latitude or longitude has a row or column just outside the grid. Such a row or column
-        is wrapped only if its offset is not 0.
+        A location at the maximum latitude or longitude has a row or column just outside the grid. Such a row is left as
+        it is if ``north`` is 0, and such a column if ``east`` is 0.
         """
         last = (1 << self.steps) - 1
         row, column = self.row + north & last, self.column + east & last
@@ -153,8 +153,8 @@ class Shape(NamedTuple):
         return sphere.distance(self.center, location)
 
     def contains(self, location: tuple[float, float]) -> bool:
-        """Return whether a location is inside, identically on every machine. Exact math is used only near the
-        boundary.
+        """Return whether a location is inside the search area, with the same result on every machine. The slower,
+        exactly reproducible arithmetic is used only for locations near the boundary.
         """
         inner, outer = (
             self._replace(width=self.width * scale, height=self.height * scale)

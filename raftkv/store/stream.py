@@ -200,7 +200,7 @@ class Block(NamedTuple):
 
     # ------------------------------------------------------------ removal
     def cut_front(self, count: int) -> None:
-        """Remove the first entries."""
+        """Remove the block's oldest ``count`` entries."""
         size = self._data_offset(count)
         last, redis_bytes, taken, gone = _HEAD.unpack_from(self.rows)
         _HEAD.pack_into(self.rows, 0, last, redis_bytes, taken, gone + size)
@@ -331,8 +331,8 @@ class Stream:
     def set_counts(self, last_id: Id, added: int) -> None:
         """Set the stream's last ID and its count of entries ever added, as XSETID does.
 
-        An empty stream also drops its storage blocks, because the new last ID may be lower than the IDs that they
-        record.
+        If the stream has no entries, its leftover storage blocks are dropped too, because the new last ID may be lower
+        than the IDs recorded in those blocks.
         """
         if not len(self):
             self.blocks.clear()
@@ -353,8 +353,8 @@ class Stream:
         return next((block.id_at(block.live - 1) for block in reversed(self.blocks) if block.live), ID_MIN)
 
     def has_deleted_from(self, entry_id: Id) -> bool:
-        """Return whether XDEL left a gap at or after ``entry_id``, which makes counting the entries from there
-        impossible.
+        """Return whether XDEL left a gap at or after ``entry_id``. If so, the number of entries from that ID on cannot
+        be derived from the stream's counters.
         """
         return len(self) > 0 and self.deleted_id >= max(entry_id, self.first_entry_id)
 
@@ -433,7 +433,9 @@ class Stream:
         return self._trim(gone, self.blocks[gone].count_below(entry_id) if exact else 0)
 
     def _trim(self, blocks: int, entries: int) -> int:
-        """Remove the first blocks, and then the first entries of the next one."""
+        """Remove the oldest ``blocks`` blocks, and then the oldest ``entries`` entries of the next block. Return the
+        total number of entries removed.
+        """
         removed = sum([block.live for block in self.blocks[:blocks]]) + entries
         del self.blocks[:blocks]
         if entries:

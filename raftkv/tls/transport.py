@@ -1,12 +1,13 @@
-"""A TLS layer for one connection. It is a protocol to the socket's transport, and a transport to the protocol above.
+"""A TLS layer for one connection. The layer sits between the socket's asyncio transport and the application protocol,
+acting as a protocol towards the former and as a transport towards the latter.
 
-asyncio's own TLS layer does not expose encryption and decryption, which a node needs: client sockets are read in
+asyncio's own TLS layer does not expose encryption and decryption, and a node needs both. Client sockets are read in
 batches, bypassing their transports (:meth:`TlsTransport.decrypt`), and replies to peers are sent from other threads
-(:meth:`TlsTransport.encrypt`). This layer also delivers replies to a half-closed client, and sends a rejected client
-the reason.
+(:meth:`TlsTransport.encrypt`). This layer also delivers replies to a half-closed client, and tells a rejected client
+why it was rejected.
 
 Only an incomplete record is buffered, so flow control and limits are those of the socket's transport. EOF without
-close_notify is treated as a normal close, because every protocol above knows the length of its messages.
+close_notify is treated as a normal close, because every application protocol in use knows the length of its messages.
 """
 
 from __future__ import annotations

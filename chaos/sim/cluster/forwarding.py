@@ -22,7 +22,11 @@ PENDING_BYTES_MAX: Final = 2048
 
 
 class Forwarding:
-    """Stands in for the Raft node, the metrics and the accounting of one server process."""
+    """Runs the production code that proposes writes or forwards them to the leader, on one simulated node.
+
+    This object also stands in for what that code needs from a real server: the Raft node, the metrics and the command
+    statistics.
+    """
 
     commands_forwarded = 0
 

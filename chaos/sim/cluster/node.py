@@ -62,8 +62,8 @@ class Node(Protocol):
     def former(self) -> tuple[str, ...]: ...
     @property
     def knows_time(self) -> bool:
-        """Whether this node, as leader, takes its timestamps from the time that the previous leader had reached. If
-        False, it uses its own wall clock.
+        """Whether this node has learned a leader's time since the node started. If so, on becoming leader it continues
+        log timestamps from that time. Otherwise it starts from its own wall clock.
         """
         ...
 

@@ -49,8 +49,10 @@ class _NullAccounting:
 
 
 class ReadPath:
-    """Serves client reads, and keeps the time that a leader stamps on entries, for one simulated node from its start to
-    its crash. Uses the node's own skewed clock.
+    """Serves client reads on one simulated node, and keeps the time with which that node stamps log entries when it
+    leads.
+
+    An instance lasts from the node's start to its crash, and uses the node's own skewed clock.
     """
 
     def __init__(self, member: Node) -> None:
@@ -76,8 +78,8 @@ class ReadPath:
             self._deferred.pop()()
 
     def keep_time(self) -> None:
-        """Run the server's periodic work for key expiry: a follower syncs its time with the leader, and the leader
-        proposes an entry that only advances time when a key is due.
+        """Run the server's periodic work for key expiry. A follower learns the leader's current time. When a key is due
+        to expire, the leader proposes an empty log entry, whose timestamp expires the key.
         """
         member = self._member
         due_ms = member.machine.next_expiry_ms

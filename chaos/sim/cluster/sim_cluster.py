@@ -100,7 +100,9 @@ class SimCluster:
         self.scheduler.after(6.0, self.restart, member, member.incarnation)
 
     def plan_crash(self, member: SimMember, delay_s: float) -> None:
-        """Kill and restart a node after a delay, unless it has crashed by then."""
+        """Schedule a kill and restart of a node in ``delay_s`` seconds. Nothing happens if the node crashes for another
+        reason first.
+        """
         incarnation = member.incarnation
 
         def strike() -> None:

@@ -1,4 +1,6 @@
-"""Formats the output of a search: a row per profile, the totals, and each violation with its replay command."""
+"""Formats the output of a simulator search over many seeds: a row per profile (workload and fault mix), the totals, and
+each violation with its replay command.
+"""
 
 from __future__ import annotations
 
@@ -125,7 +127,9 @@ def format_events(result: Result, lines: int = TAIL_LINES) -> str:
 
 
 def format_shrunk(was: Size, shrinker: Shrinker) -> str:
-    """Format a shrunk violation and the command that replays it."""
+    """Format the smallest failing simulation that the shrinker found: the size before and after shrinking, the trace,
+    the violation and the replay command.
+    """
     plan, result = shrinker.plan, shrinker.result
     return "\n".join(
         (

@@ -92,7 +92,7 @@ def isolate_follower(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def deaf_follower(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Cut the direction from the leader to one follower. The follower's existing connections still deliver."""
+    """Block the traffic from the leader to one follower. Messages from that follower still get through."""
     leader = world.leader()
     if leader is None or not world.network.is_fully_connected:
         return None
@@ -236,7 +236,8 @@ def _is_snapshot(path: str) -> bool:
 def rot_log(world: SimCluster, rng: Random) -> InjectedFault | None:
     """Flip one bit in a voter's log, while the node is down or running.
 
-    The last sync round is spared, because corruption there is indistinguishable from a torn write.
+    The records written by the last sync are never chosen, because recovery cannot tell corruption in them from a torn
+    write.
     """
     member = _steady_voter(world, rng)
     if member is None:
@@ -380,7 +381,9 @@ def transfer(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def deaf_transfer(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Transfer leadership, then cut the old leader's inbound links so that it does not learn that it was deposed."""
+    """Transfer leadership, then cut the old leader's inbound links, so that the old leader never hears that it was
+    deposed.
+    """
     leader = world.leader()
     if leader is None:
         return None
@@ -405,8 +408,8 @@ def deaf_transfer(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def slow_leader(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Give the leader the slowest allowed clock and its peers the fastest, and isolate it right after a lease
-    renewal.
+    """Test the leader lease under clock drift. Give the leader the slowest allowed clock and the other nodes the
+    fastest, then isolate the leader right after it renews its lease.
     """
     leader = world.leader()
     if leader is None or not world.network.is_fully_connected:
@@ -427,9 +430,11 @@ def slow_leader(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def forgetful_voter(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Restart voters right after leader contact and isolate the leader, just as another node's election timer expires.
+    """Test that restarted voters do not help elect a new leader while the old leader's lease is valid.
 
-    Clients only read meanwhile, so that the candidate's log is up to date enough to win a vote.
+    One follower stops hearing from the leader. Around the time its election timer expires, the leader is isolated and
+    the other followers are restarted, so they forget their recent contact with the leader. Until then clients only
+    read, so that the first follower's log stays up to date enough to win votes.
     """
     leader = world.leader()
     if leader is None or not world.network.is_fully_connected:

@@ -1,8 +1,9 @@
-"""The ACL workload: administrators concurrently change one user through any node.
+"""The ACL workload: simulated administrators concurrently change one ACL user through any node.
 
-Each administrator owns one key pattern of that user, ``~<name>:<number>``, and keeps replacing it with the next number.
-Like a server, it reads the users after a read barrier and proposes the change with the revision that it read. No node
-may show a pattern whose replacement was acknowledged, and a script run as the user must be denied the revoked key.
+Each administrator owns one key pattern of that user, ``~<name>:<number>``, and keeps increasing the number. Like a real
+server, the administrator reads the ACL table after a read barrier, and proposes the change together with the table
+revision that was read. Once a change is acknowledged, no node may show the old pattern, and a script run as the user
+must be denied the old key.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ SCRIPT: Final = b"return {redis.pcall('INCR', ARGV[1]), redis.pcall('INCR', ARGV
 
 
 def _grants(roster: UserTable) -> dict[bytes, int]:
-    """Return, for each administrator, the number in the key pattern ``~<name>:<number>`` that it has granted to the
-    test user.
+    """Return the number in each of the test user's ACL key patterns, by administrator name.
+
+    Each simulated administrator maintains one pattern of the form ``~<name>:<number>``.
     """
     patterns = [pattern.partition(b":") for pattern, _ in roster.users.get(USER, User()).selectors[0].keys]
     return {name: int(number) for name, _, number in patterns}
@@ -48,8 +50,10 @@ class Administrators:
         self.clients: list[SequentialClient] = [Administrator(world, name.decode(), self) for name in self.known]
 
     def floors(self) -> dict[bytes, int]:
-        """Return, for each administrator, the lowest number that a read starting now may see in its key pattern
-        ``~<name>:<number>``.
+        """Return, for each simulated administrator, the lowest number that a read starting now may see.
+
+        Each administrator keeps raising the number in its own ACL key pattern, ``~<name>:<number>``. A read that sees a
+        lower number has missed an ACL change.
         """
         return {name: known.floor for name, known in self.known.items()}
 
@@ -76,7 +80,9 @@ class Administrators:
 
 
 class Administrator(SequentialClient):
-    """Reads the user on a random node, and then changes the user or runs a script with its permissions."""
+    """A simulated client that reads the test ACL user from a random node. The client then either changes that user or
+    runs a script as that user.
+    """
 
     def __init__(self, world: SimCluster, name: str, administrators: Administrators) -> None:
         super().__init__(world, name)

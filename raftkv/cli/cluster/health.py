@@ -54,7 +54,9 @@ class Health:
 
 
 def best_view(reports: Sequence[Report]) -> Report:
-    """Return the most authoritative report: the current leader's, or else the most recent."""
+    """Choose the node whose status report best describes the cluster, and return that report. Prefer the current
+    leader, and otherwise the node with the newest term and configuration.
+    """
     term = max(report.membership["term"] for report in [report for report in reports if report.confirmed] or reports)
     return max(
         (report for report in reports if report.membership["term"] == term),

@@ -46,7 +46,9 @@ class ScriptRuntime:
     """Runs the scripts of one :class:`Library` with the interpreter for one range of cluster versions."""
 
     def __init__(self, *, legacy: bool) -> None:
-        """Create the interpreter. ``legacy`` selects the one for log entries below cluster version 4."""
+        """Create the Lua interpreter. With ``legacy``, create the older interpreter, which runs the scripts in log
+        entries from before cluster version 4.
+        """
         self.legacy = legacy
         self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._acl_check, _log_from_script)
         self._scripts: dict[bytes, Script] = {}

@@ -23,7 +23,9 @@ class Machine(Abortable, State, Protocol):
     """The replicated state machine."""
 
     def discard(self) -> Staged:
-        """Detach the data after a failed apply and return it for the caller to release."""
+        """After a failed apply, detach the half-changed keyspace from the state machine. Return that keyspace for the
+        caller to free.
+        """
         ...
 
     def scratch(self) -> Machine:

@@ -87,7 +87,9 @@ class StateRepair:
         core.apply_paused, core.state_invalid = reason, True
 
     def cancel(self) -> None:
-        """Stop requesting a snapshot. Apply stays paused, and the caller restores the state in another way."""
+        """Stop asking other members for a repair snapshot. Applying log entries stays paused, and the caller must
+        restore this replica's state in another way.
+        """
         self._sources.clear()
         self._snapshots.receiver.repair, self._snapshots.sender.is_withholding = None, False
 
@@ -144,10 +146,11 @@ class StateRepair:
         return peer == self._sources[0] and index >= self._needed_index
 
     def can_install(self, index: int) -> bool:
-        """Return whether a repair snapshot that ends at ``index`` may be installed now.
+        """Return whether a repair snapshot that ends at log entry ``index`` may be installed now.
 
-        Entry ``index`` must be committed locally, so that the log continues from it. No local snapshot may be in
-        progress, because it would hold the untrusted state and appear after the repair.
+        Entry ``index`` must be committed locally, so that the local log continues from the snapshot. Also, this node
+        must not be writing a snapshot of its own. That snapshot would contain the untrusted state, and would be
+        finished after the repair.
         """
         return self._core.committed >= index and not self._snapshots.is_writing
 

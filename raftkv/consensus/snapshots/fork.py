@@ -99,7 +99,8 @@ class ForkedWriter:
             self._fork_error = OSError(error.errno, f"cannot start a child process: {error.strerror}")
 
     def poll(self) -> bool | None:
-        """Return None while the child runs, then, once, whether it succeeded.
+        """Check on the forked child that writes the snapshot. The first call after the child has exited returns whether
+        the snapshot was written. Other calls return None.
 
         Never raises, because a failed snapshot must not stop the node.
         """
@@ -164,7 +165,9 @@ class ForkedDigester:
         self._fork_s = time.thread_time() - began
 
     def poll(self) -> int | None:
-        """Return the digest once, after the child has exited successfully. Otherwise return None."""
+        """Check on the forked child that computes the state digest. Return the digest the first time the child is found
+        to have succeeded, and None on every other call.
+        """
         status = forked.exit_status(self._child)
         if status is None:
             return None

@@ -1,4 +1,7 @@
-"""Measures an import's lag against the offsets that Redis reports, since a silent stream may just be a broken link."""
+"""Measures how far a live import is behind Redis, by polling Redis for its replication offset.
+
+A quiet replication stream does not prove that the import has caught up, because the link may be broken.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class Lag:
         self._marks.append((asked_at, offset))
 
     def committed(self, now: float, offset: int, *, wrote: bool) -> None:
-        """Record that the cluster has committed the stream up to ``offset``."""
+        """Record that the raftkv cluster has committed Redis's replication stream up to ``offset``."""
         self._offset = offset
         if wrote:
             self._wrote_at = now
@@ -39,7 +42,9 @@ class Lag:
         return self._marks[-1][1] - self._offset if self._marks else 0
 
     def behind_s(self, now: float) -> float:
-        """Return a lower bound on the age of the oldest change that the cluster lacks."""
+        """Return how many seconds, at least, the import is behind: the age of the oldest change in Redis that the
+        raftkv cluster lacks.
+        """
         return now - self._marks[0][0] if self._marks else 0.0
 
     def is_safe(self, now: float) -> bool:

@@ -32,7 +32,9 @@ class Node:
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """The cluster as the node ``myself`` sees it."""
+    """A Redis Cluster's nodes and slots, as reported by one of those nodes. ``myself`` is the id of the
+    reporting node.
+    """
 
     myself: str
     nodes: tuple[Node, ...]
@@ -43,9 +45,9 @@ class View:
 
     @classmethod
     def parse(cls, text: str, queried: Remote) -> View:
-        """Parse the CLUSTER NODES output of the server ``queried``. Raises ValueError.
+        """Parse the CLUSTER NODES output of the Redis server ``queried``. Raises ValueError.
 
-        That server keeps the address at which it was reached, whatever address the output gives for it.
+        For that server's own line, use the address in ``queried`` and ignore the address in the output.
         """
         myself, nodes, epoch, open_slots = "", [], 0, []
         for line in text.splitlines():
@@ -143,7 +145,12 @@ def rediscover(known: View) -> View:
 
 
 def instability(expected: View, views: Sequence[View]) -> str:
-    """Given the views of all masters, return why keys may be migrating between masters, or an empty string."""
+    """Return why keys may be moving between the masters of a Redis Cluster, or an empty string if the cluster is
+    stable.
+
+    ``views`` holds each master's view of the cluster. The cluster is stable if no slot is being migrated and every view
+    agrees with ``expected``.
+    """
     if moving := [slot for view in views for slot in view.open_slots]:
         return f"slot {min(moving)} of the Redis Cluster is being migrated"
     if any((view.layout, view.epoch) != (expected.layout, expected.epoch) for view in views):

@@ -49,7 +49,8 @@ class Shard:
         """How far the server's clock is ahead of this machine's."""
 
     def connect(self, before_copy: Callable[[], None]) -> None:
-        """Connect to Redis and resume the replication stream, or reload the in-memory copy of its data by a full sync.
+        """Connect to Redis and resume its replication stream. If the stream cannot be resumed, do a full sync to reload
+        the importer's in-memory copy of the data.
 
         ``before_copy`` is called before a full sync. After an error the copy may be incomplete.
         """
@@ -68,7 +69,9 @@ class Shard:
             self.link, self._connections = link, opened.pop_all()
 
     def disconnect(self) -> None:
-        """Close the link. The next link requests again any changes that were received but not applied."""
+        """Close the replication link to Redis. Changes that were received but not applied are requested again after
+        reconnecting.
+        """
         self.link = None
         self._connections.close()
 
@@ -105,7 +108,7 @@ class Shard:
             raise
 
     def read_info(self) -> None:
-        """Update :attr:`info`."""
+        """Fetch the Redis server's INFO into :attr:`info`. Raises RaftKVError if the server cannot be followed."""
         with self._control_connection() as connection:
             self.info = fetch_info(connection)
         if "raftkv_version" in self.info:
@@ -123,11 +126,11 @@ class Shard:
             return read_view(connection, self.remote)
 
     def measure(self) -> str:
-        """Sample the Redis server's replication offset for :attr:`lag`. Return "", or the reason why no sample was
-        taken.
+        """Sample the Redis server's replication offset, to measure how far the import is behind. Return "", or the
+        reason why no sample was taken.
 
-        No sample is taken while a failover may be under way, because the offset could then stand still even though
-        clients have not stopped writing.
+        No sample is taken while a Redis failover may be under way. The offset could then stand still even though
+        clients are still writing.
         """
         asked_at = time.monotonic()
         self.read_info()
@@ -147,8 +150,8 @@ class Shard:
 
     # ------------------------------------------------------------ the stream
     def receive(self, batch: MirrorBatch, wait_s: float) -> bool:
-        """Apply the changes received from Redis to the in-memory copy of its data, and add them to ``batch``. Return
-        whether any data had arrived.
+        """Apply the changes received from Redis to the importer's in-memory copy of the data, and add those changes to
+        ``batch``. Return whether any data had arrived.
         """
         data = self.link.take(wait_s) if self.link is not None else b""
         now_ms = self._now_ms()
@@ -167,7 +170,7 @@ class Shard:
         return bool(data)
 
     def committed(self, batch: MirrorBatch) -> None:
-        """Record that the cluster has committed everything received so far."""
+        """Record that the raftkv cluster has committed every change received from this Redis server so far."""
         self.lag.committed(time.monotonic(), self._stream.position.offset, wrote=batch.writes > 0)
         if self.link is not None:
             self.link.acknowledged = max(self.link.acknowledged, self._stream.setslot_offset)

@@ -34,7 +34,8 @@ the offending variable.
 
 
 def meter_concatenation(code: bytes, *, always: bool = False) -> bytes:
-    """Rewrite each ``..`` in Lua source code so that the length of its result is accounted for.
+    """Rewrite each ``..`` (concatenation) in Lua source code, so that the length of the resulting string is metered at
+    run time.
 
     Unless ``always`` is set, a script with few concatenations and no loops or functions is returned unchanged.
     """

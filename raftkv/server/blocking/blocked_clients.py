@@ -222,17 +222,18 @@ class BlockedClients:
 
     # ------------------------------------------------------------ replies
     def awaits(self, number: int, sequence: int) -> bool:
-        """Return whether the client with slot ``number`` is still waiting for the reply to its blocking command
-        ``sequence``.
+        """Return whether a client is still waiting for the reply to a blocking command. ``number`` identifies the
+        client (see :class:`ClientSlot`), and ``sequence`` identifies the command.
         """
         slot = self._slots.get(number)
         return slot is not None and slot.sequence == sequence and slot.request is not None
 
     def deliver(self, number: int, sequence: int, reply: EncodedReply | None) -> None:
-        """Deliver the reply to blocking command ``sequence`` of the client with slot ``number``.
+        """Deliver the reply to a blocking command. ``number`` identifies the client (see :class:`ClientSlot`), and
+        ``sequence`` identifies the command.
 
-        ``reply`` is None if the leader could not send the reply. The command is then resubmitted, which recovers the
-        reply from the log.
+        ``reply`` is None if the leader could not send the reply. The command is then resubmitted, so that this node can
+        recover the reply from the log.
         """
         slot = self._slots.get(number)
         if slot is not None and self.awaits(number, sequence):

@@ -78,7 +78,9 @@ class BlockingService(Component):
         self.dispatcher.step()
 
     def on_link(self, peer: str, up: bool) -> None:
-        """Resynchronize after a link change, because messages on a broken link are lost."""
+        """Handle a change in the link to ``peer``. When the link comes up, resend the messages about blocked clients
+        that may have been lost while it was down.
+        """
         info = self._raft.links.info.get(peer)
         if up and info is not None:
             if self._raft.links.both_ways(

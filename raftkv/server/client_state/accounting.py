@@ -31,9 +31,10 @@ _DATABASES: Final = frozenset(b"%d" % number for number in range(DATABASES))
 
 
 class Accounting:
-    """Records the commands that a node has served.
+    """Records statistics about the commands that a node has served.
 
-    It is called per request rather than per command, so a pipeline of a hundred commands costs as much as one.
+    Callers report a whole request at a time, so recording a pipeline of a hundred commands costs as much as recording
+    one command.
     """
 
     def __init__(self, clock: Clock, metrics: Metrics, slowlog: Slowlog) -> None:
@@ -64,7 +65,9 @@ class Accounting:
         return found
 
     def _stat_in(self, name: bytes, request: PendingRequest) -> CommandStat:
-        """Return the statistics of the request's first command with the given name."""
+        """Return the statistics record for the command ``name``. The command is looked up from its first occurrence in
+        ``request``.
+        """
         if request.first is not None and request.first.argv[0] == name:
             return self._cache_stat(name, request.first.command)
         return self._stat(name, next((argv for argv in request.commands if argv[0] == name), [name]))

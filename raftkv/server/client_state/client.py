@@ -170,21 +170,27 @@ class Client:
         self._cleanups[feature] = cleanup, on_reset
 
     def run_reset_cleanups(self) -> None:
-        """Run the clean-ups registered with ``on_reset``. One that raises stays registered, and runs again on close."""
+        """Handle RESET by running the clean-up callbacks that were registered with ``on_reset``. A callback that raises
+        stays registered, and runs again when the connection closes.
+        """
         for feature, (cleanup, on_reset) in list(self._cleanups.items()):
             if on_reset:
                 cleanup(self)
                 del self._cleanups[feature]
 
     def run_close_cleanups(self) -> None:
-        """Run all clean-ups in registration order. One that raises does not keep the others from running."""
+        """Run all clean-up callbacks of a closed connection, in registration order. If a callback raises, the rest
+        still run.
+        """
         cleanups, self._cleanups = self._cleanups, {}
         for cleanup, _ in cleanups.values():
             with contain("connection"):
                 cleanup(self)
 
     def subscribed(self, kind: SubscriptionType) -> dict[bytes, None]:
-        """Return the subscribed names of the given type. The caller must not modify the result."""
+        """Return the channels, patterns or shard channels (as ``kind`` selects) that the client is subscribed to. The
+        caller must not modify the result.
+        """
         return _NO_SUBSCRIPTIONS if self.subscriptions is None else self.subscriptions[kind]
 
     @property

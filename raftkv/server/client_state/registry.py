@@ -77,7 +77,7 @@ class ClientRegistry:
         return self._rejected
 
     def reset_counters(self) -> None:
-        """CONFIG RESETSTAT."""
+        """Reset the connection counters, for CONFIG RESETSTAT."""
         self._received = 0
         self._rejected = 0
 

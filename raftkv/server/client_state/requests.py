@@ -57,7 +57,9 @@ class PendingRequest:
         return self.parsed
 
     def successors(self) -> Iterable[PendingRequest]:
-        """Return the same sender's later requests. The default suits a sender with one request in flight at a time."""
+        """Return the later pending requests of the same client. This base implementation returns none, which is right
+        for a client with one request in flight at a time.
+        """
         return ()
 
     @property
@@ -152,7 +154,9 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
 
 
 def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
-    """Encode requests for a log entry, as buffers to be joined. ``owners`` is the result of :func:`by_group`."""
+    """Encode client requests for a log entry, as buffers to be joined. ``owners`` comes from :func:`by_group`: each
+    item lists the requests that are encoded together as one group of commands.
+    """
     parts: list[bytes] = []
     for requests in owners:
         first = requests[0]

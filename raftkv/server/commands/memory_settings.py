@@ -28,7 +28,9 @@ def is_shared(name: str) -> bool:
 
 
 def shared_view(node: Node) -> dict[str, str]:
-    """Return the current cluster-wide settings. ``maxmemory`` is in bytes, as tools expect."""
+    """Return the cluster-wide memory settings for CONFIG GET. ``maxmemory`` is given in bytes, as Redis tools
+    expect.
+    """
     shown = {SETTINGS[name].config_name: str(getattr(node.memory.settings, name)) for name in CLUSTER_WIDE}
     return shown | {"maxmemory": str(node.memory.limit)}
 

@@ -114,7 +114,9 @@ async def _wait(node: Node, wanted: int, timeout_ms: int) -> Reply:
 
 
 async def _wait_eventual(node: Node, exchange: EventualReplicator, wanted: int, timeout_ms: int) -> Reply:
-    """WAIT for an eventual database: count the peers that have received this node's earlier writes."""
+    """Handle WAIT for an eventually consistent database: wait for peers to receive this node's earlier writes, and
+    return how many peers have them.
+    """
     position, deadline = exchange.backlog.head, node.clock.monotonic() + timeout_ms / 1000
     exchange.request_acks(node.clock.monotonic())
     while True:
@@ -239,12 +241,12 @@ async def _waitaof(node: Node, wants_local: bool, wanted: int, timeout_ms: int) 
     summary="Fsync all acknowledged writes on this node and on numreplicas other voters.",
 )
 def waitaof(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
-    """Return [1 if this node has fsynced the writes, the number of other voters that have], under any ``fsync``
-    setting.
+    """Handle WAITAOF. Return two numbers: 1 if this node has fsynced the earlier writes (else 0), and how many other
+    voters have fsynced them. This works under any ``fsync`` setting.
 
     Unlike in Redis, the command triggers the fsyncs instead of waiting for them, works on any member, and does not
-    block forever if more members are requested than exist. Inside MULTI it contacts no peers and returns what is
-    already known.
+    block forever if more members are requested than exist. Inside MULTI the command contacts no peers and returns what
+    is already known.
     """
     wants_local = parse_int(argv[1], "value is out of range, value must between 0 and 1", low=0, high=1) == 1
     wanted = parse_int(argv[2], _NOT_NEGATIVE, low=0)

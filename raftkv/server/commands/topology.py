@@ -1,17 +1,17 @@
 """The cluster topology advertised to clients: the members, and the hash slots that each one serves.
 
 All slots belong to one Raft group, and any member can serve any key (a follower forwards to the leader). The slot map
-is therefore chosen to suit clients. By default the leader owns every slot and its peers are replicas, so cluster
-clients connect straight to it, and a scan over all masters sees each key once. A node with no reachable leader
-advertises itself and holds requests until there is one, except with ``redirect = moved``, where followers accept no
-writes.
+is therefore chosen to suit clients. By default the leader owns every slot and the other members are replicas. Cluster
+clients then connect straight to the leader, and a scan over all masters sees each key once. A node that cannot reach a
+leader advertises itself as the master, and holds requests until there is a leader. The exception is ``redirect =
+moved``, where followers accept no writes.
 
 With ``cluster_masters = all``, each voter is a master with an equal, contiguous slot range, and clients spread their
-connections across them. The slots of an unreachable member are immediately reassigned to the rest.
+connections across the voters. The slots of an unreachable member are immediately reassigned to the rest.
 
 Two nodes may briefly advertise different maps. That is harmless, because no member rejects a key for its slot. Learners
-own no slots because they may lag. Neither does a node that has halted or is not a member, so its clients must get the
-map from another node.
+own no slots because they may lag. A node that has halted or is not a member owns no slots either, so its clients must
+get the map from another node.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The listener for client connections. It accepts connections before the node is ready to serve.
+"""The listener for client connections, which starts accepting before the node is ready to serve.
 
-During recovery a client gets ``-LOADING``, so it knows at once that the node is up and that its command had no effect.
-When the node is ready, the open connections are handed over to it and need not reconnect. The exception is a connection
-whose later commands may depend on a rejected one. It is closed: after a rejected ``MULTI``, for example, a ``SET``
-would run outside the transaction.
+During recovery a client gets ``-LOADING``, so the client knows at once that the node is up and that the command had no
+effect. When the node is ready, it takes over the open connections, and clients need not reconnect. However, a
+connection is closed if its later commands may depend on a rejected command. After a rejected ``MULTI``, for example, a
+``SET`` would otherwise run outside the transaction.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ class ClientListener:
     def open(self, serve: Callable[[Client | None], asyncio.Protocol]) -> None:
         """Start serving, once recovery has finished.
 
-        ``serve`` creates the protocol object of each connection. For a client that connected during recovery, it
-        receives that client's handshake state.
+        ``serve`` creates the protocol object of each connection. If the client connected during recovery, ``serve`` is
+        given the state that the client has set up so far, for example with HELLO, AUTH or SELECT.
         """
         self._serve = serve
         waiting, self.loading_clients = self.loading_clients, set()

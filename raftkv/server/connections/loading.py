@@ -167,8 +167,8 @@ class LoadingConnection(asyncio.Protocol):
             self.transport.close()
 
     def _parse(self, data: bytes) -> list[Argv]:
-        """Parse ``data``, together with any earlier input that exceeded the stricter size limits for unauthenticated
-        clients.
+        """Parse ``data`` into commands. If the client has just authenticated, first lift the stricter size limits for
+        unauthenticated clients, so that input which exceeded those limits is parsed too.
         """
         if self.client.authenticated and self._parser.limits.unauthenticated:
             self._parser.authenticated()

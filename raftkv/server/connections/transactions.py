@@ -122,11 +122,11 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
 
 
 def _publishes_in_the_log(connection: ReplySequencer, commands: list[Command]) -> bool:
-    """Return whether a transaction's PUBLISH commands go into its log entry, so that every node delivers the messages
-    when it applies the entry, in commit order.
+    """Return whether a transaction's PUBLISH commands go into the transaction's log entry. If so, every node delivers
+    the messages when applying that entry, in commit order.
 
-    They do not if the transaction also subscribes or unsubscribes. Those commands run locally after the entry is
-    applied, so the PUBLISH commands run there too, to keep their order.
+    The result is False if the transaction also subscribes or unsubscribes. Subscription commands run on the client's
+    node after the entry is applied, so the PUBLISH commands must run there too, to stay in order.
     """
     names = {command.name for command in commands}
     return (

@@ -69,7 +69,7 @@ _Result = TypeVar("_Result")
 
 
 class _DeferredRequest(NamedTuple):
-    """A request that waits for its database to become eventual."""
+    """A client request that waits until its database has switched to eventual consistency."""
 
     until: float
     database: int
@@ -156,7 +156,7 @@ class EventualDatabases:
 
     # ------------------------------------------------------------ database modes
     def __contains__(self, number: int) -> bool:
-        """Return whether a database is eventual, or is about to become eventual."""
+        """Return whether database ``number`` is eventually consistent, or is about to switch to that mode."""
         return number in self.store.views or number in self._wanted
 
     def open(self) -> None:
@@ -274,10 +274,11 @@ class EventualDatabases:
         write(STAGES[stage], member=member, stage=stage, held_bytes=self.replicator.retention.held_bytes)
 
     def _allow_eviction(self) -> None:
-        """Enable eviction from eventual databases only if the cluster version supports it and this node accepts writes.
+        """Enable eviction from eventually consistent databases only if the cluster version supports such eviction and
+        this node accepts writes.
 
-        Earlier releases never evict from eventual databases. Eviction is also off while the node replays the Raft log,
-        because its memory settings may be outdated.
+        Earlier releases never evict from these databases. Eviction is also off while the node replays the Raft log,
+        because the node's memory settings come from that log and may still be outdated.
         """
         upgraded = self._machine.cluster_version >= V4 or self.store.format >= KEY_TTLS
         allowed = self._budget.evicts and upgraded and (self._replayed() or not self._raft.leader_id)

@@ -71,8 +71,8 @@ class EventualStorage:
 def report(error: Exception, database: int, key: bytes | None) -> None:
     """Count and log an unexpected exception in an eventually consistent database.
 
-    If ``key`` is given, also log that the key is quarantined, meaning that commands can only delete it. Snapshots of
-    these databases pause until the key is deleted or a peer restores it.
+    If ``key`` is given, also log that the key is quarantined: commands can delete the key but not otherwise use it. No
+    snapshot of the eventually consistent databases is taken until the key is deleted or restored from a peer.
     """
     internal_errors.report("eventual", error, database=database)
     if key is not None:

@@ -1,7 +1,8 @@
-"""Enforces a node's :class:`MemoryBudget`: adds evictions to the leader's entries and exchanges reports with peers.
+"""Enforces a node's memory limit (:class:`MemoryBudget`). The leader adds evictions to its log entries.
 
-Reads create no log entries, so ten times a second each member sends its peers the keys that it has read, and its memory
-limit. A lost report only makes the choice of eviction victims slightly worse.
+Reads create no log entries, so the leader would not know which keys were read on other nodes. Ten times a second, each
+member therefore reports its recently read keys and its memory limit to its peers. A lost report only makes the choice
+of keys to evict slightly worse.
 """
 
 from __future__ import annotations
@@ -104,7 +105,9 @@ class MemoryManager(Component):
         self._loop.call_soon(self._work)
 
     def _work(self, effort: int = 0) -> None:
-        """Measure keys and evict without waiting for a client write. Reschedules itself until nothing is left to do."""
+        """Measure the sizes of keys and start any eviction that is due, without waiting for a client write. This method
+        reschedules itself until nothing is left to do.
+        """
         budget = self._budget
         budget.refresh(self._now_ms, effort)
         governs = budget.accounting_enabled or self._memory.full or self._memory.headroom is not None
@@ -126,8 +129,8 @@ class MemoryManager(Component):
     # ------------------------------------------------------------ the leader
     @property
     def _leads(self) -> bool:
-        """Whether this node leads and has applied all entries of earlier terms. Until then its usage figures
-        are stale.
+        """Whether this node is the leader and has applied all entries of earlier terms. Until then, the memory usage
+        that this node measures is out of date.
         """
         core = self._raft.replica.core
         return core.is_leader and core.log.term_at(core.applied) == core.term and self._proposer.version >= V3

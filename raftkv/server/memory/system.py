@@ -14,7 +14,10 @@ def memory_available(root: Path = Path("/")) -> int:
 
 
 def _limit_files(root: Path) -> Iterator[Path]:
-    """Yield the limit files of this process's cgroup and its ancestors. A container may see its own as the root."""
+    """Yield the paths of the memory limit files of this process's cgroup and of each ancestor cgroup.
+
+    Inside a container, the process's own cgroup may appear as the root cgroup.
+    """
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, name = line.split(":", 2)
         group = PurePosixPath(name.lstrip("/"))

@@ -1,4 +1,6 @@
-"""What exists once per server process, however many Raft groups it hosts. Nothing here refers to a group."""
+"""The components that exist once per server process, however many Raft groups the process hosts. Nothing in this
+package refers to a Raft group.
+"""
 
 from raftkv.server.process.client_supervisor import ClientSupervisor
 from raftkv.server.process.services import ProcessServices

@@ -117,8 +117,8 @@ class PeerSubscriptions:
         return sum(sum(names.matching(kind, channel)) for names in self._names.values())
 
     def announce(self, counts: list[tuple[int, bytes, int]], on_acked: Callable[[], None] | None = None) -> None:
-        """Send changed counts to the peers. ``on_acked`` is called, maybe at once, when all reachable peers
-        have acked.
+        """Send this node's changed subscriber counts to the peers. ``on_acked`` is called, possibly at once, when all
+        reachable peers have acknowledged the update or the wait has timed out.
         """
         peers = [peer for peer in self._peers() if self._links.supports(peer, V3)]
         number = 0

@@ -30,8 +30,8 @@ class PubSub(Component):
         is_live: Callable[[], bool] = lambda: True,
         applied: Callable[[], int] = lambda: 0,
     ) -> None:
-        """``applied`` returns the applied index. ``is_live`` is False while entries from before startup are
-        replayed.
+        """``applied`` returns this node's applied log index. ``is_live`` returns False while the node is replaying log
+        entries from before its startup.
         """
         self._held = HeldMessages(applied, contain("pubsub")(self.deliver), peers.call_later)
         self._is_live = is_live
@@ -142,10 +142,10 @@ class PubSub(Component):
 
     # ------------------------------------------------------------ messages
     def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
-        """Send a message to the subscribers on all nodes, and return their number.
+        """Send a message to the subscribers on all nodes, and return the number of subscribers.
 
-        ``after`` is the log index of the publisher's last transaction that published a message. Nodes apply that entry
-        before they deliver this message.
+        ``after`` is the log index of the last transaction in which the same client published a message. To keep that
+        client's messages in order, each node applies that log entry before delivering this message.
         """
         return self._deliver_after(kind, channel, message, after) + self.peers.publish(kind, channel, message, after)
 
@@ -190,7 +190,7 @@ class PubSub(Component):
             self.entry_messages.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
 
     def deliver_entry(self) -> None:
-        """Deliver the messages of an entry that was applied completely."""
+        """Deliver the pub/sub messages that a log entry published, now that the whole entry has been applied."""
         messages, self.entry_messages = self.entry_messages, []
         for message in messages:
             with contain("pubsub"):

@@ -113,7 +113,9 @@ class ReplicaStream:
         return b"".join(parts)
 
     def _libraries(self) -> list[bytes]:
-        """Return the commands that reload the function libraries, if they have changed."""
+        """Return the commands that reload the Lua function libraries on the Redis replica, if the libraries have
+        changed since they were last sent.
+        """
         functions = self._keyspace().library.functions
         if functions is self._functions or functions == self._functions:
             return []

@@ -1,8 +1,8 @@
 """The log file and its rotation.
 
-Whether to rotate or reopen the file is decided from its state on disk just before each line is written. A restart
-therefore loses no rotation state, and logrotate may move or truncate the file without notifying the process, which the
-standard library's rotating handlers do not allow.
+Just before each line is written, the file on disk is examined to decide whether to rotate or reopen it. A restart
+therefore loses no rotation state. Also, unlike with the standard library's rotating handlers, logrotate may move or
+truncate the file without notifying the process.
 """
 
 from __future__ import annotations

@@ -80,8 +80,8 @@ class LineWriter:
 
 
 class QueueingHandler(logging.Handler):
-    """Formats a record immediately, since its objects may change later, and queues the line in a
-    :class:`LineWriter`.
+    """A logging handler that queues each formatted line in a :class:`LineWriter`. A record is formatted immediately,
+    because the objects that it refers to may change later.
     """
 
     def __init__(self, writer: LineWriter) -> None:
@@ -108,7 +108,7 @@ class QueueingHandler(logging.Handler):
 
 
 def _notice(record: logging.LogRecord, dropped: int) -> logging.LogRecord:
-    """Return the record that precedes ``record`` and reports the number of dropped lines."""
+    """Build a warning that ``dropped`` log lines were lost, to be written just before ``record``."""
     text = "log lines are missing: their reader was too slow, or their disk full"
     notice = logging.LogRecord("raftkv.logs", logging.WARNING, "", 0, text, (), None)
     notice.created = record.created

@@ -27,10 +27,11 @@ class ProcessUsage:
 
 
 def clients_possible(wanted: int) -> int:
-    """Raise the open file limit to fit ``wanted`` clients, and return how many it allows (at least one).
+    """Raise the process's open file limit to fit ``wanted`` clients. Return how many clients the resulting limit
+    allows, between 1 and ``wanted``.
 
-    Without this cap, clients could take the descriptor that the log needs for its next segment, and the node stops if
-    it cannot write its log.
+    More clients than that could take the file descriptor that the Raft log needs for its next segment, and a node that
+    cannot write its log stops.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = wanted + RESERVED_FILES

@@ -180,7 +180,9 @@ class WatchService(Component):
         )
 
     def step(self) -> None:
-        """Send progress messages, and end all watches if there has been no leader for too long. Called periodically."""
+        """Tell each RAFT.WATCH client the log index that its watch has reached. End all watches if there has been no
+        leader for too long. Called periodically.
+        """
         now = self._monotonic()
         if self._raft.leader_id:
             self._leader_seen_at = now

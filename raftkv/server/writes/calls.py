@@ -1,8 +1,8 @@
-"""RPCs between members other than forwarded writes: sync the log, compact it, drain before removal, confirm an ACL
-change.
+"""RPCs between members, other than forwarded writes. A member can ask a peer to fsync its log, to compact its log, to
+prepare for removal from the cluster, or to confirm that an ACL change is in effect.
 
 Repeated or unnecessary calls are harmless. A lost response is therefore reported as an error, and the caller may retry.
-Calls share the links with forwarded writes, and are distinguished by their first byte.
+These calls use the same connections as forwarded writes, and are distinguished by their first byte.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class PeerCalls(Component):
     """Sends calls to peers and serves the calls that they send."""
 
     def __init__(self, raft: RaftNode, clock: Clock, compact: Callable[[CallDone], None], *, request_s: float) -> None:
-        """``compact`` compacts the log of this node."""
+        """``compact`` is the function that compacts this node's log when a peer requests a compaction."""
         self._raft = raft
         self.request_s = request_s
         self._clock = clock

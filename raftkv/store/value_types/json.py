@@ -34,7 +34,9 @@ def _read(reader: Reader) -> Iterator[bytes]:
 
 
 class JsonType(ValueType[Document]):
-    """The value type of JSON documents. Where other types list their elements, a document gives one: its JSON text."""
+    """The value type of JSON documents. Generic code that lists a value's elements sees a document as a single element,
+    the JSON text.
+    """
 
     name = _NAME
     command_group = "json"

@@ -31,7 +31,9 @@ _COUNTER_POSITIONS: Final = {b"XSETID": 3, b"XGROUP": 5, b"XCLAIM": 8}
 
 
 def with_key(args: KeylessCommand, key: bytes) -> list[bytes]:
-    """Insert the key into a command."""
+    """Return the stream command ``args``, which was built without a key, with ``key`` inserted at the right
+    position.
+    """
     at = 2 if args[0] == b"XGROUP" else 1
     return [*args[:at], key, *args[at:]]
 
@@ -112,7 +114,9 @@ def read(reader: Reader, code: int) -> Iterator[KeylessCommand]:
 
 
 def _skip_producers(reader: Reader) -> None:
-    """Skip the state that XADD IDMP keeps to reject duplicates."""
+    """Skip the part of a stream's RDB encoding in which Redis records idempotent producers (``XADD ... IDMP``) to
+    reject duplicate entries.
+    """
     _seconds, _most = reader.length(), reader.length()
     for _ in range(reader.length()):
         reader.string()
