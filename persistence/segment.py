@@ -81,9 +81,9 @@ def marker_of(number: int, salt: int) -> int:
     """Return the marker that starts every record of segment ``number``. It is never 0, so zeroed bytes are never
     mistaken for a record.
 
-    Each segment of a log has a different marker, and a client cannot compute it without ``salt``. Without the salt, a
-    client could store a value that looks like a record. After a torn write, recovery could take that value as proof
-    that the bytes before it had been synced, and so report corruption.
+    Each segment of a log has a different marker, and a client cannot compute a marker without ``salt``. Without the
+    salt, a client could store a value that looks like a record. After a torn write, recovery could take that value as
+    proof that the preceding bytes had been synced, and so report corruption.
     """
     salted = _SALT.pack(salt) if salt else b""
     return crc32c(number.to_bytes(8, "little") + salted, 0x5EED) or 1

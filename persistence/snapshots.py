@@ -144,8 +144,8 @@ class SnapshotStore:
     def __init__(
         self, directory: str, files: Files | None = None, keep: int = 2, reserve: Reserve | None = None
     ) -> None:
-        """Open the store in ``directory``. ``reserve`` is disk space set aside for emergencies. It is released if a
-        snapshot received from another node would not fit otherwise.
+        """Open the store in ``directory``. ``reserve`` is disk space set aside for emergencies. That space is released
+        if a snapshot received from another node would not fit otherwise.
         """
         if keep < 1:
             raise ValueError(f"keep must be at least 1, not {keep}")
@@ -201,8 +201,9 @@ class SnapshotStore:
         This combines :meth:`newest` and :meth:`read` so that a large file is read only once. It also prunes old
         snapshots, because a crash in :meth:`publish` can leave one more than ``keep``.
 
-        If the content raises CorruptSnapshotError, ``load`` is called again with an older snapshot, so it must have no
-        side effects until the iteration ends. Its other exceptions propagate.
+        ``load`` receives an iterator over the content. If the iterator raises CorruptSnapshotError, ``load`` is called
+        again with an older snapshot. ``load`` must therefore have no side effects until the iteration ends. Any other
+        exception from ``load`` propagates.
         """
         for name in self._names():
             file = self.files.open_read(join(self.directory, name))
@@ -303,7 +304,9 @@ class SnapshotStore:
             self.unknown = error
 
     def publish(self, path: str, info: SnapshotInfo) -> None:
-        """Rename the complete, synced file at ``path`` to its final name, and delete the files that it obsoletes."""
+        """Give the complete, synced snapshot file at ``path`` its final name, and delete the files that the new
+        snapshot makes obsolete.
+        """
         self.files.rename(path, join(self.directory, info.name))
         self.files.fsync_dir(self.directory)
         self._verified[info.name] = info

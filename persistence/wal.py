@@ -1,13 +1,13 @@
 """The write-ahead log of one Raft replica.
 
-The **owner** thread appends and reads. Its appends are visible to it at once but are only buffered. The **committer**
-(a separate thread, or the caller of :meth:`Log.sync`) performs group commit: in each *round* it takes all buffered
-records, writes them with one system call, syncs, and reports how far the log is durable. Records appended during a
-round go into the next one.
+The **owner** thread appends and reads. An appended entry can be read at once, but is only buffered in memory. The
+**committer** (a separate thread, or the caller of :meth:`Log.sync`) performs group commit: in each *round* it takes all
+buffered records, writes them with one system call, syncs, and reports how far the log is durable. Records appended
+during a round go into the next one.
 
-Durability is tracked by *sequence number*, because the entry at an index may have been truncated and replaced since it
-became durable. After a change, ``sequence`` is the number to wait for, and ``durable_sequence`` is the number that the
-disk has reached. ``durable_index`` translates that into an index of the current log.
+Durability is tracked by *sequence number*, because the entry at an index can become durable and later be truncated and
+replaced. After a change, ``sequence`` is the number to wait for, and ``durable_sequence`` is the number that the disk
+has reached. ``durable_index`` translates that into an index of the current log.
 
 One failed write or sync fails the log permanently, because the state on disk is unknown until the log is reopened.
 Cached entries can still be read; everything else raises LogFailedError. docs/internals/formats.md describes the file
@@ -192,7 +192,8 @@ class Log:
     def salt(self) -> int:
         """The random number that identifies this log, or 0 if there is none yet.
 
-        It is stored in the segment headers. The marker bytes with which each record starts are derived from it.
+        The number is stored in the segment headers. Each record starts with marker bytes that are derived from this
+        number.
         """
         return self._writer.state.salt
 
@@ -206,8 +207,8 @@ class Log:
         return self._writer.bytes_from(index, list(self._writer.segments))
 
     def first_within(self, size: int) -> int:
-        """Return the lowest index from which the rest of the log takes at most ``size`` bytes on disk, or last_index +
-        1 if there is none.
+        """Return the lowest index such that the entries from that index to the end of the log take at most ``size``
+        bytes on disk. Return ``last_index + 1`` if there is no such index.
         """
         segments = list(self._writer.segments)
         with self._positions.lock:
@@ -343,8 +344,9 @@ class Log:
     def entries(self, low: int, count: int, bytes_max: int = sys.maxsize) -> list[Entry]:
         """Return up to ``count`` entries starting at ``low``.
 
-        The result ends with the entry that takes the total payload size over ``bytes_max``, but that limit never
-        reduces it below two entries. Raises OutOfRangeError if ``low`` is below ``first_index``.
+        The first entry that takes the total payload size over ``bytes_max`` is the last one returned. However,
+        ``bytes_max`` never shortens the result to fewer than two entries. Raises OutOfRangeError if ``low`` is below
+        ``first_index``.
         """
         slot = low - self._cache_first
         if slot >= 0:
@@ -455,7 +457,7 @@ class Log:
         return self._in_flight
 
     def finish_sync(self) -> None:
-        """Sync what :meth:`begin_sync` wrote and count it as durable."""
+        """Sync the records that :meth:`begin_sync` wrote, and mark those records as durable."""
         self._check_usable()
         with self._round:
             self._in_flight = False

@@ -22,8 +22,10 @@ ReadReady: TypeAlias = Callable[[int, RaftKVError | None], None]
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """Adds a learner. With ``promote`` it becomes a voter once it has caught up, replacing ``replaces`` if
-    that is set.
+    """A membership change that adds a learner.
+
+    With ``promote``, the learner becomes a voter once it has caught up. If ``replaces`` names a member, the new voter
+    replaces that member.
     """
 
     node_id: str
@@ -227,8 +229,8 @@ class Replicator(Protocol):
         ...
 
     def compact(self, done: Callable[[Compacted | None, RaftKVError | None], None]) -> None:
-        """Write a snapshot, then delete the log entries that it covers and that no live member or client
-        still needs.
+        """Write a snapshot, then delete the log entries that the snapshot covers. Entries that a live member or a
+        client still needs are kept.
         """
         ...
 
@@ -251,8 +253,8 @@ class Replicator(Protocol):
     def abort_entry(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         """Make every replica skip the command that fails to apply in log entry ``index``. Call this on the leader.
 
-        Normally the leader skips a command only after all voters have reported the failure. This does not wait for
-        them.
+        Normally the leader skips a command only after all voters have reported the failure. This method does not wait
+        for those reports.
         """
         ...
 

@@ -18,8 +18,8 @@ _SUM_BITS_MAX: Final = 10_000_000
 def final_reads(history: Sequence[Operation]) -> list[Operation]:
     """Return each client process's last read, considering only the reads that began after all writes.
 
-    Raise UndecidedError if there is no such read. Also raise it if one of the final reads failed, because the state of
-    the node that it queried is then unknown.
+    Raise UndecidedError if there is no such read. Also raise UndecidedError if one of the final reads failed, because
+    the state of the queried node is then unknown.
     """
     writes = [operation for operation in history if operation.action != "read" and operation.outcome != "fail"]
     quiet = max(
@@ -124,8 +124,8 @@ def _is_subset_sum(target: int, amounts: Sequence[int]) -> bool:
 
 
 def check_or_set(key: str, history: Sequence[Operation]) -> Iterator[Violation]:
-    """Check an observed-remove set: a remove cancels the adds that its node had seen, and replies 0 if there
-    were none.
+    """Check the history of an observed-remove set. A remove cancels the adds that the executing node had seen, and
+    replies 0 if that node had seen none.
     """
     added, removed = _by_value(history, "add"), _by_value(history, "remove")
     for read in _reads(history):

@@ -14,7 +14,7 @@ These rules prune the search:
 
 - A read that matches the state takes effect as early as possible, since it changes nothing.
 - Indeterminate operations with the same action and argument are interchangeable, so only the first is tried.
-- Of two configurations that differ only in that one has used more indeterminate operations, the other is sufficient.
+- If two configurations differ only in that one has used additional indeterminate operations, that one is dropped.
 - An indeterminate write whose value was never read is omitted: a valid order with it is also valid without it.
 - For lists, every read must be a prefix of the longest read, which gives each value its position. The state is then
   just a length, and almost no search is needed. If a value is appended twice, the state is the whole list.
@@ -122,7 +122,9 @@ class _Task:
 
 
 def _equivalence_key(task: _Task) -> Hashable:
-    """Return a key that is equal for indeterminate operations with the same effect, whose order does not matter."""
+    """Return a key for grouping indeterminate operations. Operations with equal keys have the same effect, so the
+    linearizability search can treat them as interchangeable.
+    """
     operation = task.operation
     if task.equivalence_key is not None:
         return task.equivalence_key
@@ -208,8 +210,8 @@ def check_key(key: str, history: Sequence[Operation], until: float = NEVER) -> l
 
 
 def check_sequence(key: str, history: Sequence[Operation], initial: Sequence[Any], until: float) -> list[Violation]:
-    """Check a list or a queue with its whole content as the state. This is slow but assumes nothing about the
-    values.
+    """Check the history of a list or queue for linearizability, using the whole content as the model state. This check
+    is slow, but assumes nothing about the values.
     """
     tasks = [
         _sequence_task(operation)
@@ -475,7 +477,7 @@ class _PendingOperations:
 def _search(tasks: Sequence[_Task], initial: Any, until: float) -> Operation | None:
     """Return the first operation, in completion order, that cannot be linearized, or None if all can.
 
-    Raise UndecidedError beyond CONFIGURATIONS_MAX or ``until``.
+    Raise UndecidedError if the search needs more than CONFIGURATIONS_MAX states, or runs past the time ``until``.
     """
     events: list[tuple[float, int, int]] = []
     for number, task in enumerate(tasks):

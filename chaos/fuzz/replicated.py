@@ -57,8 +57,10 @@ def _encoded(group: Group, result: Any, proto: int) -> bytes:
 
 
 def _apply(machine: StateMachine, step: Step, entry: bytes, *, stepwise: bool = False) -> list[tuple[Group, Any]]:
-    """Apply a log entry and return each of its requests (:class:`raftkv.machine.batch.Group`) with its result. Return
-    an empty list if the entry is skipped as a duplicate of a forwarded batch.
+    """Apply a log entry to ``machine``, and return a (request, result) pair for each request in the entry.
+
+    Return an empty list if the state machine skips the entry as a duplicate of a batch that a follower forwarded
+    earlier.
     """
     aborted = [Position(1 if step.forwarded else 0, 0)] if step.abort else []  # the batch itself is group 0
     results: Any = machine.apply(step.position, entry, aborted, (lambda _position: None) if stepwise else None)

@@ -31,7 +31,9 @@ STATE: Final = b"state up to 5"
 
 
 def open_as(disk: CellDisk, cluster: str) -> DataDirectory:
-    """Open the directory as a node of ``cluster``. Raises DataLossError if it reports a lost log."""
+    """Open the data directory as a node of ``cluster``. Raises DataLossError if opening finds that the node's log was
+    lost.
+    """
     directory = DataDirectory.open(PATH, node_id=NODE, cluster_id=cluster, new_disk_id=DISK, files=disk)
     if lost := directory.lost_log:
         raise DataLossError(lost)
@@ -48,7 +50,9 @@ def begin_log(directory: DataDirectory, disk: CellDisk) -> Log:
 
 
 class DirectoryScenario:
-    """Creates a directory, reopens it, starts its log, and moves it to another cluster."""
+    """A crash test scenario that creates a data directory, reopens it, creates the log, and reassigns the directory to
+    another cluster.
+    """
 
     def __init__(self) -> None:
         self.clusters = [""]

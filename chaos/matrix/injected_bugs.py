@@ -1,6 +1,7 @@
-"""Injected bugs that the crash matrix must detect, which show that it can fail.
+"""Deliberate storage bugs, used to check that the crash matrix detects data loss. The crash matrix injects a fault at
+each file operation, one test (*cell*) per fault and operation.
 
-Most bugs omit one sync: :func:`skipped_sync` turns the sync at a failpoint into a no-op. If no cell then loses data,
+Most bugs omit one sync: :func:`skipped_sync` turns the sync at a failpoint into a no-op. If no test then loses data,
 either the sync is redundant or the matrix has a blind spot. :data:`REDUNDANT_SYNCS` lists the redundant ones with
 reasons. :data:`INJECTED_BUGS` holds the other bugs, which are typical mistakes of ordering and of trusting unsynced
 data.
@@ -37,7 +38,9 @@ REDUNDANT_SYNCS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class InjectedBug:
-    """A bug: its description, the scenario that detects it, and the attribute to patch."""
+    """A deliberate storage bug: a description, the crash test scenario that should detect the bug, and the attribute to
+    patch in order to inject the bug.
+    """
 
     description: str
     scenario: str

@@ -20,10 +20,10 @@ NAME: Final = "report.html"
 
 
 def write(directory: Path) -> Path:
-    """Generate the report from ``history.jsonl`` and ``results.json`` in ``directory``, write it there and return its
-    path.
+    """Generate the report from ``history.jsonl`` and ``results.json`` in ``directory``, write the report to the same
+    directory and return the report's path.
 
-    Raise ValueError if either file is malformed, and OSError if it cannot be read.
+    Raise ValueError if either file is malformed, and OSError if either file cannot be read.
     """
     results = read(directory / "results.json")
     path = directory / "history.jsonl"

@@ -23,7 +23,7 @@ RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Endpoint(asyncio.Protocol):
-    """One of the two sockets of a connection. It is the sink for the data that the other socket receives."""
+    """One of the two sockets of a proxied connection. Data received on the other socket is written to this socket."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         """Create the endpoint. ``changed`` is called when its write buffer fills or drains, and when it is closed."""
@@ -166,8 +166,8 @@ class Stream:
         self._tasks = []
 
     def update_flow_control(self) -> None:
-        """Apply backpressure: pause reading from the source socket while the toxic or socket that it feeds is full, and
-        resume otherwise.
+        """Apply backpressure. Pause reading from the source socket while the next stage (the first toxic, or else the
+        destination socket) is full. Otherwise resume reading.
         """
         self._source.set_reading(not self._source.next_sink.full)
 

@@ -1,8 +1,8 @@
 """The toxic types: their attributes and their effect on a stream.
 
 Names, attributes and defaults are those of Shopify's toxiproxy. Undocumented behaviour follows it too: ``reset_peer``
-triggers when data arrives, and ``timeout`` closes the connection when it is removed, because the data that it dropped
-is missing from the stream.
+triggers when data arrives, and removing a ``timeout`` toxic closes the connection, because the stream lacks the data
+that the toxic dropped.
 """
 
 from __future__ import annotations

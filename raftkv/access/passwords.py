@@ -1,7 +1,7 @@
 """Password hashes, stored as ``scrypt:<cost>:<salt>:<hash>`` or, as in Redis, as 64 hex digits of SHA-256.
 
-A password chosen by a person may be guessable, so it is hashed with scrypt. A random ACL GENPASS token is not, so it
-uses SHA-256, which keeps logins cheap.
+A password chosen by a person may be guessable, so it is hashed with scrypt. A random ACL GENPASS token cannot be
+guessed, so tokens are hashed with SHA-256 to keep logins cheap.
 """
 
 from __future__ import annotations

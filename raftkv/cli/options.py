@@ -108,7 +108,8 @@ def _host_and_port(context: typer.Context, alias: str, address: str, host: str, 
 
 
 def connects(command: Callable[..., None], *, alias: str = "", retries: bool = False) -> Callable[..., None]:
-    """Give ``command`` the connection options. It receives them as ``endpoint``, and its connection errors are printed.
+    """Add the connection options, such as ``--address``, to the CLI function ``command``. The function receives their
+    values in one ``endpoint`` argument. A connection or authentication error from the function is printed as a message.
 
     ``alias`` is another name for ``--address``. With ``retries``, the command waits for a node that is starting.
     """

@@ -23,7 +23,9 @@ JSON_WORK_STEPS: Final = 150
 
 
 def size_of(db: Database, key: bytes) -> int:
-    """Return the length of a string or collection. A document counts as 0, because its size differs between nodes."""
+    """Return the length of the string or collection at ``key``. A JSON document counts as 0, because a document's size
+    differs between nodes.
+    """
     return charged_length(db.raw(key))
 
 
@@ -47,7 +49,7 @@ def reply_length(reply: Reply) -> int:
 def no_cost(_run: ExecutedCommand) -> int:
     """Return 0. This is the cost function of commands for which a script pays only the interpreter's base charge.
 
-    The script runtime recognizes this function and does not call it.
+    The script runtime recognizes ``no_cost`` and skips the call.
     """
     return 0
 
@@ -60,12 +62,16 @@ def fixed(steps: int, *, per_arg: int = 0, per_item: int = 0) -> Cost:
 
 
 def by_first_key(steps: int, per_unit: float) -> Cost:
-    """Return a cost function proportional to the length of the first key's value."""
+    """Return a function that computes a command's cost in a Lua script, in steps. The cost grows linearly with the
+    length of the value at the command's first key.
+    """
     return lambda run: steps + int(per_unit * run.size_before)
 
 
 def by_all_keys(steps: int, per_unit: float) -> Cost:
-    """Return a cost function proportional to the total length of the values at all keys."""
+    """Return a function that computes a command's cost in a Lua script, in steps. The cost grows linearly with the
+    total length of the values at all of the command's keys.
+    """
     return lambda run: steps + int(per_unit * sum(size_of(run.db, key) for key in _keys(run.argv)))
 
 
@@ -74,12 +80,16 @@ def _keys(argv: Argv) -> list[bytes]:
 
 
 def by_size_change(steps: int, per_unit: float) -> Cost:
-    """Return a cost function proportional to how much the command grew or shrank its key."""
+    """Return a function that computes a command's cost in a Lua script, in steps. The cost grows linearly with the
+    change in length of the value at the command's key.
+    """
     return lambda run: steps + int(per_unit * abs(size_of(run.db, run.argv[1]) - run.size_before))
 
 
 def string_write(run: ExecutedCommand) -> int:
-    """Return the cost of a string write, which is done in place but copies the string when it grows."""
+    """Return the steps that a Lua script is charged for a command that modifies a string. The write happens in place,
+    so the string's size is charged only if the string grew and had to be copied.
+    """
     size = size_of(run.db, run.argv[1])
     grown = size // 80 + (size - run.size_before) // 8 if size > run.size_before else 0
     return 100 * len(run.argv) + grown
@@ -105,7 +115,9 @@ def difference(per_member: int) -> Cost:
 
 
 def intersection(per_member: int) -> Cost:
-    """Return the cost function of an intersection, which looks up each member of the smallest set in every set."""
+    """Return the cost function of a set intersection, which charges a Lua script ``per_member`` steps per lookup. The
+    command looks up each member of the smallest set in every set.
+    """
 
     def cost(run: ExecutedCommand) -> int:
         sizes = _source_sizes(run)

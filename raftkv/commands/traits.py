@@ -17,12 +17,12 @@ Condition: TypeAlias = Callable[[list[bytes]], bool]
 
 
 def always(_argv: list[bytes]) -> bool:
-    """The condition that holds for every call."""
+    """Return True for any arguments. Used where a command declaration takes a predicate on the command's arguments."""
     return True
 
 
 def never(_argv: list[bytes]) -> bool:
-    """The condition that holds for no call."""
+    """Return False for any arguments. Used where a command declaration takes a predicate on the command's arguments."""
     return False
 
 
@@ -49,8 +49,8 @@ class KeywordKeys(NamedTuple):
 
 
 class Growth(Enum):
-    """How much memory a command can add, which determines how the state machine enforces ``maxmemory`` on the
-    command.
+    """A category for how much memory a command can add. The category determines how the state machine enforces
+    ``maxmemory`` on the command.
     """
 
     PROPORTIONAL = auto()
@@ -84,7 +84,9 @@ Event: TypeAlias = tuple[str, bytes, KeyRef]
 
 @dataclass(slots=True)
 class Write:
-    """A command that has just changed at least one key."""
+    """Describes a command that has just changed at least one key, so that keyspace notifications can be derived from
+    the description.
+    """
 
     argv: list[bytes]
     db_index: int

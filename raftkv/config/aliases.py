@@ -1,6 +1,8 @@
-"""Setting names from Bolt, DiskDB and RustyPotato, each either translated or rejected with advice on what to use.
+"""Handles setting names from the key-value stores Bolt, DiskDB and RustyPotato. Each name is either translated to a
+raftkv setting, or rejected with advice on what to use.
 
-A setting that affects safety or the location of data is never ignored. Only tuning options with no equivalent are.
+A setting that affects safety or the location of data is never ignored. Only tuning options with no raftkv equivalent
+are ignored.
 """
 
 from __future__ import annotations
@@ -127,9 +129,10 @@ def table_keys(table: str) -> dict[str, str]:
 
 
 def add_value(given: dict[str, RawSetting], name: str, one: RawSetting) -> None:
-    """Store ``one`` as the value of setting ``name`` in ``given``, unless a higher-precedence source already set it.
+    """Store ``one`` in ``given`` as the value of setting ``name``, unless a source with higher precedence has already
+    set ``name``. A source is where a value comes from, such as a flag or the settings file.
 
-    Raises ConfigError if the same source sets it twice.
+    Raises ConfigError if the same source sets ``name`` twice.
     """
     other = given.get(name)
     if other is not None and other.rank == one.rank:

@@ -2,10 +2,10 @@
 
 pysyncobj acknowledges entries from memory, so a power loss could lose acknowledged writes (consensus.md, fault 3).
 
-Log writes overlap with replication, so there are two checks. A follower holds its reply until the entries it covers are
-durable. A leader, which pysyncobj always counts as holding every entry, caps its followers' acknowledgements at its own
-durable index. Terms and votes bypass these checks: they change rarely, so :mod:`raftkv.consensus.journal` syncs them
-immediately.
+Log writes overlap with replication, so there are two checks. A follower delays each AppendEntries reply until the
+acknowledged entries are durable. pysyncobj always counts the leader as holding every entry, so the leader caps its
+followers' acknowledgements at the leader's own durable index. Terms and votes bypass these checks: they change rarely,
+so :mod:`raftkv.consensus.journal` syncs them immediately.
 """
 
 from __future__ import annotations
@@ -51,7 +51,8 @@ class DurabilityGuard:
         Return False if ``send`` refuses a reply. That reply stays queued.
 
         The log's sync thread calls this after each sync, with a thread-safe ``send``, because the leader is waiting for
-        the reply. The term may change during the call. That is as harmless as a change while the reply is in flight.
+        the reply. The term may change during the call. Such a term change is harmless, just like a term change while
+        the reply is in flight.
         """
         core, held = self._core, self._held
         with self._release_lock:

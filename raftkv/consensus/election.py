@@ -7,8 +7,8 @@ This module works around these pysyncobj defects (consensus.md 4, 7d, 9):
 
 * A stale node can depose the leader. **Pre-vote** polls the voters first, without changing their state.
 * A node in contact with its leader votes for other candidates. **Stickiness** refuses such votes, except for a
-  leadership transfer, which is valid only for the next term. A restarted node does not know when it last had leader
-  contact, so it assumes that it just did.
+  leadership transfer, which is valid only for the next term. A restarted node does not know when it last heard from a
+  leader, so it assumes that the last contact was at startup.
 * An append with a stale term gets no reply, so a node with a higher term cannot rejoin. That node now replies with a
   **term notice**.
 * An isolated leader stays leader for 30 s. pysyncobj's **check-quorum** is shortened to one election timeout.
@@ -127,8 +127,8 @@ class ElectionGuard:
         return self._core.wire.send(peer, RequestVote(term, last_index, last_term, term == self._transfer_term))
 
     def send_vote(self, peer: str, term: int) -> bool:
-        """Send a vote that pysyncobj granted. The vote is already durable, because ``JournalAdapter.setCurrentTerm``
-        syncs it.
+        """Send a vote that pysyncobj has granted. The vote is already on disk: ``JournalAdapter.setCurrentTerm`` synced
+        the term and vote earlier.
         """
         self.restart_timer()
         return self._core.wire.send(peer, Vote(term))

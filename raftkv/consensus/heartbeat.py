@@ -1,8 +1,8 @@
 """Sends heartbeats from a background thread while the event loop is busy with a long command.
 
 Raft treats silence as failure, and a member sends all its messages from the event loop. A million-command transaction,
-a union of large sets or a FLUSHALL blocks that loop for seconds. The leader would be deposed, its successor would block
-on the same command, and retrying clients would run it twice.
+a union of large sets or a FLUSHALL blocks that loop for seconds. Without this module the leader would be deposed, the
+next leader would block on the same command, and retrying clients would run the command twice.
 
 A background thread therefore repeats the member's last liveness message: a leader's heartbeat or a follower's reply to
 one. Any network may duplicate messages, so safety is unaffected. The heartbeats carry the leader's current commit

@@ -261,7 +261,9 @@ class RaftNode:
         self._schedule_commit_notice()
 
     def _schedule_commit_notice(self) -> None:
-        """Schedule an announcement of a new commit index, which followers need before they can serve the entries."""
+        """On the leader, schedule a message that tells followers the new commit index. Followers cannot apply the newly
+        committed entries until they know that index.
+        """
         core = self.replica.core
         commit = core.committed
         if (
@@ -273,7 +275,9 @@ class RaftNode:
             self._commit_timer = self._loop.call_later(COMMIT_NOTICE_S, self._announce_commit, commit)
 
     def _announce_commit(self, commit: int) -> None:
-        """Announce ``commit`` to the followers, unless appends have already carried it."""
+        """Send the commit index ``commit`` to the followers, unless AppendEntries messages have already carried that
+        index.
+        """
         self._commit_timer = None
         replication = self.replica.replication
         if self.replica.core.is_leader:
@@ -543,7 +547,9 @@ class RaftNode:
         )
 
     def transfer_leadership(self, node_id: str | None, done: Callable[[RaftKVError | None], None]) -> None:
-        """Transfer leadership. New proposals are definitely refused until the target has caught up and taken over."""
+        """Transfer leadership. Until the target has caught up and taken over, new proposals fail with an error that
+        says they were not applied.
+        """
         self.replica.transfer.start(node_id or "", done)
         self._schedule_tick()
 

@@ -1,8 +1,8 @@
 """Parses JSONPath with python-jsonpath and converts the result to the syntax tree of :mod:`raftkv.documents.evaluator`.
 
 The library's evaluator is not used, because it bounds neither the number of values visited nor regular expression
-backtracking. Tests compare our evaluator with it. The library's parser is recursive, so tokens are counted first:
-whether a path is accepted must not depend on the depth of the caller's stack.
+backtracking. Tests compare the two evaluators. The library's parser is recursive, so tokens are counted first: whether
+a path is accepted must not depend on the depth of the caller's stack.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The log entry and snapshot formats of eventual databases.
 
 A log entry is a sequence of operations, shard states and chunks, in the order in which they took effect on this node. A
-snapshot is a sequence of length-prefixed shard states. Both are loaded as if a peer had sent them: a restarted node is
-a new replica, and its previous incarnation is just another replica.
+snapshot is a sequence of length-prefixed shard states. Both are loaded as if a peer had sent them: a restarted node
+counts as a new CRDT replica, and treats what it wrote before the restart as another replica's data.
 """
 
 from __future__ import annotations

@@ -19,8 +19,9 @@ class Entry:
     Usually a key has one type. If two nodes concurrently create different types, the value with the newest write is
     visible, and the next write to the key removes the other value.
 
-    ``births`` holds the timestamps of the operations that created the container, until it is deleted. They distinguish
-    an edited container from a deleted and recreated container, to which a concurrent deadline does not apply.
+    ``births`` holds the timestamps of the operations that created the key's container, such as a hash. Deleting the
+    container removes them. These timestamps show whether a container was edited, or deleted and recreated. A deadline
+    set concurrently does not apply to a recreated container.
     """
 
     __slots__ = ("births", "contents", "deadlines", "digest", "orphaned_in")
@@ -101,8 +102,8 @@ class Entry:
         """The timestamps that distinguish the key's current value from earlier, replaced values of the same key.
 
         For a container, these are the timestamps of the operations that created it. For a string, they are the
-        timestamps of its surviving writes, plus one for each replica whose increments still count: that of the first
-        increment in the replica's running total.
+        timestamps of the writes that have not been overwritten. A counter also has one timestamp for each replica whose
+        increments still count: the timestamp of the first increment in that replica's running total.
         """
         text = self.contents.get(TEXT)
         if text is None:
@@ -131,10 +132,10 @@ class Entry:
         """A compact form of this key's CRDT metadata, or None if the key needs a full :class:`Entry`. Only strings have
         a compact form.
 
-        * A string with a single write is represented by the timestamp of that write. It may have a TTL only if the same
-          write set it.
-        * Any other string without a TTL is represented by its :class:`Cell`, which holds its concurrent writes and its
-          increments.
+        * A string with a single write is represented by the timestamp of that write. Such a string may have a TTL, but
+          only a TTL set by that same write.
+        * Any other string without a TTL is represented by a :class:`Cell`. The cell holds the string's concurrent
+          writes and increments.
         """
         text = self.contents.get(TEXT)
         if text is None or len(self.contents) > 1 or self.births:
@@ -201,7 +202,9 @@ class Entry:
         return Cell(dict.fromkeys(self.births, b""), {})
 
     def apply_part(self, part: Part, stamp: Timestamp, context: VersionVector) -> None:
-        """Apply an operation's changes to the key's value of type ``part.kind``. That value must already exist."""
+        """Apply ``part``, the changes that one CRDT operation makes to the key's value of type ``part.kind``, such as a
+        hash. The key must already have a value of that type.
+        """
         content = self.contents[part.kind]
         if part.wiped:
             content = self.contents[part.kind] = content.wiped(context)
@@ -247,8 +250,8 @@ class Entry:
     def prune(self) -> None:
         """Discard this key's obsolete CRDT state.
 
-        An expiry time is dropped if all the writes for which it was set are gone. A value is dropped if it has neither
-        elements nor tombstones left.
+        Each expiry time refers to the writes that made up the value when the TTL was set. The expiry time is dropped
+        once all those writes are gone. A value is dropped if it has neither elements nor tombstones left.
         """
         if self.deadlines:
             self.deadlines = {

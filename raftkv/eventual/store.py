@@ -290,8 +290,9 @@ class Store:
     ) -> tuple[int, list[EncodedOperation]]:
         """Apply a run of plain string writes received from a peer. This is a fast path.
 
-        Start at ``records[at]`` and stop at the first record of any other kind. Return the index at which it stopped,
-        and the operations that were new to this node. The sender's version vectors in ``known`` are updated in place.
+        Start at ``records[at]`` and stop at the first record of any other kind. Return the index of the first
+        unprocessed record, and the operations that were new to this node. The sender's version vectors in ``known`` are
+        updated in place.
         """
         view = self.views.get(database_of(records[at]))
         if view is None or view.quarantined:
@@ -363,10 +364,10 @@ class Store:
         self.withheld -= Counter([shard_of(held.key)])
 
     def _defer(self, held: Quarantined, operation: Operation) -> None:
-        """Handle an operation on a quarantined key.
+        """Handle a CRDT operation on a quarantined key, that is, a key taken out of service after an internal error.
 
-        A delete that covers every known write to the key ends the quarantine. Any other operation is noted in ``held``
-        but not applied.
+        A delete that covers every known write to the key ends the quarantine. Any other operation is not applied, only
+        noted in ``held``, the key's quarantine record.
         """
         if not held.is_purged_by(operation):
             held.track_operation(operation)
@@ -391,8 +392,8 @@ class Store:
         return shard, operation.stamp, record
 
     def rebuild(self, number: int, key: bytes) -> None:
-        """Recreate a container from the CRDT state of its elements, as an interrupted command may have left its indexes
-        inconsistent.
+        """Recreate a container, such as a hash, from the CRDT state of its elements. This is needed because an
+        interrupted command may have left the container's internal indexes inconsistent.
         """
         view = self.views[number]
         mark = view.entries[shard_of(key)].get(key)
@@ -468,12 +469,13 @@ class Store:
     def remove_due(
         self, until_ms: int, limit: int, keep: Callable[[int, bytes], bool]
     ) -> tuple[list[EncodedOperation], bool]:
-        """Remove up to ``limit`` keys that expired before ``until_ms``. All members must have passed that time.
+        """Remove up to ``limit`` keys that expired before ``until_ms``. Every member's clock must already have passed
+        that time.
 
         Return the delete operations to replicate, and whether more expired keys may remain. The replica that set a
         key's TTL deletes the key for all members. If that replica stalls, any other node takes over.
 
-        A key for which ``keep`` returns true is not removed. It is examined again only after
+        A key for which ``keep`` returns true is not removed. Such a key is examined again only after
         :meth:`EventualDatabase.requeue`.
         """
         found: list[EncodedOperation] = []
@@ -526,7 +528,7 @@ class Store:
 
         Return operations to replicate, and whether more work remains. The operations remove the creation timestamps and
         TTLs of keys that no longer have a value. If each node dropped that metadata by itself, a later write could find
-        it on some nodes but not on others.
+        the metadata on some nodes but not on others.
         """
         found: list[EncodedOperation] = []
         graves = self.tombstones
@@ -565,10 +567,10 @@ class Store:
 
 
 def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int) -> int:
-    """Take over the deletion of expired keys from a replica that has stalled.
+    """Delete expired keys on behalf of a stalled replica.
 
-    ``overdue`` holds the expired keys that this other replica should delete. At most ``left`` keys are handled. Return
-    how much of ``left`` is unused.
+    Normally the replica that set a key's TTL deletes the key. ``overdue`` holds the expired keys that one such replica
+    has not deleted. Handle at most ``left`` keys, and return ``left`` minus the number handled.
     """
     keys = overdue.keys
     while left and keys:

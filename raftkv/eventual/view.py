@@ -33,7 +33,9 @@ _ENTRY_BYTES: Final = 550
 
 
 class OverdueKeys:
-    """A queue of expired keys whose TTLs another replica set. That replica is expected to delete them."""
+    """A queue of expired keys that this node expects another replica to delete, because that replica set the keys'
+    TTLs.
+    """
 
     __slots__ = ("keys", "progress_ms", "taken_over")
 
@@ -148,9 +150,9 @@ class EventualDatabase(Database):
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a sample of about ``count`` keys that have a TTL.
 
-        The sample is drawn from the index of expiry times. That index lacks expired keys that :meth:`due` has already
-        yielded but that still exist. A proportional part of the sample is therefore taken from the keys that have had a
-        TTL the longest.
+        The sample is drawn from the index of expiry times. An expired key leaves that index when :meth:`due` yields the
+        key, even if the key still exists. To represent such keys, a proportional part of the sample is taken from the
+        keys that have had a TTL the longest.
         """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0

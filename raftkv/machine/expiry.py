@@ -1,14 +1,15 @@
 """Removal of expired keys while entries are applied.
 
-An expired key is invisible at once. When it is removed still shows in ``DBSIZE``, ``RANDOMKEY``, ``WATCH`` and digests,
-so the rules and numbers here are part of what a log entry means: changing them takes a new cluster version.
+An expired key is invisible at once. The time of the key's actual removal still shows in ``DBSIZE``, ``RANDOMKEY``,
+``WATCH`` and digests, so the rules and numbers here are part of what a log entry means: changing them takes a new
+cluster version.
 
 From version 4 on, an entry removes keys twice:
 
-* before its commands, a bounded amount, so that mass expiry delays no request for long. The leader proposes entries back
-  to back while a backlog remains (:mod:`raftkv.server.writes.ticking`);
-* after its commands, as many keys as they have added deadlines. So the number of keys with a deadline cannot grow while
-  there is a backlog, whatever the write rate and however the keys were written.
+* before the entry's commands run, a bounded number of keys, so that mass expiry delays no request for long. The leader
+  proposes entries back to back while a backlog remains (:mod:`raftkv.server.writes.ticking`);
+* after the commands have run, one expired key for each deadline that the commands added. So the number of keys with a
+  deadline cannot grow while there is a backlog, whatever the write rate and however the keys were written.
 """
 
 from __future__ import annotations

@@ -6,9 +6,9 @@ gigabyte.
 
 Real sizes differ between replicas, so apply cannot use them. Instead every replica sums what such commands add, by the
 deterministic sizes of :mod:`raftkv.store.sizes`, in :attr:`GrowthLimit.grown`. The leader puts a *ceiling* for that sum
-into the log: its current value plus the free memory. Since the sum is cumulative, the ceiling also covers entries in
-flight. Above the ceiling, keys are evicted if the policy allows. Otherwise memory counts as full until the leader
-clears that flag.
+into the log. The ceiling is the current sum plus the free memory. Since the sum is cumulative, the ceiling also covers
+entries in flight. Above the ceiling, keys are evicted if the policy allows. Otherwise memory counts as full until the
+leader clears that flag.
 
 As in Redis, the check comes between commands, and never inside a script or a transaction.
 """
@@ -92,7 +92,7 @@ class GrowthLimit:
             self.grown = 0
 
     def concerns(self, context: Context, commands: Sequence[Argv]) -> bool:
-        """Return whether the memory that any of the commands adds may have to be counted against ``maxmemory``."""
+        """Return whether any of the commands may add memory that has to be counted against ``maxmemory``."""
         return (
             self.ceiling is not None
             and context.version >= V4
@@ -104,7 +104,7 @@ class GrowthLimit:
         """Enforce the memory limit before a command or transaction that may add a lot of data, such as ``COPY``.
 
         If the limit is exceeded, evict keys or mark memory as full. Ordinary commands never trigger eviction here. For
-        them the leader chooses what to evict, because it knows which keys are in use.
+        ordinary commands the leader chooses the keys to evict, because the leader knows which keys are in use.
         """
         if self._is_above(context, commands):
             self._enforce(context)
@@ -156,7 +156,9 @@ class GrowthLimit:
             self._on_full()
 
     def _refund(self, context: Context) -> None:
-        """Subtract from :attr:`grown` the bytes that this log entry added to keys but later deleted or overwrote."""
+        """Reduce :attr:`grown`, the total bytes that commands have added, by the bytes that the current log entry first
+        added and then deleted or overwrote.
+        """
         remaining = []
         for (database, key), charged in self._charges_of(context).items():
             value = database.raw(key)
@@ -230,9 +232,10 @@ class GrowthLimit:
 
 
 class _CountingGate:
-    """A command runner that counts the bytes added by each command that a script calls, using
-    :meth:`GrowthLimit.measure`. It is installed as ``context.runner`` during a script, unless the context already has a
-    runner.
+    """Wraps a command runner, and counts the bytes that each command called by a script adds
+    (:meth:`GrowthLimit.measure`).
+
+    The wrapper is installed as ``context.runner`` during a script, unless the context already has a runner.
     """
 
     __slots__ = ("_limit", "_run")
@@ -260,8 +263,8 @@ def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
 
     Return the key's size, excluding any container elements, and the value if it is a container (otherwise None). The
     commands measured this way replace a container as a whole, so the caller measures the elements only if the key later
-    holds a different object. A string value is not returned, because a second reference to it would make ``SETBIT``
-    copy it.
+    holds a different object. A string value is not returned, because ``SETBIT`` copies a string that has a second
+    reference.
     """
     value = database.raw(key)
     return direct_bytes(key, value), value if is_container(value) else None

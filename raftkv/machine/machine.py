@@ -150,8 +150,8 @@ class StateMachine:
         """Register the client requests that wait for the replies of log entry ``entry``. ``requests`` has one sequence
         for each :class:`Group` of commands in the entry.
 
-        The requests stay registered until :meth:`forget` is called. Applying cannot be relied on to release them: the
-        entry may never be applied, or a copy read from the log may be applied instead.
+        The requests stay registered until :meth:`forget` is called. :meth:`apply` cannot be relied on to unregister the
+        requests: the entry may never be applied, or a copy read from the log may be applied instead.
         """
         self._prepared[id(entry)] = (entry, requests)
 
@@ -220,8 +220,8 @@ class StateMachine:
     def _locate(self) -> Position | None:
         """Find the command that raised an unexpected exception, and return its position in the log entry.
 
-        Return None if the command is unknown. Also return None if its pipeline or transaction holds an identical
-        command, which makes the position ambiguous.
+        Return None if the command is unknown. Also return None if the same command occurs twice in one pipeline or
+        transaction, because the position is then ambiguous.
         """
         failed, group = self.runner.failed, self._group
         if failed is None or group is None or group.kind not in {PLAIN, TXN}:
@@ -305,10 +305,11 @@ class StateMachine:
             self.blocked.expire_timeouts(now_ms)
 
     def validate_group(self, group: Group) -> list[Argv] | None:
-        """Validate a group of commands from another node before it enters the log, and return the parsed commands.
+        """Validate a group of commands (such as a pipeline or transaction) that another node sent, before the group
+        enters the log. Return the parsed commands.
 
-        Return None if all of them are fast-path commands, which need no further checks. Raise InvariantError for a
-        group that would halt every replica when applied.
+        Return None if all are common commands that the fast path recognizes, since those need no further checks. Raise
+        InvariantError if applying the group would halt every replica.
         """
         databases = (group.database, *(watched.database for watched in group.watches))
         if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader wraps groups
@@ -445,9 +446,9 @@ class StateMachine:
     def read_context(self, now_ms: int, rng: Random) -> Context:
         """Return a context for read-only commands. ``now_ms`` decides which keys have expired.
 
-        A read may see a key as expired at a time that the log has not reached. A write in flight could still be ordered
-        before that expiry. So the replies are valid only if :attr:`Keyspace.observed_expiry_ms` is at most
-        :attr:`stamp_ms`, the timestamp of the newest applied entry.
+        ``now_ms`` may be later than :attr:`stamp_ms`, the timestamp of the newest applied entry. A read could then
+        report a key as expired although a write in flight will still find the key. So the replies are valid only if the
+        latest expiry that the read saw (:attr:`Keyspace.observed_expiry_ms`) is at most :attr:`stamp_ms`.
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.observed_expiry_ms = 0
@@ -618,8 +619,10 @@ class StateMachine:
         return cls(digest_interval=0, collect_replies=False)
 
     def scratch(self) -> StateMachine:
-        """Return an empty state machine without listeners, in which to rebuild the state. It inherits this machine's
-        compatibility setting for entries written by old releases.
+        """Return an empty state machine without listeners, in which to rebuild the state.
+
+        The new machine copies ``native_locks`` from this one. That flag makes redis-py's lock scripts run in Python
+        instead of Lua, as they did in old releases.
         """
         machine = StateMachine.for_replay()
         machine.native_locks = self.native_locks

@@ -38,7 +38,9 @@ EXPIRING: Final = b"EXPIRING"
 
 
 def settings_group(values: Mapping[str, str]) -> Group:
-    """Build the log record that changes memory settings. Applying it returns the index of its log entry."""
+    """Build the log record that changes memory settings. The result of applying the record is the index of the log
+    entry that holds the record.
+    """
     return control_group(MEMORY, b"SET", *(word.encode() for pair in values.items() for word in pair))
 
 

@@ -1,7 +1,7 @@
 """Runs commands on the state, either as parsed arguments or directly from RESP bytes to encoded replies.
 
 The handlers in :mod:`raftkv.commands` define what each command does (the *general path*). The most common commands also
-have a *fast path* in :mod:`raftkv.fast`, which falls back to this module for anything it does not handle.
+have a *fast path* in :mod:`raftkv.fast`. Any command that the fast path does not handle falls back to this module.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class Observer(ChangeListener, Protocol):
     """
 
     def concerns(self, raw: Buffer) -> bool:
-        """Return False if the observer need not see the commands in ``raw``, so that they may run on the fast path.
+        """Return whether this observer needs to see the RESP-encoded commands in ``raw``. If not, the commands may run
+        on the fast path.
 
         Fast-path commands change only the keys that they name.
         """
@@ -286,8 +287,8 @@ class Runner:
     ) -> EncodedReplies:
         """Encode replies in RESP.
 
-        If encoding the replies to writes fails, the client gets errors but the apply does not fail: only the client's
-        node encodes replies, and the state is intact.
+        If the replies to write commands cannot be encoded, the client gets errors instead. The log entry still counts
+        as applied, because the state is intact and only the client's node encodes the replies.
         """
         try:
             return encode_replies(commands, replies, proto, room)

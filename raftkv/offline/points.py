@@ -1,8 +1,8 @@
 """Loads a point in a cluster's history into memory from a backup, an archive, a snapshot or a stopped node.
 
 Entries go through the same :meth:`StateMachine.apply` as on a replica, so the result is the state that the replicas
-had. The leader's digests (:mod:`raftkv.machine.digest_verifier`) are not verified, because their interval is a setting of the
-original cluster. The whole state must fit in memory.
+had. The state digests that the leader wrote to the log (:mod:`raftkv.machine.digest_verifier`) are not verified,
+because the interval between digests is a setting of the original cluster. The whole state must fit in memory.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class RestoredState:
 
     @property
     def missing_databases(self) -> tuple[int, ...]:
-        """The numbers of the eventually consistent databases whose keys could not be restored, because the backup or
-        other source does not contain them.
+        """The numbers of the eventually consistent databases that could not be restored, because the restored backup,
+        snapshot or archive does not contain their keys.
         """
         return self.machine.eventual if self.eventual is None else ()
 

@@ -5,9 +5,9 @@ bytecode.py inserts runtime checks into compiled scripts. Both are part of the m
 or a single instruction moves the point at which a script is stopped, and needs a new cluster version.
 
 Scripts run in one *shared* Lua state, because creating a state takes milliseconds. The garbage and the stack of that
-state depend on this node's history, so it is never used to decide that a script exceeds the memory or stack limit. A
-script that reaches a limit there is restarted in a *private* state, which is identical on every replica. Commands that
-the script already ran are not executed again: their recorded replies are replayed.
+state depend on this node's history, so the shared state is never used to decide that a script exceeds the memory or
+stack limit. A script that reaches a limit in the shared state is restarted in a *private* state, which is identical on
+every replica. Commands that the script already ran are not executed again: their recorded replies are replayed.
 
 lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
 """
@@ -341,7 +341,9 @@ class Engine:
         return reply
 
     def _deliver(self, reply: Reply) -> tuple[Any, ...]:
-        """Charge for a reply, check it against the memory limits, and convert it to Lua values."""
+        """Pass a command's reply to the running Lua script: charge the script steps for the reply's size, check the
+        memory limits, and convert the reply to Lua values.
+        """
         items, size = measure(reply)
         self._pending_steps += items * _ITEM_STEPS + size // _BYTES_PER_STEP
         memory = size + items * _ITEM_BYTES

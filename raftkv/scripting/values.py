@@ -61,7 +61,9 @@ def measure(reply: Reply) -> tuple[int, int]:
 
 
 def to_lua(reply: Reply, resp: int, table: Table) -> tuple[Any, ...]:
-    """Return the values from which ``redis.call`` builds its result, for a script that uses RESP version ``resp``."""
+    """Convert a command's reply to the Lua values from which ``redis.call`` builds its return value. ``resp`` is the
+    RESP version that the script uses.
+    """
     kind = type(reply)
     if kind is list and len(reply) <= _ROW_MAX and _PLAIN.issuperset(map(type, reply)):
         return (0, ROW, *reply)
@@ -141,8 +143,10 @@ def to_integer(value: float) -> int:
 
 
 def from_lua(row: Iterator[Any]) -> Reply:
-    """Decode the next reply from a script's result, which Lua passes as a sequence of values with the tables
-    flattened.
+    """Convert the next value of a Lua script's result to a reply.
+
+    ``row`` iterates over the result as a flat sequence. A Lua table appears as ``True``, a type tag and a count,
+    followed by the table's contents.
     """
     value = next(row)
     kind = type(value)

@@ -49,8 +49,8 @@ class MemoryUsage:
 
     @property
     def key_bytes(self) -> int:
-        """The overhead per key in bytes, beyond the key's name and value. It includes an equal share of the JSON
-        indexes.
+        """The memory overhead per key in bytes, beyond the key's name and value. The size of the JSON indexes is
+        divided equally among the keys and included in this overhead.
         """
         return self.database.key_bytes + self._indexes // max(self.database.size, 1)
 

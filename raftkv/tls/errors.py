@@ -45,8 +45,9 @@ def is_tls_failure(error: BaseException) -> bool:
 
 
 def explain(error: BaseException) -> str:
-    """Describe a TLS error for a message about the remote side, which the text calls "it". For example: "it does not
-    speak TLS on this port".
+    """Describe a TLS error for use in a message about the remote side of a connection.
+
+    The returned text refers to the remote side by a pronoun, as in "it does not speak TLS on this port".
     """
     if isinstance(error, ssl.SSLCertVerificationError):
         remedy = _REMEDIES.get(error.verify_code, "issue a new certificate")

@@ -34,7 +34,9 @@ class SystemClock:
 
 
 def thread_cpu_clock() -> Callable[[], float]:
-    """Return a function that reports the calling thread's CPU time in seconds. Any thread may call that function."""
+    """Return a function that reports the CPU time, in seconds, of the thread that called ``thread_cpu_clock``. The
+    returned function may be called from any thread.
+    """
     if not hasattr(time, "pthread_getcpuclockid"):  # macOS: fall back to the CPU time of the whole process
         return time.process_time
     clock = time.pthread_getcpuclockid(get_ident())

@@ -23,8 +23,8 @@ def unwritten(
 ) -> Iterator[Violation]:
     """Yield a violation for the first reply that returned a value before any client had begun to write that value.
 
-    Even a stale replica cannot return such a value. ``shown`` pairs operations with the values that they returned, and
-    ``written`` pairs operations with the values that they wrote.
+    Even a stale replica cannot return such a value. ``shown`` holds (operation, value returned) pairs, and ``written``
+    holds (operation, value written) pairs.
     """
     since: dict[Hashable, float] = {}
     for operation, value in written:
@@ -46,8 +46,9 @@ class Write(NamedTuple):
 
 
 class Register:
-    """The writes to one multi-value register, such as a hash field. A value can be traced to its write only if it was
-    written once.
+    """The recorded writes to one multi-value register, such as a hash field.
+
+    A value that a client read can be traced to a particular write only if no other write had the same value.
     """
 
     def __init__(self, writes: Sequence[Write]) -> None:

@@ -26,7 +26,9 @@ def learner(world: SimCluster, _rng: Random) -> InjectedFault | None:
 
 
 def remove(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Remove a random voter, and shut it down later, whether or not it has learned of its removal."""
+    """Remove a random voter from the cluster. Shut the removed node down later, even if the node has not yet learned
+    that it was removed.
+    """
     voters = world.operator.steady_voters()
     if not voters:
         return None
@@ -37,7 +39,9 @@ def remove(world: SimCluster, rng: Random) -> InjectedFault | None:
 
 
 def expel(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Remove a follower while it is partitioned, then heal the partition while it still considers itself a member."""
+    """Partition a follower from the cluster and remove it. Then heal the partition while the removed node still
+    considers itself a member.
+    """
     voters, leader = world.operator.steady_voters(), world.leader()
     if not voters or leader is None or not world.network.is_fully_connected:
         return None

@@ -156,8 +156,8 @@ class ManualNetwork:
                 self.redial(source, peer)
 
     def redial(self, source: str, target: str) -> None:
-        """Open the connections in both directions between two nodes, provided that both are running and at least one of
-        them tries to connect to the other.
+        """Open the connections in both directions between two nodes. Both nodes must be running, and at least one must
+        be trying to connect to the other. Otherwise the connections stay closed.
         """
         member, other = self._stage.members[source], self._stage.members[target]
         pairs = {(source, target), (target, source)}
@@ -168,7 +168,9 @@ class ManualNetwork:
             self._closed |= pairs
 
     def try_again(self, node_id: str) -> None:
-        """Retry the node's failed handshakes, as real nodes do until they are admitted or removed."""
+        """Retry the failed peer handshakes that involve ``node_id``. A real node also keeps retrying until it is
+        admitted or learns that it was removed.
+        """
         for pair in sorted(pair for pair in self._closed if node_id in pair):
             self.redial(*pair)
 
@@ -313,8 +315,8 @@ class RecordingChecker(InvariantChecker):
 
 @dataclass(slots=True)
 class ScriptedCluster:
-    """The cluster that a golden script drives, with the events since the last :meth:`report`. Use it inside
-    :func:`chaos.sim.simulation.pinned`, which patches globals for determinism.
+    """The cluster that a golden script drives, with the events since the last :meth:`report`. Use the cluster only
+    inside :func:`chaos.sim.simulation.pinned`, a context manager that patches globals for determinism.
     """
 
     nodes: int
@@ -548,5 +550,5 @@ def format_reply(value: Any) -> str:
 
 
 def outcome(error: RaftKVError) -> str:
-    """Format an error's code and whether its outcome is definite."""
+    """Format an error as its code followed by ``not applied`` or ``indeterminate``."""
     return f"{error.code}, {'not applied' if error.definite else 'indeterminate'}"

@@ -1,11 +1,10 @@
-"""Runs unmodified pysyncobj in the same simulation, as evidence that the safety mechanisms that raftkv adds to it are
-needed.
+"""Runs unmodified pysyncobj in raftkv's cluster simulation, to show why raftkv adds safety mechanisms to pysyncobj.
 
 The engine (pysyncobj) uses its own log, snapshots, queue, request forwarding and election timer, with default settings.
 The simulation supplies only what the engine has interfaces or globals for: the transport, the clock, the random
-generator, and our state machine as a consumer. A killed process finds its files as it wrote them. A power cut reverts
-them by up to :data:`WRITE_BACK_S`, which is generous: the engine never syncs, and Linux may take 30 s to write a page
-back.
+generator, and our state machine as a consumer. A process kill loses no written data. A power cut loses up to
+:data:`WRITE_BACK_S` of the latest writes. That limit is generous: the engine never syncs, and Linux may take 30 s to
+write a page back.
 
 The run checks the client guarantees (:mod:`chaos.sim.workloads.clients`), one leader per term, one entry per index,
 progress, and equal final states. It omits low-level disk faults and anything worse than TCP (lost, duplicated or
@@ -59,7 +58,9 @@ _ERRORS: Final[dict[int, Callable[[], RaftKVError]]] = {
 
 
 class State(SyncObjConsumer):  # type: ignore[misc]  # the engine's classes are untyped
-    """Wraps our state machine as a pysyncobj consumer."""
+    """Wraps raftkv's state machine as a pysyncobj consumer (a replicated object), so that unmodified pysyncobj can
+    drive it.
+    """
 
     def __init__(self, member: StockMember) -> None:
         super().__init__()
@@ -82,7 +83,7 @@ class State(SyncObjConsumer):  # type: ignore[misc]  # the engine's classes are 
 
 
 class StockTransport(Transport):  # type: ignore[misc]  # as above
-    """Carries the engine's messages over the simulated links."""
+    """Carries pysyncobj's messages over the simulated network."""
 
     def __init__(self, member: StockMember) -> None:
         super().__init__(None, None, None)
@@ -175,7 +176,7 @@ class ReplicaView:
 
 
 class StockMember(SimMember):
-    """A node that runs only the unmodified engine."""
+    """A simulated node that runs unmodified pysyncobj, without raftkv's safety mechanisms."""
 
     registers = False
     view: ReplicaView
@@ -273,7 +274,9 @@ class StockMember(SimMember):
 
 
 class StockChecker(InvariantChecker):
-    """Checks the invariants that can be observed without inspecting messages."""
+    """Checks Raft invariants of unmodified pysyncobj nodes, limited to the invariants that can be observed without
+    inspecting messages.
+    """
 
     def applies(self, member: StockMember, index: int, entry: bytes) -> None:
         """Check an entry that is about to be applied."""
@@ -298,7 +301,9 @@ class StockChecker(InvariantChecker):
 
 
 class StockSimulation(Simulation):
-    """A simulation of stock nodes, limited to the faults that the engine is designed to tolerate."""
+    """A simulation of nodes that run unmodified pysyncobj. Only faults that pysyncobj is designed to tolerate are
+    injected.
+    """
 
     allows_late_writes = True  # the engine keeps commands in a queue until there is a leader
     stock_checks: StockChecker
@@ -321,7 +326,7 @@ class StockSimulation(Simulation):
 
 
 class StockTrace(Trace):
-    """A trace of the engine's messages, which are dictionaries."""
+    """The event trace of a simulation of unmodified pysyncobj, whose messages are dictionaries."""
 
     def message(self, now_s: float, source: str, target: str, message: Message) -> None:
         fields = cast("dict[str, Any]", message)

@@ -3,12 +3,12 @@
 Producers push numbered elements to a list, and consumers wait for them with BLPOP and BRPOP on any node. A consumer
 sometimes disconnects, and reconnects elsewhere when its node crashes. At the end, each acknowledged element must have
 been delivered once or still be in the list, and the list must be empty if any client is blocked. No timeout may fire
-early, or later than the request timeout allows. Some pushes are scripts that push a decoy and overwrite it, which no
-consumer may see.
+early, or later than the request timeout allows. Some pushes are scripts that push a decoy element and then overwrite
+it. No consumer may see a decoy.
 
-Caveats. A node notifies its peers as it delivers an element. If it is partitioned and crashes before they are notified,
-the element is delivered again. If a node crashes together with every peer connected to it, the fate of its undelivered
-elements is unknown, and they are not requeued.
+Caveats. A node notifies its peers when it delivers an element. If the node is partitioned and crashes before the peers
+are notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
+elements the node delivered. Those elements are not requeued.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ class Producer(SequentialClient):
 
 
 class Consumer(SequentialClient):
-    """Blocks for one element after another, and never stops."""
+    """A simulated client that takes elements from a list with blocking pops, one after another, for the whole run."""
 
     def __init__(self, world: SimCluster, name: str, jobs: JobQueueChecker) -> None:
         super().__init__(world, name)

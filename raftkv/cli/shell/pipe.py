@@ -102,7 +102,7 @@ class _Pump:
 def pump(connection: socket.socket, source: int, *, timeout_s: float) -> Outcome:
     """Send everything from the file descriptor ``source``, RESP or inline commands, and count the replies.
 
-    ``connection`` is a connected, authenticated socket, which this function closes. After ``timeout_s`` without
+    ``connection`` is a connected, authenticated socket. This function closes the socket. After ``timeout_s`` without
     progress, the function gives up and records the problem in the outcome.
     """
     outcome = Outcome()

@@ -20,8 +20,8 @@ def missing_key_error() -> CommandError:
 
 
 def missing_path_error(path: Path, or_else: str = "") -> CommandError:
-    """Return the error for a path that matches nothing, or matches no value of the required type. It applies to paths
-    in RedisJSON's legacy syntax, which do not start with ``$``.
+    """Return the error for a path that matches nothing, or matches no value of the required type. This error is for
+    paths in RedisJSON's legacy syntax, that is, paths without a leading ``$``.
     """
     return CommandError(f"Path '{path.text[:128]}' does not exist" + (f" or {or_else}" if or_else else ""))
 

@@ -1,10 +1,11 @@
-"""Equivalents of the three scripts of redis-py's Lock, for log entries that call them by SHA-1 without loading them.
+"""Python equivalents of the three Lua scripts of redis-py's Lock. Old log entries call these scripts by SHA-1 without
+having loaded them.
 
-Before raftkv had scripting, it implemented these scripts natively. Logs from that time call them but never load them,
-so EVALSHA falls back to this table when the script cache has no match. Two of the scripts have different digests since
-redis-py 8.2.
+Before raftkv had Lua, it implemented these scripts natively, in Python. To replay logs from that time, EVALSHA falls
+back to this module when the script cache has no match. Two of the scripts have different digests since redis-py 8.2.
 
-A cluster that ran that release keeps using the native functions while it is at version 1 (``Context.native_locks``).
+A cluster that ran a release without Lua keeps using the native functions until the cluster version rises above 1
+(``Context.native_locks``).
 """
 
 from __future__ import annotations
@@ -44,11 +45,10 @@ _TTL_DIGITS_MAX: Final = 12
 
 
 def runs_in_version_1(argv: Argv) -> bool:
-    """Return whether ``argv`` is an EVALSHA of a redis-py lock script that has the same effect in Lua as in the
-    built-in Python implementation of cluster version 1.
+    """Return whether ``argv`` is an EVALSHA of a redis-py lock script that is safe to run at cluster version 1.
 
-    The two implementations treat unusual numbers and missing arguments differently, so only calls in the form that
-    redis-py sends qualify.
+    At that version, a lock script may run in Lua or in a built-in Python implementation. The two treat unusual numbers
+    and missing arguments differently, so only calls in the exact form that redis-py sends are safe.
     """
     if len(argv) < 5 or argv[0].upper() != b"EVALSHA" or argv[2] != b"1":
         return False

@@ -11,10 +11,10 @@ This module works around these pysyncobj defects (consensus.md 7a to 7e):
 * A restart restores a stale or uncommitted configuration. The log is now replayed over the snapshot's committed
   configuration, and a configuration is rolled back when its entry is truncated.
 * A removed node can depose the leader. A node that is not a voter in its own latest configuration never campaigns.
-* A follower that missed an addition refuses the new leader. Links admit any node that knows the cluster secret, unless
-  its disk id (the random id of its data directory) was removed or is not the one registered for its node id (a wiped
-  node). A node that reports the id of its corrupted former disk is readmitted
-  (:mod:`raftkv.consensus.membership.readmission`).
+* A follower that missed an addition refuses the new leader. Any node that knows the cluster secret may now connect.
+  Each data directory has a random *disk id*. A node is refused if its disk id belongs to a removed member, or differs
+  from the disk id registered for that node (as after a wipe). A node that reports the id of its corrupted former disk
+  is readmitted (:mod:`raftkv.consensus.membership.readmission`).
 
 A leader never removes itself: it transfers leadership, and the next leader removes it. So a leader is always a voter.
 """
@@ -137,7 +137,9 @@ class Membership:
 
     @property
     def for_snapshot(self) -> Configuration:
-        """The configuration as of the last applied entry. A later one may never commit (consensus.md, fault 7c)."""
+        """The cluster configuration to store in a snapshot: the one in effect at the last applied entry. A later
+        configuration may never commit (consensus.md, fault 7c).
+        """
         return self._applied
 
     @property
@@ -149,8 +151,8 @@ class Membership:
     def voter_configuration_index(self) -> int:
         """The log index of the latest configuration if this node is a voter in it, otherwise 0.
 
-        A learner gets 0 because the entry that added it may still be rolled back. A node becomes a voter only after
-        that entry was committed.
+        A learner gets 0, because the entry that added the learner to the cluster may still be rolled back. A node is
+        promoted to voter only after that entry was committed.
         """
         return self.latest.index if self._core.is_voter else 0
 
@@ -203,7 +205,9 @@ class Membership:
             self._use()
 
     def reset(self, base: Configuration) -> None:
-        """Adopt the configuration of an installed snapshot, which replaces the log up to its last entry."""
+        """Adopt the cluster configuration ``base`` of a snapshot that was just installed. The snapshot replaces the log
+        entries that it covers.
+        """
         self._base = self._applied = base
         self._changes = [configuration for configuration in self._changes if configuration.index > base.index]
         self._use()
@@ -251,10 +255,10 @@ class Membership:
         """Decide whether to accept a connection from a node that claims to be ``peer``. Return the reason for refusing
         it, or an empty string to admit it.
 
-        ``disk`` is the id of the node's data directory, and ``index`` is the node's :attr:`voter_configuration_index`.
+        ``disk`` is the id of the peer's data directory, and ``index`` is the peer's :attr:`voter_configuration_index`.
         A removed node is refused only once its removal is committed. A member with the wrong disk id is refused as soon
-        as the right id is in the log. The disk id is not compared if the node has a newer configuration, because an
-        entry that this node lacks may have added it.
+        as the right id is in the log. The disk id is not compared if the peer has a newer configuration than the local
+        node. In that case, a log entry that the local node lacks may have registered the peer's disk id.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -267,7 +271,9 @@ class Membership:
         return "foreign disk" if known.disk else ""
 
     def _recheck_peers(self) -> None:
-        """Re-check the admission of connected peers, because links outlive the configuration they were opened under."""
+        """Check again whether each connected peer may be admitted. A connection can stay open across membership
+        changes, so the decision made at the handshake may be outdated.
+        """
         for peer, handshake in list(self._handshakes.items()):
             verdict = self.admit(peer, handshake.disk, handshake.index, handshake.former)
             # A removed node must learn of its removal over its link, unless another node has taken its id.
@@ -440,7 +446,8 @@ class Membership:
     def _caught_up(self, learner: str) -> bool:
         """Return whether the learner is close enough to the leader's log to be promoted (Raft thesis 4.2.1).
 
-        It is if its previous catch-up round took less than an election timeout, and the current round has too so far.
+        A catch-up round replicates the entries that the leader had when the round began. The learner is close enough if
+        the previous round took less than an election timeout, and the current round has not yet lasted that long.
         Promotion then delays commits by less than an election timeout. The learner may still lack entries, since some
         are always in flight.
         """

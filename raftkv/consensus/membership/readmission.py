@@ -3,18 +3,20 @@
 A server that has lost part of its log may have forgotten entries it acknowledged and votes it cast, so it must not
 continue as the same voter. The cluster treats it as one server that left and a new one with the same id.
 
-Its data directory gets a new disk id and remembers the old ones (``former``). The node reports them to the leader,
-which makes **one** change: the member becomes a learner with the new disk id, and the former ids count as removed. That
-removes one voter and adds one learner, so any two majorities still overlap. The node then catches up and is promoted
-like any other learner.
+The node's data directory gets a new disk id (a random id of the directory) and remembers the old ids (``former``). The
+node reports these ids to the leader. The leader makes **one** configuration change: the member becomes a learner with
+the new disk id, and the former ids count as removed. That removes one voter and adds one learner, so any two majorities
+still overlap. The node then catches up and is promoted like any other learner.
 
-Until then:
+Until the node is readmitted:
 
-* A node whose configuration has a different disk id for it refuses it, because its votes and acknowledgements would
-  count as the old voter's (:meth:`raftkv.consensus.membership.manager.Membership.admit`). This also applies to open links, if a
-  new leader rolls the change back or the peer had no configuration when it accepted the link: messages are dropped and
-  the links are reopened.
-* Configurations in the log that name its earlier incarnation do not make it a voter (:meth:`Core.is_own_disk`).
+* A peer refuses the returning node while the peer's configuration lists a different disk id for that node. Otherwise
+  the node's votes and acknowledgements would count as the old voter's
+  (:meth:`raftkv.consensus.membership.manager.Membership.admit`). This also applies to open links, if a new leader rolls
+  the change back or the peer had no configuration when it accepted the link: messages are dropped and the links are
+  reopened.
+* The returning node does not consider itself a voter because of a configuration that names one of its old disk ids
+  (:meth:`Core.is_own_disk`).
 * Like a removal, the change is refused if it leaves no reachable majority. If two of three nodes are corrupted at once
   they do not recover automatically, because committed entries may have existed only on them.
 """
@@ -53,9 +55,10 @@ class Readmission:
         self._core.changed = True
 
     def forget(self, peer: str) -> None:
-        """Drop the request of ``peer`` to rejoin after disk corruption.
+        """Drop the pending request of ``peer`` to rejoin after disk corruption.
 
-        Call this when the peer connects with the data directory id that the Raft configuration already lists for it.
+        Call this when ``peer`` connects and the Raft configuration already lists the id of the peer's current data
+        directory.
         """
         self._requests.pop(peer, None)
 
@@ -70,8 +73,8 @@ class Readmission:
 
 
 def is_former(member: Member | None, disk: str, former: tuple[str, ...]) -> bool:
-    """Return whether the configuration entry ``member`` still refers to a data directory that its node has given up
-    after corruption.
+    """Return whether ``member``, a node's record in the Raft configuration, is outdated: the record still names a data
+    directory that the node abandoned after corruption.
 
     ``disk`` is the id of the node's current data directory, and ``former`` holds the ids of its earlier ones. A voter
     with no recorded id also counts as outdated, because a readmitted node becomes a voter only once its new id is

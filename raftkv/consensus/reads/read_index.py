@@ -5,7 +5,8 @@ confirms, every read that arrived before the probe may be served at that index. 
 were waiting for it. A follower requests a read index from the leader and waits until it has applied that index.
 
 With ``read_lease``, a confirmed round also lets the leader serve reads immediately for a while
-(:mod:`raftkv.consensus.reads.lease`). A read that finds the lease half expired starts the next round without waiting for it.
+(:mod:`raftkv.consensus.reads.lease`). A read that finds the lease half expired is served at once, and also starts the
+next round.
 
 Two conditions are easy to miss. A new leader must first commit an entry of its own term, because its commit index may
 lag behind what the old leader acknowledged (RedisRaft #19). And the probe must be sent after the read arrived.
@@ -133,7 +134,9 @@ class ReadIndex:
             self._finish()
 
     def pump(self) -> None:
-        """Start a round if possible, complete reads that are confirmed and applied, and fail expired reads."""
+        """Advance the pending linearizable reads. Complete the reads whose read index is confirmed and applied, and
+        fail the reads that have timed out. If reads are waiting, start a ReadIndex round when possible.
+        """
         if self.idle:
             return
         core = self._core
@@ -218,7 +221,9 @@ class ReadIndex:
                     read.done(confirmed.now_ms, None)
 
     def _expire(self) -> None:
-        """Requeue the reads of rounds that timed out, and fail reads that are past their deadline."""
+        """Handle timeouts. If a ReadIndex round (a leadership confirmation) has timed out, queue its reads for another
+        round. Fail the reads that are past their own deadline.
+        """
         now = self._core.monotonic()
         for pending in (self._rounds, self._requests):
             for number in [number for number, item in pending.items() if now > item.deadline]:
@@ -239,7 +244,9 @@ class ReadIndex:
             read.done(0, Cause.READ_PAUSED.error(paused) if paused else read.timeout_cause.error(read.index))
 
     def _requeue(self, request: _Round) -> None:
-        """Requeue a round's reads, keeping the queue sorted so that expiry need only check the first deadline."""
+        """Put the reads of an unfinished ReadIndex round back in the waiting queue. The queue stays sorted by deadline,
+        so the timeout check only has to look at the first read.
+        """
         self._waiting[:0] = request.reads
         self._waiting.sort(key=lambda read: read.deadline)
 
@@ -255,14 +262,18 @@ class ReadIndex:
                 read.done(0, error)
 
     def leadership_changed(self) -> None:
-        """End the lease and requeue the reads of in-flight rounds, which prove nothing after a leadership change."""
+        """Handle a leadership change: end the read lease, and queue the reads of in-flight ReadIndex rounds for a new
+        round. A round that began before the change no longer proves leadership.
+        """
         self.lease.expire()
         for pending in (self._rounds, self._requests):
             for number in sorted(pending):
                 self._requeue(pending.pop(number))
 
     def voters_changed(self) -> None:
-        """Requeue the reads of in-flight rounds, which probed the previous set of voters."""
+        """Handle a change of voters. The ReadIndex rounds in flight probed the old voters, so queue their reads for a
+        new round.
+        """
         peers = self._core.peers
         self._probe_order = [peer for peer in self._probe_order if peer in peers]
         self._probe_order += [peer for peer in peers if peer not in self._probe_order]

@@ -14,13 +14,14 @@ An abort must never undo an acknowledged write. Two rules ensure that:
 
 * A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
   entry and acknowledge it while the leader acts on its earlier report.
-* A replica that has applied the entry before, and now fails while replaying it, reports that. The leader then leaves the
-  decision to an operator. Releases before cluster version 4 kept no record of what they applied, so the same holds for
-  an entry of such a version that was in the log when the process started.
+* A replica may fail while replaying an entry that it applied successfully before. Its report then says so, and the
+  leader leaves the decision to an operator. Releases before cluster version 4 kept no record of what they applied. An
+  operator therefore also decides on an entry of such a version that was in the log when the process started.
 
-Caveats. An older release's entry that gets the process killed is aborted like a new one, because that release may have
-died in it too. The leader does not wait for a learner that is unreachable, and an operator can abort without a voter.
-If such a replica did apply the entry, it notices at the abort record and is repaired from its peers.
+Caveats. If applying an older release's entry kills the process, the entry is aborted like a new one, because the older
+release may have died on that entry too. The leader does not wait for a learner that is unreachable, and an operator can
+abort without waiting for every voter. A replica that was not waited for may have applied the entry. That replica
+notices the conflict when it reaches the abort record, and is repaired from its peers.
 """
 
 from __future__ import annotations
@@ -54,7 +55,9 @@ REBUILD_RETRY_S: Final = 5.0
 
 
 class ApplyPausedError(Exception):
-    """The entry was not applied. It is offered again when apply resumes."""
+    """The log entry was not applied, because this replica has paused apply to recover from a failure. The caller offers
+    the entry again when apply resumes.
+    """
 
 
 def _ignore(*_: object) -> None:
@@ -125,7 +128,7 @@ class ApplyRecovery:
         retention.hold("rebuild", lambda: self._rebuild_from, NOTHING_KEPT)
 
     def close(self) -> None:
-        """Sync the apply progress to disk."""
+        """Sync the file that records how far this replica has applied the log."""
         with suppress(OSError):  # the log already reports disk failures
             self._progress.sync()
 
@@ -223,7 +226,9 @@ class ApplyRecovery:
         self.on_event(self._core.apply_paused, index)
 
     def _earlier_apply(self, index: int) -> str:
-        """Return why this replica may already have acknowledged the entry, or an empty string if it has not."""
+        """Return why this replica may already have applied log entry ``index`` in the past, and so may have replied to
+        clients. Return an empty string if it cannot have.
+        """
         if index <= self._progress.finished:
             return "this replica has applied it before"
         if index <= self._last_index_at_start and index not in self._first_tried:
@@ -245,7 +250,7 @@ class ApplyRecovery:
         return self._garbage is not None or self._rebuild is not None
 
     def tick(self) -> None:
-        """Take the next step of a recovery."""
+        """Take the next step in recovering from a log entry that could not be applied."""
         core = self._core
         if self._garbage is not None and not self._garbage.release(RELEASE_SLOTS):
             self._garbage = None
@@ -286,8 +291,8 @@ class ApplyRecovery:
         """Return the members that could repair this replica: they are reachable, have a valid state, and have applied
         enough of the log.
 
-        Enough means up to the entry at which this replica has paused. If it has not paused at an entry, it means up to
-        this replica's applied index.
+        If this replica has paused at an entry that it cannot apply, a member must have applied that entry. Otherwise
+        the member must have reached this replica's applied index.
         """
         needed = self.paused_at or self._core.applied
         return [
@@ -302,7 +307,8 @@ class ApplyRecovery:
     def _agreeing(self) -> dict[str, ApplyStatus]:
         """Return the status of each member that reports the same failure as this replica.
 
-        Two failures are the same if they concern the same entry, with the same number of its commands already aborted.
+        Two failures are the same if both replicas failed to apply the same log entry, and both had already skipped
+        (aborted) the same number of commands in that entry.
         """
         assert self._failure is not None
         same = (self._failure.entry, self._failure.aborts)
@@ -379,7 +385,9 @@ class ApplyRecovery:
         self._core.changed = True
 
     def _transfer_leadership(self) -> None:
-        """Transfer leadership to a voter that can apply, because a paused leader cannot reply to clients."""
+        """If this node is the leader, transfer leadership to a voter that can still apply log entries. A leader that
+        has paused apply after a failure cannot reply to clients.
+        """
         core = self._core
         if not core.is_leader or self._transfer.target or core.monotonic() < self._transfer_at:
             return
@@ -419,8 +427,9 @@ class ApplyRecovery:
 
     @property
     def waiting_for(self) -> list[str]:
-        """The members that keep the leader from automatically aborting the command that failed to apply here.
+        """The members that prevent the leader from automatically aborting (skipping) the command that this replica
+        failed to apply.
 
-        Each has either not reported the same failure, or may have applied the entry before.
+        Each of these members has not reported the same failure, or may have applied the command's log entry before.
         """
         return self._holdouts() if self._is_undecided() else []

@@ -1,9 +1,10 @@
 """The leader's side of a snapshot transfer: sends a snapshot to followers that need compacted entries.
 
 Each follower has its own transfer with a bounded window, so a slow follower delays no other. The file is read a few
-small chunks at a time. It stays open when newer snapshots replace it; otherwise a transfer that takes longer than the
-snapshot interval would restart forever. The log retains the entries after it (:mod:`raftkv.consensus.snapshots.compaction`). A
-transfer that makes no progress for STALL_TIMEOUT_S is abandoned and its file closed.
+small chunks at a time. The file stays open even after newer snapshots replace it; otherwise a transfer that takes
+longer than the snapshot interval would restart forever. The log retains the entries that follow the snapshot being sent
+(:mod:`raftkv.consensus.snapshots.compaction`). A transfer that makes no progress for STALL_TIMEOUT_S is abandoned and
+its file closed.
 
 Messages may be lost, duplicated or delayed. Sending always resumes from the file and offset that the follower reports.
 

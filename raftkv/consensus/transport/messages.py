@@ -97,7 +97,9 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Asks whether the receiver would vote for the sender in ``term``, without changing its state (Raft thesis 9.6)."""
+    """Asks whether the receiver would vote for the sender in ``term``. The request does not change the receiver's term
+    or vote (Raft thesis 9.6).
+    """
 
     term: int
     last_index: int
@@ -153,8 +155,8 @@ class ReadIndexRequest:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
-    """The read ``index`` and the leader's time. Index 0 means that the sender is not the leader or has lost
-    its quorum.
+    """Leader to follower: the read ``index`` for a linearizable read, and the leader's time. Index 0 means that the
+    sender is not the leader or has lost its quorum.
     """
 
     request: int
@@ -191,8 +193,8 @@ class SnapshotChunk:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotAck:
-    """Acknowledges the first ``offset`` bytes of a snapshot file and requests the next chunk. ``seal`` (its final
-    checksums) identifies the file.
+    """Acknowledges the first ``offset`` bytes of a snapshot file and requests the next chunk. ``seal``, the checksums
+    at the end of the file, identifies the file.
     """
 
     term: int
@@ -223,7 +225,7 @@ class RepairReply:
 class ApplyStatus:
     """A member's report of how far it has applied the log, and of any entry that it failed to apply.
 
-    A member whose apply is paused broadcasts it, and the others reply with their own
+    A member that has paused apply broadcasts this message. The other members reply with their own ApplyStatus
     (:mod:`raftkv.consensus.repair.apply_recovery`).
     """
 

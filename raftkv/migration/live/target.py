@@ -2,9 +2,9 @@
 exactly once.
 
 Each batch is a transaction that watches and writes the *owner* key, which acts as a fence. A batch with an unknown
-outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. If a
-batch's outcome is unknown, or the batch ran after one of its keys had expired, it is not retried: its keys are
-rewritten in full.
+outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. A batch
+is not retried if its outcome is unknown, or if one of its keys had expired before the batch ran. Instead, the batch's
+keys are rewritten in full.
 
 The *manifest* is a set of every key that the import has written, updated in the same transactions. A full sync, in this
 run or a later one, deletes exactly the keys that are in the manifest but no longer in Redis.
@@ -50,8 +50,9 @@ class _RefusedError(RaftKVError):
 class Target:
     """The cluster that a continuous import writes to. Methods raise RaftKVError.
 
-    ``on_wait`` is called, on any thread, with the reason why the cluster is delaying the import. ``aliases`` are other
-    names of the same source: if an earlier import used one of them, this import uses it too.
+    ``on_wait`` is called, on any thread, with the reason why the cluster is delaying the import. ``name`` identifies
+    the source Redis, and ``aliases`` are other names for the same Redis. If an earlier import was recorded under an
+    alias, this import continues under that alias.
     """
 
     def __init__(

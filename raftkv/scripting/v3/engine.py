@@ -2,11 +2,11 @@
 
 ``lua/`` holds the library that scripts see. A script is limited by counted steps and memory, never by time.
 
-Most scripts share one Lua state for the lifetime of the node. That state differs between replicas, for example in how
-much garbage it holds, so it is never used to decide that a script needs too much memory. A script that outgrows it is
-restarted in a private state, where the recorded replies of its commands are replayed, so that the script cannot notice
-the restart. Memory use in a private state is the same on all replicas, so all of them reach the limit at the same
-point.
+Most scripts share one Lua state for the lifetime of the node. That shared state differs between replicas, for example
+in the amount of garbage. It is therefore never used to decide that a script needs too much memory. A script that
+outgrows the shared state is restarted in a private Lua state. The commands that already ran return their recorded
+replies, so the script cannot notice the restart. Memory use in a private state is the same on all replicas, so all of
+them reach the limit at the same point.
 
 lupa releases the GIL while Lua runs, so a long script blocks the event loop but not the heartbeat thread.
 """
@@ -265,7 +265,9 @@ class Engine:
                 raise fault
 
     def _restart(self, state: _State, program: Program, args: list[bytes] | None, count: int) -> Any:
-        """Restart the script in ``state``, replaying the recorded replies of its commands."""
+        """Restart the script in the Lua state ``state``. Commands that the script already ran are not executed again:
+        their recorded replies are returned.
+        """
         self._buffered.clear()
         self._replay = deque(self._recorded)
         shared, self._shared = self._shared, state

@@ -147,8 +147,8 @@ class AccessControl(Component):
         """Replace this node's ACL users, and disconnect the clients that may no longer stay logged in.
 
         If a user was deleted and created again, that user's clients are normally disconnected. ``same`` names the users
-        that are exempt from this rule. It is for initial users whose local record is replaced by an equivalent one from
-        another node.
+        that are exempt from this rule. The exemption is for the initial users from the settings: another node may
+        commit an equivalent record that replaces this node's record.
         """
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:
@@ -177,8 +177,8 @@ class AccessControl(Component):
     def set_up_to_date(self, up_to_date: bool) -> None:
         """Record whether this node's copy of the ACL users is current.
 
-        When that changes, the ``provisional`` flag (logged in against a possibly stale copy) is cleared on every
-        client.
+        Whenever ``up_to_date`` changes, each client's ``provisional`` flag is cleared. That flag marks a client that
+        logged in against a possibly stale copy.
         """
         if up_to_date != self.up_to_date:
             self.up_to_date = up_to_date
@@ -196,15 +196,19 @@ class AccessControl(Component):
             raise DeniedError(refusal, "toplevel" if client.transaction is None else "multi")
 
     def record_denial(self, client: Client, error: RaftKVError) -> None:
-        """Record an ACL denial when its error is sent to the client.
+        """Record an ACL denial. Call this when the denial's error is sent to the client.
 
-        :meth:`check` does not record denials, because it may run several times for one command.
+        :meth:`check` does not record denials, because one command may be checked several times.
         """
         if isinstance(error, DeniedError):
             self._refused(client, error.context, *error.refusal)
 
     def attach_rights(self, client: Client, argv: Argv) -> Argv:
-        """Return a data command ready to propose. A restricted user's script is wrapped with the user's permissions."""
+        """Return the data command ``argv`` in the form in which to propose it to the log.
+
+        If the command is a script and the client's ACL user is restricted, the result also carries that user's
+        permissions.
+        """
         return (
             argv
             if client.rights is None
@@ -242,7 +246,9 @@ def session_signature(client: Client, session: bytes) -> bytes:
 
 
 def _apply_user(client: Client, user: User) -> bool:
-    """Give the client the user's permissions. Return False if they forbid an active subscription or command."""
+    """Give the client the ACL permissions of ``user``. Return False if the new permissions forbid one of the client's
+    active subscriptions or ongoing commands.
+    """
     client.account = user
     client.rights = rights = rights_of(user.selectors)
     client.socket_state.permit = None if rights is None else rights.permit

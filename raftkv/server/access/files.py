@@ -1,7 +1,8 @@
 """Reads and writes Redis-format ACL files and the node's local cache of the users.
 
-A starting node does not know its commit index until a leader contacts it, which may never happen. Without the cache it
-would treat a cluster that has users as open to everyone.
+A starting node does not know its commit index until it hears from a leader, and that may never happen. Meanwhile the
+node cannot apply the ACL changes in its log. Without the cache, the node would let everyone in although the cluster has
+users.
 """
 
 from __future__ import annotations

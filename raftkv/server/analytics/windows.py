@@ -89,7 +89,7 @@ class Windows:
         self.all = deque([self.open], WINDOWS)
 
     def step(self, now: float) -> None:
-        """Close the open window and start a new one if its time has elapsed."""
+        """If the current ten-second window has ended, close that window and open a new one."""
         while now >= self.open.began + WINDOW_S:
             self.open.close()
             self.open = Window(self.open.began + WINDOW_S)

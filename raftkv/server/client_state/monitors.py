@@ -35,23 +35,25 @@ class Monitors:
             self._show(client.db if database is None else database, client.address, unwrap_script(argv))
 
     def submitted(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
-        """Show ``commands`` to MONITOR clients before they run, but only if one of them is a script.
+        """Show ``commands`` to MONITOR clients before the commands run, but only if one of the commands is a script.
 
-        The script then appears before the commands that it calls.
+        The script thus appears in the MONITOR output before the commands that the script calls.
         """
         if _has_script(commands):
             self.broadcast(client, commands, database)
 
     def finished(self, client: Client, commands: Sequence[Argv], database: int | None = None) -> None:
-        """Show finished commands to MONITOR clients, unless :meth:`submitted` already showed them because they include
-        a script.
+        """Show finished commands to MONITOR clients. If one of the commands is a script, do nothing, because
+        :meth:`submitted` has already shown all the commands.
         """
         if not _has_script(commands):
             self.broadcast(client, commands, database)
 
     @contain("listener")
     def script_called(self, database: int, argv: Argv) -> None:
-        """Show a command called by a script. Every replica runs the script, so its client may be on another node."""
+        """Show MONITOR clients a command that a script called. Every replica runs the script, so the client that sent
+        the script may be connected to another node.
+        """
         self._show(database, "lua", argv)
 
     def _show(self, database: int, source: str, argv: Argv) -> None:

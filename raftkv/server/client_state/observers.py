@@ -1,4 +1,4 @@
-"""Catches exceptions in observers, so that they cannot fail the log entry being applied.
+"""Catches exceptions in observers, so that a faulty observer cannot fail the log entry being applied.
 
 An observer is a hook that runs while an entry is applied and reports data changes to clients.
 """

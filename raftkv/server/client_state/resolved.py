@@ -25,7 +25,9 @@ class ResolvedCommand:
     """
 
     def unwrap(self) -> ResolvedCommand:
-        """Return the command that this RAFT.SESSION RUN wraps. Raises CommandError if that could not be resolved."""
+        """Return the inner command of this RAFT.SESSION RUN request. Raises CommandError if the inner command is
+        unknown or has the wrong number of arguments.
+        """
         if isinstance(self.wrapped, CommandError):
             raise self.wrapped.with_traceback(None)
         assert self.wrapped is not None, "only RAFT.SESSION RUN wraps a command"

@@ -35,7 +35,9 @@ class UnpipelinedConnection(Protocol):
         ...
 
     def check_replies(self, result: EncodedReplies) -> bytes:
-        """Count the errors and return the encoded replies, or nothing if they exceed this client's limit."""
+        """Add the error replies in ``result`` to the statistics, and return the encoded replies. Return empty bytes if
+        the replies exceed this client's output size limit.
+        """
         ...
 
     def finish_reply(self, rest: bytes) -> None:

@@ -1,6 +1,7 @@
-"""Generates the Python client's table of data commands: ``python -m raftkv.server.commands.client_table``.
+"""Generates a module for raftkv's Python client library that lists the read, write and blocking commands.
 
-The client can be installed without the server's dependencies, so it cannot import the declarations.
+Run it as ``python -m raftkv.server.commands.client_table``. The client library can be installed without the server's
+dependencies, so the library cannot import the server's command declarations.
 """
 
 from __future__ import annotations
@@ -50,7 +51,11 @@ def _timeout_index(command: Command) -> int | None:
 
 
 def render(commands: Sequence[Command]) -> str:
-    """Return the source of the client's table for the given top-level commands."""
+    """Return the Python source code of a generated module for raftkv's client library.
+
+    The module lists which data commands among ``commands`` are reads and which are writes, and gives the position of
+    each blocking command's timeout argument.
+    """
     data = [command for command in commands if command.scope == "data"]
     indexes = {command.name: _timeout_index(command) for command in data}
     return _TEMPLATE.format(

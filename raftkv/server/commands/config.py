@@ -1,7 +1,7 @@
 """CONFIG: read and change this node's settings, using the names and formats that Redis tools expect.
 
-Names, validation and messages come from :mod:`raftkv.config`. A change applies only to this node and lasts until it
-stops; the settings file and environment are not modified. Memory settings are the exception
+Names, validation and messages come from :mod:`raftkv.config`. A change applies only to this node and lasts until the
+node stops; the settings file and environment are not modified. Memory settings are the exception: they are cluster-wide
 (:mod:`raftkv.server.commands.memory_settings`). Secrets are never shown, not even whether they are set.
 """
 
@@ -93,7 +93,9 @@ def config_set(context: ServerContext, argv: Argv) -> Reply | Awaitable[Reply]:
 
 
 async def _set_for_all(context: ServerContext, shared: dict[str, str], own: list[tuple[str, str]]) -> Reply:
-    """Apply the cluster-wide settings first, because that step can fail, and then the local ones."""
+    """Carry out a CONFIG SET that includes cluster-wide settings (``shared``). These are replicated first, because
+    replication can fail. The settings local to this node (``own``) are applied afterwards.
+    """
     await replicate_settings(context.node, shared)
     context.node.change_settings(change_all(context.node.settings, own))
     return OK

@@ -1,7 +1,7 @@
 """REPLCONF and PSYNC, for a Redis server configured with REPLICAOF and for tools such as ``redis-cli --rdb``.
 
-They receive a full copy and then a stream of changes (:mod:`raftkv.server.redis_replicas`). The protocol follows
-replication.c of Redis 7.0.
+These clients receive a full copy and then a stream of changes (:mod:`raftkv.server.redis_replicas`). The protocol
+follows replication.c of Redis 7.0.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """MULTI, EXEC, DISCARD, WATCH and UNWATCH, declared here so that the command table is complete.
 
-This module handles only what changes connection state. The connection itself handles queueing, EXEC (one log entry) and
-WATCH (which needs the index of a linearizable read), and calls those commands' functions only for their error checks.
+The handlers in this module only change the connection's transaction state. The client connection itself queues
+commands, submits EXEC as one log entry, and runs the linearizable read that WATCH needs. For EXEC and WATCH, the
+connection calls the handlers here only to check for errors.
 Source: https://redis.io/docs/latest/develop/interact/transactions/.
 """
 

@@ -1,6 +1,6 @@
 """RAFT.ONCE: an EXEC with an idempotency key (see :mod:`raftkv.machine.idempotency`).
 
-Its commands were queued after MULTI, so each has already passed the admission check.
+The transaction's commands were queued after MULTI, and each was checked when it was queued.
 """
 
 from __future__ import annotations

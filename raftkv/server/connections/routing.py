@@ -83,7 +83,8 @@ class Routing(Component):
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:
-        """Recompute whether commands must bypass the fast path because they may be redirected, paused or rejected.
+        """Recompute whether commands must bypass the fast path. They must do so whenever a command may be redirected,
+        paused or rejected.
 
         Call this after a change of leader, alarms or ``settings``.
         """

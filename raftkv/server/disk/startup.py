@@ -1,6 +1,6 @@
 """Startup recovery: opens the log and the snapshot store, and loads the newest snapshot into a state machine.
 
-This takes seconds for a million keys, so it runs on a thread and reports progress while the event loop stays
+Recovery takes seconds for a million keys, so it runs on a thread and reports progress while the event loop stays
 responsive. Damaged data is either moved aside so that peers can readmit the node (:mod:`raftkv.offline.repair`), or
 causes an error before the node is created, so that the node neither serves nor votes.
 """

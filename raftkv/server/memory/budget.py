@@ -1,8 +1,8 @@
 """Tracks memory usage against the limit, and computes the leader's memory directives (:mod:`raftkv.machine.memory`).
 
-Redis evicts before each command. raftkv evicts before each log entry, and puts the eviction into that same entry, so it
-costs no extra round trip or fsync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds. This
-module uses neither the clock nor the network.
+Redis evicts before each command. raftkv evicts before each log entry, and puts the eviction into that same entry, so
+eviction costs no extra round trip or fsync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds.
+This module uses neither the clock nor the network.
 
 Linearizable and eventual databases each evict their own keys. Each kind is entitled to half of the memory available for
 evictable keys, and may use whatever the other does not.
@@ -160,7 +160,7 @@ class MemoryBudget:
         self.peak = max(self.peak, self.used)
 
     def count_evicted(self, keys: int) -> None:
-        """Add evictions that did not go through the log to ``evicted_keys``."""
+        """Add ``keys`` to the ``evicted_keys`` statistic, for evictions that did not go through the Raft log."""
         self._machine.memory.evicted_keys += keys
 
     # ------------------------------------------------------------ sharing the limit
@@ -211,16 +211,16 @@ class MemoryBudget:
 
     @property
     def eventual_excess(self) -> int:
-        """Bytes above the limit that eventual databases have to free."""
+        """The bytes that the eventually consistent databases must evict because memory use is above ``maxmemory``."""
         return min(self._above, self._above_share(eventual=True)) if self._above > 0 else 0
 
     @property
     def eventual_headroom(self) -> int:
-        """The bytes that eventual databases may still add under ``maxmemory``. If this is negative, their writes are
-        rejected.
+        """The bytes that eventual databases may still add under ``maxmemory``. If the result is negative, writes to
+        these databases are rejected.
 
-        If they have no key to evict, they may exceed the limit slightly, which gives the leader time to evict
-        linearizable keys.
+        If the eventual databases have no key to evict, they may exceed the limit slightly. This allowance gives the
+        leader time to evict keys from the linearizable databases.
         """
         if self.eventual_can_evict:
             return max(self.limit - self.used, 0) + self.slack
@@ -254,8 +254,8 @@ class MemoryBudget:
         """Return the memory control commands (:mod:`raftkv.machine.memory`), such as evictions, to put first in the
         next log entry, or None if there are none.
 
-        They are returned with a callback to call once the entry has been applied or has failed. ``version`` is the
-        cluster version of that entry.
+        The commands come with a callback, which the caller must call once the entry has been applied or has failed.
+        ``version`` is the cluster version of that entry.
         """
         self.refresh(now_ms, entry_bytes // BYTES_PER_ELEMENT)
         groups, victims = self._plan_evictions() if self.complete else ([], None)
@@ -282,8 +282,8 @@ class MemoryBudget:
         """Return a control command for the log that updates the growth ceiling, or an empty list if the current ceiling
         is close enough.
 
-        The ceiling limits how much the data may grow while entries are applied (:mod:`raftkv.machine.growth`). It is
-        too high as long as some keys have not been measured.
+        The ceiling limits how much the data may grow while entries are applied (:mod:`raftkv.machine.growth`). While
+        some keys have not been measured yet, memory use is underestimated, so the computed ceiling is too high.
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom

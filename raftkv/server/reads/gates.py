@@ -43,8 +43,8 @@ class Gates:
     """
 
     def __init__(self, replicator: Replica, monotonic: Callable[[], float], tick: Callable[[Applied], object]) -> None:
-        """``tick`` commits an empty log entry, whose timestamp advances the state machine's time, and reports its
-        index. It works on any node.
+        """``tick`` commits an empty log entry and reports the entry's index. The entry's timestamp advances the state
+        machine's time. ``tick`` works on followers as well as on the leader.
         """
         self._replicator = replicator
         self._monotonic = monotonic

@@ -148,7 +148,9 @@ class LogReplayer:
         return aborts
 
     async def _send_entries(self, writer: asyncio.StreamWriter, first: int, last: int) -> None:
-        """Send log entries to the child. If this stops early for any reason, the child reports the missing entry."""
+        """Send the log entries ``first`` to ``last`` to the child process that replays them. If sending stops early for
+        any reason, the child reports that an entry is missing.
+        """
         log, self._next_index = self._replica.core.log, first
         self._replica.retention.hold("watch", lambda: self._next_index, HOLD_BYTES)
         try:

@@ -1,7 +1,7 @@
 """The messages that carry forwarded writes to the leader, and their responses back.
 
-The encoding is a MessagePack array. Nodes below cluster version 4 know the fields up to ``term``, and ignore the later
-ones, which are left empty while such a node may be a member.
+The encoding is a MessagePack array. Nodes below cluster version 4 know only the fields of :class:`Message` up to
+``term``, and ignore the later fields. The later fields are left empty as long as such a node may be a member.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ class BatchId(msgspec.Struct, array_like=True):
 
 
 class Rejection(msgspec.Struct, array_like=True):
-    """The leader's notice that one attempt to forward a batch of writes was definitely not applied. Another attempt for
-    the same batch may have been.
+    """The leader's notice that one attempt to forward a batch of writes was definitely not applied. Another attempt to
+    forward the same batch may still have been applied.
     """
 
     sequence: int

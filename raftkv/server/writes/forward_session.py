@@ -1,9 +1,9 @@
 """This node's forwarding session: sends batches of writes to the leader, and resends them until they complete.
 
 Resending is safe because the state machine applies each batch at most once and in order
-(:mod:`raftkv.machine.origins`). All pending batches are resent when the leader, its term or the link changes, and after
-a rejection. Replies come from the leader, or from this node's own apply of the batch, whichever is first. They
-therefore survive the loss of the leader that committed the batch.
+(:mod:`raftkv.machine.origins`). All pending batches are resent when the leader or the term changes, when the connection
+to the leader breaks, and after a rejection. Replies come from the leader, or from this node's own apply of the batch,
+whichever is first. A client therefore gets its reply even if the leader fails after committing the batch.
 
 A batch fails with an unknown outcome only at its deadline, or when this node has halted and lost the leader.
 """
@@ -52,10 +52,11 @@ class _Batch:
 
 
 class _Placeholder(PendingRequest):
-    """Replaces a request that the leader has already answered, so that its client is not answered twice.
+    """A stand-in for a forwarded request that the leader has already answered. The stand-in ignores replies, so that
+    the client is not answered twice.
 
-    It is used when this node produces the remaining replies of a forwarded batch by applying the batch from its own
-    log.
+    This node may produce the remaining replies of a forwarded batch itself, when the batch is applied from the local
+    log. Stand-ins then take the places of the answered requests.
     """
 
     __slots__ = ("encoded", "group")
@@ -117,8 +118,8 @@ class ForwardSession:
 
     @property
     def has_unapplied(self) -> bool:
-        """Whether a pending batch has not been applied on this node yet. If so, a write sent outside this session could
-        overtake it.
+        """Whether any forwarded batch of writes is still pending and not yet applied on this node. If so, a write that
+        bypasses this forwarding session could overtake that batch.
         """
         return bool(self.pending) and next(reversed(self.pending)) > self._origins.last.get(self.origin, 0)
 
@@ -158,7 +159,9 @@ class ForwardSession:
         return sent
 
     def link_broke(self, peer: str) -> None:
-        """Schedule a resend if ``peer`` is the leader, because requests to it may have been lost."""
+        """Handle a broken connection to ``peer``. If ``peer`` is the leader, schedule a resend of the forwarded writes,
+        because some may have been lost.
+        """
         if peer == self._route[0]:
             self._resend_all()
 
@@ -171,7 +174,9 @@ class ForwardSession:
 
     # ------------------------------------------------------------ outcomes
     def on_response(self, response: Response) -> bool:
-        """Deliver the leader's response, unless its request has already completed. Return False if it is malformed."""
+        """Deliver the leader's response to a forwarded request, unless the request has already completed. Return False
+        if the response is malformed.
+        """
         batch = self._open.pop(response.number, None)
         if batch is None:
             return True
@@ -240,7 +245,7 @@ class ForwardSession:
             request.fail(error)
 
     def _close(self, batch: _Batch) -> list[PendingRequest]:
-        """Remove a batch and return its incomplete requests."""
+        """Stop tracking a forwarded batch of writes, and return the batch's requests that have no reply yet."""
         del self.pending[batch.sequence]
         numbered = enumerate(batch.requests, batch.sequence)
         return [request for number, request in numbered if self._open.pop(number, None) is not None]

@@ -30,8 +30,10 @@ class PeerCaller(Protocol):
 
 
 class MemberDrain:
-    """Before the leader removes a member, asks that member to replicate its remaining writes to eventual databases (to
-    *drain*), and tracks when it has done so.
+    """Tracks the draining of members that the leader is about to remove.
+
+    To *drain*, a member replicates its remaining writes to eventually consistent databases. This class asks the member
+    to drain, and records when the member has finished.
     """
 
     def __init__(self, raft: RaftNode, machine: StateMachine, calls: PeerCaller, clock: Clock) -> None:
@@ -44,10 +46,10 @@ class MemberDrain:
         raft.replica.membership.may_remove = self.is_drained
 
     def is_drained(self, member: str) -> bool:
-        """Return whether the member may be removed now. If needed, first ask it to replicate its remaining writes to
-        eventual databases.
+        """Return whether the member may be removed from the cluster now. If needed, first ask the member to replicate
+        the writes to eventually consistent databases that no other member has yet.
 
-        Poll until this returns True.
+        Poll until this method returns True.
         """
         if not (self._machine.eventual and self._raft.supports(member, V3)):  # nothing to drain, or no way to ask
             return True

@@ -183,8 +183,9 @@ class Proposer:
 
     @property
     def version(self) -> int:
-        """The cluster version of the next log entry. A :class:`Governor` must not add commands to that entry that need
-        a higher version.
+        """The cluster version (feature level) with which the next log entry will be written.
+
+        Commands that a :class:`Governor` adds to that entry must not need a higher version.
         """
         return LATEST if self.versions is None else self.versions.current
 
@@ -242,8 +243,8 @@ class Proposer:
 
 
 class _PrefaceRequest(PendingGroup):
-    """A request for control commands, such as an eviction, that a :class:`Governor` puts at the start of a
-    log entry.
+    """A request that carries control commands, such as an eviction, at the start of a log entry. A :class:`Governor`
+    supplies the commands.
     """
 
     __slots__ = ()
@@ -253,7 +254,9 @@ class _PrefaceRequest(PendingGroup):
 
 
 class _EntryCallback:
-    """The callback of one entry (an object with slots is cheaper than a closure)."""
+    """The callback that passes the outcome of one proposed log entry to :meth:`Proposer.applied`. An object with slots
+    is cheaper than a closure.
+    """
 
     __slots__ = ("_entry", "_owners", "_proposer", "_started")
 
@@ -273,14 +276,14 @@ def too_large(size: int) -> RaftKVError:
 
 
 def tick_group() -> Group:
-    """Return the content of a log entry that has no commands, and whose timestamp only advances the state machine's
-    time.
+    """Return the content of a log entry without commands. The entry's only effect is to advance the state machine's
+    time to the entry's timestamp.
     """
     return Group(TICK, 0, 0, b"")
 
 
 def digest_group(index: int, digest: int) -> Group:
-    """Return the log entry content that carries the leader's digest of the state after ``index``, for followers to
-    verify.
+    """Return the content of a log entry that lets followers verify their state. The entry carries the leader's digest
+    of the state as of log index ``index``.
     """
     return Group(DIGEST, 0, 0, b"", numbers=(index, digest))
