@@ -63,7 +63,7 @@ class Readmission:
         self._requests.pop(peer, None)
 
     def next(self, latest: Configuration) -> Readmit | None:
-        """Return the next readmission that the leader should propose, or None."""
+        """Return the next membership change that lets a node with a repaired disk rejoin, or None."""
         since = self._core.monotonic() - REQUEST_TTL_S
         for request in self._requests.values():
             change = request.change

@@ -89,7 +89,7 @@ class Aborts:
             self.add(index, payload)
 
     def truncate(self, first: int) -> None:
-        """Forget the records from log index ``first`` on."""
+        """Forget the requests to skip a command that were logged at index ``first`` or later."""
         for entry, records in list(self.by_entry.items()):
             self.by_entry[entry] = {index: position for index, position in records.items() if index < first}
             if not self.by_entry[entry]:

@@ -1,7 +1,9 @@
 """Stops a node from acknowledging writes to eventual databases that no member would ever receive.
 
-Members do not communicate with a removed node. So a node fences itself when the leader announces its removal, or when
-it learns that it was removed. The fence is a file, which survives restarts, and it is lifted only when a quorum
+Members do not communicate with a removed node. So a node fences itself when the leader warns that the node is about to
+be removed, or when the node learns that it has been removed already.
+
+The fence is a file, which survives restarts, and it is lifted only when a quorum
 confirms that the node is still a member. A timeout would not be safe: the node may be partitioned before the removal
 reaches it.
 """
