@@ -268,11 +268,13 @@ class AsyncPipeline(PipelineCommands[T]):
     async def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
-        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results.
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. The
+        pipeline is empty afterwards, even after an error.
         """
-        requests = self._batch.requests()
+        batch = self._batch.take()
+        requests = batch.requests()
         await self._run(requests)
-        return self._batch.results(requests, raise_on_error=raise_on_error)
+        return batch.results(requests, raise_on_error=raise_on_error)
 
     def __len__(self) -> int:
         return len(self._batch.queued)
@@ -305,6 +307,7 @@ class AsyncTransaction(AsyncCommands[T]):
         self._address = ""
         self._connection: Connection | None = None
         self._clean = False
+        self._conflicted = False
 
     def multi(self) -> AsyncPipeline[T]:
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
@@ -330,8 +333,11 @@ class AsyncTransaction(AsyncCommands[T]):
         return result_of(request, shape, decode=self._decode)
 
     async def _commit(self, requests: Sequence[Request]) -> None:
+        if self._conflicted:  # the failed EXEC dropped the watches, so another would commit unconditionally
+            raise WatchError
         for request in requests:
             self._clean = await self._run_pinned(request)
+            self._conflicted = isinstance(request.reply, WatchError)
 
     async def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:

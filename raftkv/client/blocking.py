@@ -258,11 +258,13 @@ class Pipeline(PipelineCommands[T]):
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
-        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results.
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. The
+        pipeline is empty afterwards, even after an error.
         """
-        requests = self._batch.requests()
+        batch = self._batch.take()
+        requests = batch.requests()
         self._run(requests)
-        return self._batch.results(requests, raise_on_error=raise_on_error)
+        return batch.results(requests, raise_on_error=raise_on_error)
 
     def __len__(self) -> int:
         return len(self._batch.queued)
@@ -294,6 +296,7 @@ class Transaction(Commands[T]):
         self._address = ""
         self._connection: Connection | None = None
         self._clean = False
+        self._conflicted = False
 
     def multi(self) -> Pipeline[T]:
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
@@ -319,8 +322,11 @@ class Transaction(Commands[T]):
         return result_of(request, shape, decode=self._decode)
 
     def _commit(self, requests: Sequence[Request]) -> None:
+        if self._conflicted:  # the failed EXEC dropped the watches, so another would commit unconditionally
+            raise WatchError
         for request in requests:
             self._clean = self._run_pinned(request)
+            self._conflicted = isinstance(request.reply, WatchError)
 
     def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:

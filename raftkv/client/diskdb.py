@@ -34,13 +34,6 @@ class UnreachableError(NoLeaderError, ConnectionError):
 class SendingPipeline(Pipeline[str]):
     """A pipeline that sends its queued commands when its ``with`` block exits without an exception."""
 
-    def execute(self, *, raise_on_error: bool = True) -> list[Any]:
-        """Send the queued commands now. After a failure they are not sent again, because they may have taken effect."""
-        try:
-            return super().execute(raise_on_error=raise_on_error)
-        finally:
-            self._batch.queued.clear()
-
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

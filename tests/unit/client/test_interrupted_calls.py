@@ -1,0 +1,75 @@
+"""What pipelines, transactions and locks leave behind when a call fails or is cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.client import AsyncRaftKV, RaftKV, ResponseError, WatchError
+
+
+def replying(*replies):
+    """Return a client whose requests get ``replies`` in order, and the list of the commands that it sends."""
+    client, sent, left = RaftKV(decode_responses=True), [], list(replies)
+
+    def run(requests):
+        for request in requests:
+            sent.extend(request.commands)
+            request.finish(left.pop(0))
+
+    client._run = run
+    return client, sent
+
+
+@pytest.mark.parametrize(
+    ("transaction", "replies", "error"),
+    [(True, [ResponseError("ERR refused"), [1]], ResponseError), (False, [b"\xff", 1], UnicodeDecodeError)],
+)
+def test_a_pipeline_is_empty_after_a_failure(transaction, replies, error):
+    client, sent = replying(*replies)
+    pipeline = client.pipeline(transaction)
+    with pytest.raises(error):
+        pipeline.lpop("first").execute()
+    assert pipeline.llen("second").execute() == [1]
+    assert sent == [[b"LPOP", b"first"], [b"LLEN", b"second"]]
+
+
+def test_a_cancelled_pipeline_does_not_send_its_commands_again():
+    async def scenario():
+        client = AsyncRaftKV()
+        client._run = lambda _: asyncio.Event().wait()
+        pipeline = client.pipeline().incr("n")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(pipeline.execute(), 0.01)
+        assert len(pipeline) == 0
+
+    asyncio.run(scenario())
+
+
+def test_a_transaction_cannot_commit_after_a_watch_error():
+    transaction, attempts = RaftKV().watch("k"), []
+
+    def conflict(request):
+        attempts.append(request)
+        request.finish(WatchError())
+
+    transaction._run_pinned = conflict
+    for _ in range(2):
+        with pytest.raises(WatchError):
+            transaction.multi().set("k", "stale").execute()
+    assert len(attempts) == 1  # EXEC drops the watches, so a second attempt would succeed
+
+
+def test_an_asyncio_transaction_cannot_commit_after_a_watch_error():
+    transaction, attempts = AsyncRaftKV().watch("k"), []
+
+    async def conflict(request):
+        attempts.append(request)
+        request.finish(WatchError())
+
+    transaction._run_pinned = conflict
+    for _ in range(2):
+        with pytest.raises(WatchError):
+            asyncio.run(transaction.multi().set("k", "stale").execute())
+    assert len(attempts) == 1
