@@ -21,6 +21,7 @@ from typing import Any, Final, Self
 
 from raftkv.client.conversion import Word, to_bytes
 from raftkv.client.errors import LockError, LockNotOwnedError
+from raftkv.errors import RaftKVError
 
 _ACQUIRE: Final = """
 if redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -45,6 +46,9 @@ if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
 local left = ARGV[3] == 'add' and math.max(0, redis.call('PTTL', KEYS[1])) or 0
 return redis.call('PEXPIRE', KEYS[1], left + ARGV[2])
 """
+
+_CLEANUPS: Final[set[asyncio.Task[None]]] = set()
+"""The tasks that release abandoned locks. The event loop keeps only weak references to tasks."""
 
 
 def _milliseconds(seconds: float) -> int:
@@ -196,12 +200,28 @@ class AsyncLock(_BaseLock):
         """Like :meth:`Lock.acquire`, with the argument order of ``redis.asyncio``."""
         owner, give_up_at = _owner_id(token), self._give_up_at(blocking, blocking_timeout)
         pause_s = self.sleep if sleep is None else sleep
-        while (fencing_token := await self._send_acquire(owner)) is None:
+        while (fencing_token := await self._try_acquire(owner)) is None:
             if time.monotonic() + pause_s > give_up_at:
                 return False
             await asyncio.sleep(pause_s)
         self._local.grant = owner, fencing_token
         return True
+
+    async def _try_acquire(self, owner: bytes) -> int | None:
+        """Make one attempt. If the caller is cancelled, finish it in the background and release what it acquired."""
+        attempt: asyncio.Future[int | None] = asyncio.ensure_future(self._send_acquire(owner))
+        try:
+            return await asyncio.shield(attempt)
+        except asyncio.CancelledError:
+            cleanup = asyncio.create_task(self._release_abandoned(attempt, owner))
+            _CLEANUPS.add(cleanup)
+            cleanup.add_done_callback(_CLEANUPS.discard)
+            raise
+
+    async def _release_abandoned(self, attempt: asyncio.Future[int | None], owner: bytes) -> None:
+        with suppress(RaftKVError):  # no caller is left to report it to; the lock's timeout still applies
+            if await attempt is not None:
+                await self._release([self.name], [owner])
 
     async def release(self) -> None:
         """See :meth:`Lock.release`."""

@@ -73,3 +73,24 @@ def test_an_asyncio_transaction_cannot_commit_after_a_watch_error():
         with pytest.raises(WatchError):
             asyncio.run(transaction.multi().set("k", "stale").execute())
     assert len(attempts) == 1
+
+
+@pytest.mark.parametrize(("reply", "releases"), [(7, 1), (None, 0), (ResponseError("ERR refused"), 0)])
+def test_a_cancelled_acquire_releases_the_lock_if_it_was_granted(reply, releases):
+    async def scenario():
+        client, may_reply, sent = AsyncRaftKV(), asyncio.Event(), []
+
+        async def run(requests):
+            sent.append(requests[0].commands[0])
+            await may_reply.wait()
+            requests[0].finish(reply)
+
+        client._run = run
+        lock = client.lock("job")
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(lock.acquire(token="me"), 0.01)
+        may_reply.set()
+        await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()}, return_exceptions=True)
+        assert sent[1:] == [[b"EVALSHA", lock._release.sha.encode(), b"1", b"job", b"me"]] * releases
+
+    asyncio.run(scenario())
