@@ -32,6 +32,7 @@ from random import Random
 from typing import Any, Final, TypeAlias
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end, with_timeout
+from raftkv.client.conversion import to_bytes
 from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, TlsError, WatchError
 from raftkv.client.liveness import Liveness
 from raftkv.client.nodes import STATUS, Nodes, can_serve
@@ -321,7 +322,7 @@ class Policy:
         options = self.options
         hello = [b"HELLO", b"3"]
         if options.password is not None:
-            hello += [b"AUTH", (options.username or "default").encode(), options.password.encode()]
+            hello += [b"AUTH", to_bytes(options.username or "default"), to_bytes(options.password)]
         if options.client_name:
             hello += [b"SETNAME", options.client_name.encode()]
         commands = (
@@ -345,6 +346,8 @@ class Policy:
                     raise AuthError(reply.message, code=reply.code)
                 if reply.code in _REFUSED:
                     raise NoLeaderError(str(reply))
+                if reply is replies[1] and reply.code == "ERR" and isinstance(db := self.options.db, str) and db:
+                    raise ResponseError(f"{reply}: the servers' databases setting has no database {db!r}")
                 raise reply
         halted = self.nodes.learn(address, replies[-1])
         if halted:

@@ -37,7 +37,7 @@ def parse_url(url: str, defaults: dict[str, Any]) -> tuple[list[str], dict[str, 
 
     Raises ValueError, whose message never quotes the URL, because it may hold a password.
     """
-    scheme, _, rest = url.partition("://")
+    scheme, _, rest = url.strip().partition("://")
     if scheme.lower() not in _SCHEMES:
         raise ValueError(f"url: must start with one of {', '.join(f'{name}://' for name in _SCHEMES)}")
     default_port, uses_tls = _SCHEMES[scheme.lower()]
@@ -48,6 +48,7 @@ def parse_url(url: str, defaults: dict[str, Any]) -> tuple[list[str], dict[str, 
     if "@" in path:
         raise ValueError("url: percent-encode any / in the username or password")
     username, _, password = credentials.partition(":")
+    path = path.removesuffix("/")
     given = [(name, unquote(word)) for name, word in (("username", username), ("password", password), ("db", path))]
     options = dict(defaults)
     for name, word in [*(item for item in given if item[1]), *parse_qsl(query, keep_blank_values=True)]:

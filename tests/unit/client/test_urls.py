@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import pytest
 
-from raftkv.client import AsyncRaftKV, BoltClient, DiskDB, RaftKV, VoltClient
+from raftkv.client import AsyncRaftKV, BoltClient, DiskDB, RaftKV, ResponseError, VoltClient
 from raftkv.client.policy import Options
 from raftkv.client.urls import QUERY_OPTIONS, parse_url
 
@@ -61,3 +61,19 @@ def test_the_url_overrides_keyword_arguments(cls):
     made = cls.from_url("raftkv://a:1,b:2/3", db=1, client_name="me")
     assert type(made) is cls
     assert made._policy.options == Options(("a:1", "b:2"), db=3, client_name="me")
+
+
+@pytest.mark.parametrize("url", ["raftkv://a/2/", "raftkv://a/2\n", " raftkv://a/2 "])
+def test_a_trailing_slash_and_surrounding_whitespace_are_ignored(url):
+    assert parse_url(url, {}) == (["a:7379"], {"db": 2})
+
+
+def test_credentials_may_be_bytes():
+    made = RaftKV.from_url("raftkv://a", username=b"me", password=b"\xff")
+    assert b"me\r\n$1\r\n\xff" in made._policy.hello()[0]
+
+
+def test_the_error_for_an_unknown_database_names_it():
+    policy = RaftKV.from_url("raftkv://a/crats")._policy
+    with pytest.raises(ResponseError, match="no database 'crats'"):
+        policy.check_handshake("a:7379", [{}, ResponseError("ERR value is not an integer or out of range"), {}])
