@@ -215,6 +215,10 @@ class AsyncRaftKV(AsyncCommands[T]):
 
     aclose = close
 
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return the client without connecting, because redis-py programs write ``await from_url(...)``."""
+        return asyncio.sleep(0, self).__await__()
+
     async def __aenter__(self) -> Self:
         return self
 
@@ -265,6 +269,14 @@ class AsyncPipeline(PipelineCommands[T]):
         self._batch.add(words, None)
         return self
 
+    def execute_command(self, *args: Word) -> Self:
+        """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return self.add(*split_name(args))
+
+    async def reset(self) -> None:
+        """Discard the queued commands."""
+        self._batch.queued.clear()
+
     async def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
@@ -275,6 +287,10 @@ class AsyncPipeline(PipelineCommands[T]):
         requests = batch.requests()
         await self._run(requests)
         return batch.results(requests, raise_on_error=raise_on_error)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return the pipeline without sending anything, because redis-py programs write ``await pipe.set(...)``."""
+        return asyncio.sleep(0, self).__await__()
 
     def __len__(self) -> int:
         return len(self._batch.queued)

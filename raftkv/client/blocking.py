@@ -255,6 +255,14 @@ class Pipeline(PipelineCommands[T]):
         self._batch.add(words, None)
         return self
 
+    def execute_command(self, *args: Word) -> Self:
+        """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return self.add(*split_name(args))
+
+    def reset(self) -> None:
+        """Discard the queued commands."""
+        self._batch.queued.clear()
+
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import inspect
 from pathlib import Path
 
@@ -102,3 +103,22 @@ def test_the_reference_page_is_current():
     assert page == make_reference.render(), "run python -m raftkv.client.make_reference"
     assert [name for name in public(client.RaftKV) if f"| `{name}(" not in page] == []
     assert "|  |" not in page, "a method has no docstring"
+
+
+@pytest.mark.parametrize("cls", [client.RaftKV, client.AsyncRaftKV])
+def test_pipelines_have_execute_command_and_reset(cls):
+    pipeline = cls().pipeline().execute_command("CONFIG GET", "x")
+    assert [request.commands for request in pipeline._batch.requests()] == [[[b"CONFIG", b"GET", b"x"]]]
+    if inspect.isawaitable(result := pipeline.reset()):
+        asyncio.run(result)
+    assert len(pipeline) == 0
+
+
+def test_the_asyncio_client_and_its_pipelines_can_be_awaited_as_in_redis_py():
+    async def scenario():
+        db = await client.AsyncRaftKV.from_url("raftkv://a")
+        pipeline = db.pipeline()
+        assert await pipeline.set("k", 1) is pipeline
+        assert len(pipeline) == 1
+
+    asyncio.run(scenario())
