@@ -110,7 +110,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         return AsyncPubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
     def pipeline(self, transaction: bool = False) -> AsyncPipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
+        """Return a pipeline, whose ``execute()`` sends the queued commands. ``transaction`` makes them atomic."""
         return AsyncPipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> AsyncTransaction[T]:
@@ -210,7 +210,11 @@ class AsyncRaftKV(AsyncCommands[T]):
         self._policy.read_after(token)
 
     async def close(self) -> None:
-        """Close all connections. Operations in progress in other tasks fail with ClosedError."""
+        """Close the pooled connections. Subscriptions and change streams must be closed separately.
+
+        A command that is blocked in another task raises ClosedError within ``attempt_timeout_s``, unless its reply
+        arrives first.
+        """
         self._pool.close()
 
     aclose = close

@@ -1,4 +1,4 @@
-"""Reads and rewrites the arguments that say how long a blocking command waits, and for what."""
+"""Reads and rewrites the timeout of a blocking command, and finds the ``$`` ids of an XREAD."""
 
 from __future__ import annotations
 

@@ -109,7 +109,7 @@ class RaftKV(Commands[T]):
         return PubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
     def pipeline(self, transaction: bool = False) -> Pipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
+        """Return a pipeline, whose ``execute()`` sends the queued commands. ``transaction`` makes them atomic."""
         return Pipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> Transaction[T]:
@@ -202,7 +202,11 @@ class RaftKV(Commands[T]):
         self._policy.read_after(token)
 
     def close(self) -> None:
-        """Close all connections. Operations in progress in other threads fail with ClosedError."""
+        """Close the pooled connections. Subscriptions and change streams must be closed separately.
+
+        A command that is blocked in another thread raises ClosedError within ``attempt_timeout_s``, unless its reply
+        arrives first.
+        """
         self._pool.close()
 
     def __enter__(self) -> Self:

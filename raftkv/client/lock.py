@@ -5,7 +5,7 @@ to another client. Each acquisition therefore gets a fencing token that is great
 The holder sends it with every write, and the protected resource rejects a token below the highest it has seen.
 
 The lock is the key ``name``, which holds a random owner id. The tokens come from the counter ``name:fence``. A missing
-counter starts at the log's time in microseconds, so tokens keep increasing even if the counter is evicted or deleted.
+counter starts at the cluster's clock in microseconds, so tokens keep increasing even if the counter is evicted or deleted.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def _milliseconds(seconds: float) -> int:
 
 
 class _BaseLock:
-    """The state of a lock. The methods that send a command return its result, or an awaitable for asyncio."""
+    """The base of :class:`Lock` and :class:`AsyncLock`. With asyncio, the ``_send`` methods return awaitables."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class _BaseLock:
         return self._extend([self.name], [owner, _milliseconds(seconds), "replace" if replace_ttl else "add"])
 
     def _forget(self, grant: tuple[bytes, int]) -> None:
-        """Forget a released grant, unless another user of this object has acquired the lock meanwhile."""
+        """Clear the owner id and token after a release, unless this object has acquired the lock again meanwhile."""
         if self._local.grant is grant:
             self._local.grant = None
 

@@ -77,7 +77,7 @@ class _PubSubState(ChannelState[tuple[PubSubMessage, Handler | None]]):
         return not self._closing and bool(self.subscribed or self._unsent or self._unconfirmed)
 
     def _raise_failure(self) -> None:
-        """Fail the waiting commands and raise the error that ended the retries, if any. The next call starts afresh."""
+        """If reconnecting has failed, fail the pending commands and raise the error. The next call tries again."""
         failure, self._failure = self._failure, None
         if failure is not None:
             self._abort_commands(failure)

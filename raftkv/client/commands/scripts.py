@@ -42,7 +42,7 @@ class ScriptCommands(Caller[T]):
         return self._call("SCRIPT", "FLUSH", *optional(sync_type), shape=is_ok)
 
     def script_kill(self) -> bool:
-        """Send SCRIPT KILL, which always fails with NOTBUSY: only its step limit aborts a script."""
+        """Send SCRIPT KILL, which always fails with NOTBUSY. The server aborts a script that exceeds its step limit."""
         return self._call("SCRIPT", "KILL", shape=is_ok)
 
     def fcall(self, function: Word, numkeys: int, *keys_and_args: Word) -> Any:
