@@ -284,13 +284,12 @@ class AsyncPipeline(PipelineCommands[T]):
     async def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
-        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. The
-        pipeline is empty afterwards, even after an error.
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. If a
+        transaction fails as a whole or the call is interrupted, the commands stay queued until :meth:`reset`.
         """
-        batch = self._batch.take()
-        requests = batch.requests()
+        requests = self._batch.requests()
         await self._run(requests)
-        return batch.results(requests, raise_on_error=raise_on_error)
+        return self._batch.results(requests, raise_on_error=raise_on_error)
 
     def __await__(self) -> Generator[Any, None, Self]:
         """Return the pipeline without sending anything, because redis-py programs write ``await pipe.set(...)``."""

@@ -80,12 +80,6 @@ class Batch:
         """Queue a command."""
         self.queued.append(Queued(single_request(words), shape))
 
-    def take(self) -> Batch:
-        """Move the queued commands to a new batch, so that they are not sent again if their execution fails."""
-        taken = Batch(transaction=self._transaction, decode=self._decode)
-        taken.queued, self.queued = self.queued, []
-        return taken
-
     def requests(self) -> list[Request]:
         """Return one request per command or, for a transaction, a single atomic request."""
         requests = [queued.request for queued in self.queued]

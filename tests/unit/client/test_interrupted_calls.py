@@ -22,29 +22,15 @@ def replying(*replies):
     return client, sent
 
 
-@pytest.mark.parametrize(
-    ("transaction", "replies", "error"),
-    [(True, [ResponseError("ERR refused"), [1]], ResponseError), (False, [b"\xff", 1], UnicodeDecodeError)],
-)
-def test_a_pipeline_is_empty_after_a_failure(transaction, replies, error):
-    client, sent = replying(*replies)
-    pipeline = client.pipeline(transaction)
-    with pytest.raises(error):
-        pipeline.lpop("first").execute()
+def test_a_failed_transaction_can_be_retried_or_reset():
+    client, sent = replying(ResponseError("ERR refused"), ResponseError("ERR refused"), [1])
+    pipeline = client.pipeline(transaction=True).lpop("first")
+    for _ in range(2):
+        with pytest.raises(ResponseError):
+            pipeline.execute()
+    pipeline.reset()
     assert pipeline.llen("second").execute() == [1]
-    assert sent == [[b"LPOP", b"first"], [b"LLEN", b"second"]]
-
-
-def test_a_cancelled_pipeline_does_not_send_its_commands_again():
-    async def scenario():
-        client = AsyncRaftKV()
-        client._run = lambda _: asyncio.Event().wait()
-        pipeline = client.pipeline().incr("n")
-        with pytest.raises(TimeoutError):
-            await asyncio.wait_for(pipeline.execute(), 0.01)
-        assert len(pipeline) == 0
-
-    asyncio.run(scenario())
+    assert sent == [[b"LPOP", b"first"], [b"LPOP", b"first"], [b"LLEN", b"second"]]
 
 
 def test_a_transaction_cannot_commit_after_a_watch_error():
