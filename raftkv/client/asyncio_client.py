@@ -110,7 +110,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         return AsyncPubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
     def pipeline(self, transaction: bool = False) -> AsyncPipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
+        """Return a pipeline, whose ``execute()`` sends the queued commands. ``transaction`` makes them atomic."""
         return AsyncPipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> AsyncTransaction[T]:
@@ -210,10 +210,18 @@ class AsyncRaftKV(AsyncCommands[T]):
         self._policy.read_after(token)
 
     async def close(self) -> None:
-        """Close all connections. Operations in progress in other tasks fail with ClosedError."""
+        """Close the pooled connections. Subscriptions and change streams must be closed separately.
+
+        A command that is blocked in another task raises ClosedError within ``attempt_timeout_s``, unless its reply
+        arrives first.
+        """
         self._pool.close()
 
     aclose = close
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return the client without connecting, because redis-py programs write ``await from_url(...)``."""
+        return asyncio.sleep(0, self).__await__()
 
     async def __aenter__(self) -> Self:
         return self
@@ -265,14 +273,27 @@ class AsyncPipeline(PipelineCommands[T]):
         self._batch.add(words, None)
         return self
 
+    def execute_command(self, *args: Word) -> Self:
+        """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return self.add(*split_name(args))
+
+    async def reset(self) -> None:
+        """Discard the queued commands."""
+        self._batch.queued.clear()
+
     async def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
-        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results.
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. If a
+        transaction fails as a whole or the call is interrupted, the commands stay queued until :meth:`reset`.
         """
         requests = self._batch.requests()
         await self._run(requests)
         return self._batch.results(requests, raise_on_error=raise_on_error)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return the pipeline without sending anything, because redis-py programs write ``await pipe.set(...)``."""
+        return asyncio.sleep(0, self).__await__()
 
     def __len__(self) -> int:
         return len(self._batch.queued)
@@ -305,6 +326,7 @@ class AsyncTransaction(AsyncCommands[T]):
         self._address = ""
         self._connection: Connection | None = None
         self._clean = False
+        self._conflicted = False
 
     def multi(self) -> AsyncPipeline[T]:
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
@@ -330,8 +352,11 @@ class AsyncTransaction(AsyncCommands[T]):
         return result_of(request, shape, decode=self._decode)
 
     async def _commit(self, requests: Sequence[Request]) -> None:
+        if self._conflicted:  # the failed EXEC dropped the watches, so another would commit unconditionally
+            raise WatchError
         for request in requests:
             self._clean = await self._run_pinned(request)
+            self._conflicted = isinstance(request.reply, WatchError)
 
     async def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:

@@ -109,7 +109,7 @@ class RaftKV(Commands[T]):
         return PubSub(self._policy, decode=self._decode, ignore_subscribe_messages=ignore_subscribe_messages)
 
     def pipeline(self, transaction: bool = False) -> Pipeline[T]:
-        """Return a pipeline, whose ``execute()`` sends the queued commands together, as a ``transaction`` if asked."""
+        """Return a pipeline, whose ``execute()`` sends the queued commands. ``transaction`` makes them atomic."""
         return Pipeline(Batch(transaction=transaction, decode=self._decode), self._run)
 
     def watch(self, *keys: Word) -> Transaction[T]:
@@ -202,7 +202,11 @@ class RaftKV(Commands[T]):
         self._policy.read_after(token)
 
     def close(self) -> None:
-        """Close all connections. Operations in progress in other threads fail with ClosedError."""
+        """Close the pooled connections. Subscriptions and change streams must be closed separately.
+
+        A command that is blocked in another thread raises ClosedError within ``attempt_timeout_s``, unless its reply
+        arrives first.
+        """
         self._pool.close()
 
     def __enter__(self) -> Self:
@@ -255,10 +259,19 @@ class Pipeline(PipelineCommands[T]):
         self._batch.add(words, None)
         return self
 
+    def execute_command(self, *args: Word) -> Self:
+        """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
+        return self.add(*split_name(args))
+
+    def reset(self) -> None:
+        """Discard the queued commands."""
+        self._batch.queued.clear()
+
     def execute(self, *, raise_on_error: bool = True) -> list[Any]:
         """Send the queued commands and return one result per command.
 
-        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results.
+        The first error is raised, unless ``raise_on_error`` is false: then errors are returned as results. If a
+        transaction fails as a whole or the call is interrupted, the commands stay queued until :meth:`reset`.
         """
         requests = self._batch.requests()
         self._run(requests)
@@ -294,6 +307,7 @@ class Transaction(Commands[T]):
         self._address = ""
         self._connection: Connection | None = None
         self._clean = False
+        self._conflicted = False
 
     def multi(self) -> Pipeline[T]:
         """Return the pipeline for the writes. Its ``execute()`` applies all of them, or none and raises WatchError."""
@@ -319,8 +333,11 @@ class Transaction(Commands[T]):
         return result_of(request, shape, decode=self._decode)
 
     def _commit(self, requests: Sequence[Request]) -> None:
+        if self._conflicted:  # the failed EXEC dropped the watches, so another would commit unconditionally
+            raise WatchError
         for request in requests:
             self._clean = self._run_pinned(request)
+            self._conflicted = isinstance(request.reply, WatchError)
 
     def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:

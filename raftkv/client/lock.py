@@ -5,7 +5,7 @@ to another client. Each acquisition therefore gets a fencing token that is great
 The holder sends it with every write, and the protected resource rejects a token below the highest it has seen.
 
 The lock is the key ``name``, which holds a random owner id. The tokens come from the counter ``name:fence``. A missing
-counter starts at the log's time in microseconds, so tokens keep increasing even if the counter is evicted or deleted.
+counter starts at the cluster's clock in microseconds, so tokens keep increasing even if the counter is evicted or deleted.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Any, Final, Self
 
 from raftkv.client.conversion import Word, to_bytes
 from raftkv.client.errors import LockError, LockNotOwnedError
+from raftkv.errors import RaftKVError
 
 _ACQUIRE: Final = """
 if redis.call('EXISTS', KEYS[1]) == 1 then return false end
@@ -46,6 +47,9 @@ local left = ARGV[3] == 'add' and math.max(0, redis.call('PTTL', KEYS[1])) or 0
 return redis.call('PEXPIRE', KEYS[1], left + ARGV[2])
 """
 
+_CLEANUPS: Final[set[asyncio.Task[None]]] = set()
+"""The tasks that release abandoned locks. The event loop keeps only weak references to tasks."""
+
 
 def _milliseconds(seconds: float) -> int:
     if not 0 < seconds < 2**32:
@@ -54,7 +58,7 @@ def _milliseconds(seconds: float) -> int:
 
 
 class _BaseLock:
-    """The state of a lock. The methods that send a command return its result, or an awaitable for asyncio."""
+    """The base of :class:`Lock` and :class:`AsyncLock`. With asyncio, the ``_send`` methods return awaitables."""
 
     def __init__(
         self,
@@ -109,7 +113,7 @@ class _BaseLock:
         return self._extend([self.name], [owner, _milliseconds(seconds), "replace" if replace_ttl else "add"])
 
     def _forget(self, grant: tuple[bytes, int]) -> None:
-        """Forget a released grant, unless another user of this object has acquired the lock meanwhile."""
+        """Clear the owner id and token after a release, unless this object has acquired the lock again meanwhile."""
         if self._local.grant is grant:
             self._local.grant = None
 
@@ -196,12 +200,28 @@ class AsyncLock(_BaseLock):
         """Like :meth:`Lock.acquire`, with the argument order of ``redis.asyncio``."""
         owner, give_up_at = _owner_id(token), self._give_up_at(blocking, blocking_timeout)
         pause_s = self.sleep if sleep is None else sleep
-        while (fencing_token := await self._send_acquire(owner)) is None:
+        while (fencing_token := await self._try_acquire(owner)) is None:
             if time.monotonic() + pause_s > give_up_at:
                 return False
             await asyncio.sleep(pause_s)
         self._local.grant = owner, fencing_token
         return True
+
+    async def _try_acquire(self, owner: bytes) -> int | None:
+        """Make one attempt. If the caller is cancelled, finish it in the background and release what it acquired."""
+        attempt: asyncio.Future[int | None] = asyncio.ensure_future(self._send_acquire(owner))
+        try:
+            return await asyncio.shield(attempt)
+        except asyncio.CancelledError:
+            cleanup = asyncio.create_task(self._release_abandoned(attempt, owner))
+            _CLEANUPS.add(cleanup)
+            cleanup.add_done_callback(_CLEANUPS.discard)
+            raise
+
+    async def _release_abandoned(self, attempt: asyncio.Future[int | None], owner: bytes) -> None:
+        with suppress(RaftKVError):  # no caller is left to report it to; the lock's timeout still applies
+            if await attempt is not None:
+                await self._release([self.name], [owner])
 
     async def release(self) -> None:
         """See :meth:`Lock.release`."""
