@@ -15,10 +15,13 @@ from raftkv.cli import bench
 from tests.forks import FORKS
 
 
-def raftkv(*words: str, stdin: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *words], input=stdin, capture_output=True, timeout=60, check=False
-    )
+def raftkv(*words: str, stdin: bytes | None = None) -> subprocess.CompletedProcess[bytes]:
+    """Run ``raftkv``. A call with ``stdin`` goes through the real entry point, and the others are forked."""
+    if stdin is not None:
+        command = [sys.executable, "-m", "raftkv", *words]
+        return subprocess.run(command, input=stdin, capture_output=True, timeout=60, check=False)
+    done = FORKS.run(*words, timeout=60)
+    return subprocess.CompletedProcess(words, done.returncode, done.stdout.encode(), done.stderr.encode())
 
 
 def test_a_command_from_arguments_a_file_and_a_pipe(shared_cluster, tmp_path):

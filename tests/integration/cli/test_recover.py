@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -18,8 +17,8 @@ import pytest
 
 from raftkv.admin.connection import ReplyError, as_fields
 from raftkv.admin.topology import spawn
+from tests.forks import FORKS
 
-ROOT = Path(__file__).resolve().parents[3]
 WRITERS = 4
 NEW = "c-after-the-fire"
 
@@ -53,14 +52,7 @@ class Writers:
 
 
 def recover(cluster: Any, place: int, *args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", "recover", "--data", str(cluster.members[place].data), *args],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    return FORKS.run("recover", "--data", str(cluster.members[place].data), *args, timeout=60)
 
 
 def start_as(cluster: Any, place: int, *args: str, peers: bool = True) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -14,9 +13,9 @@ from typing import Any
 from persistence.records import Record
 from persistence.segment import DATA_START, SegmentHeader, decode_segment_header, segment_number, walk
 from persistence.wal import Log, LogOptions
+from tests.forks import FORKS
 from tests.integration.load_checks import check_load
 
-ROOT = Path(__file__).resolve().parents[3]
 CORRUPTED_BYTES = 3
 """The number of bytes corrupted at the end of a record."""
 
@@ -66,14 +65,7 @@ def why_not_ready(cluster: Any, place: int) -> str:
 
 
 def repair(cluster: Any, place: int, *args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", "repair", str(cluster.members[place].data), *args],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    return FORKS.run("repair", str(cluster.members[place].data), *args, timeout=60)
 
 
 def disk_of(member: Any) -> str:

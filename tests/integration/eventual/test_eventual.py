@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -18,6 +18,7 @@ from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.server.disk.failure import EXIT_DISK
 from raftkv.versions import V4
+from tests.forks import FORKS
 from tests.integration.disks import wait_for_exit
 from tests.integration.releases import CURRENT, SECOND
 from tests.ports import free_layout
@@ -119,9 +120,7 @@ def test_readme_session(shared, monkeypatch):
             args = args.replace(f"-p {7379 + index} ", f"-p {port} ")
         if "MGET" in args and "MGET" not in typed[number - 1][0]:
             converged_value(shared, lambda client: client.mget("visits", "owner"))
-        run = subprocess.run(
-            f"{sys.executable} -m raftkv {args}", shell=True, capture_output=True, text=True, cwd=ROOT, check=False
-        )
+        run = FORKS.run(*shlex.split(args))
         wanted = re.escape(shown).replace(re.escape("..."), ".*")
         assert re.fullmatch(wanted, run.stdout + run.stderr, re.DOTALL), args
 
@@ -380,20 +379,11 @@ def test_named_database_and_its_mode_are_visible_to_clients(shared):
     with pytest.raises(redis.ResponseError, match="eventual"):
         plain.pipeline().execute_command("SELECT", "carts").set("b", 1).execute()
     assert plain.execute_command("SELECT", "carts") is True
-    shown = subprocess.run(
-        [sys.executable, "-m", "raftkv", "cli", "-p", str(shared.ports[0]), "-n", "carts", "GET", "k"],
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout
-    assert shown == "v\n"
-    status = subprocess.run(
-        [sys.executable, "-m", "raftkv", "cluster", "status", "-p", str(shared.ports[0])],
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout
-    assert "eventual databases: 1" in status
+    shown = FORKS.run("cli", "-p", str(shared.ports[0]), "-n", "carts", "GET", "k")
+    assert (shown.returncode, shown.stdout) == (0, "v\n"), shown.stderr
+    status = FORKS.run("cluster", "status", "-p", str(shared.ports[0]))
+    assert status.returncode == 0, status.stderr
+    assert "eventual databases: 1" in status.stdout
 
 
 def test_bolt_counter_commands(shared):
@@ -416,17 +406,13 @@ def test_rdb_saved_by_redis_cli_can_be_imported(shared, tmp_path):
     wait_on_all_nodes(shared, lambda client: client.get("counted") == "2")
     node = ["-p", str(shared.ports[0])]
     subprocess.run(["redis-cli", *node, "--rdb", str(tmp_path / "all.rdb")], check=True, capture_output=True)
-    stderr = subprocess.run(
-        [sys.executable, "-m", "raftkv", "backup", *node, "--no-eventual", "-o", str(tmp_path / "b")],
-        check=True,
-        capture_output=True,
-        text=True,
-    ).stderr
-    assert "not included: eventual databases (1)" in stderr
+    backup = FORKS.run("backup", *node, "--no-eventual", "-o", str(tmp_path / "b"))
+    assert backup.returncode == 0, backup.stderr
+    assert "not included: eventual databases (1)" in backup.stderr
     one.flushdb()
     assert one.dbsize() == 0
-    args = ["import", str(tmp_path / "all.rdb"), "--to", shared.addresses[1]]
-    subprocess.run([sys.executable, "-m", "raftkv", *args], check=True, capture_output=True)
+    imported = FORKS.run("import", str(tmp_path / "all.rdb"), "--to", shared.addresses[1])
+    assert imported.returncode == 0, imported.stderr
     wait_on_all_nodes(shared, lambda client: client.dbsize() == 4)
     assert (one.get("text"), one.lrange("list", 0, -1), one.hgetall("hash")) == ("a", ["a", "b"], {"f": "v"})
     assert one.get("counted") == "2"
@@ -461,8 +447,7 @@ def test_diff_compares_the_data_of_stopped_nodes(eventual):
     one.incr("n")
     for index in range(3):
         eventual.stop(index)
-    args = ["diff", str(eventual.members[0].data), str(eventual.members[2].data)]
-    done = subprocess.run([sys.executable, "-m", "raftkv", *args], capture_output=True, text=True, check=False)
+    done = FORKS.run("diff", str(eventual.members[0].data), str(eventual.members[2].data))
     assert done.returncode == 1, done.stderr
     assert '+ 1 k  string of 5 bytes "there"' in done.stdout
     assert '- 1 n  string of 1 bytes "1"' in done.stdout

@@ -14,6 +14,7 @@ import redis
 
 from raftkv.protocol.encoder import encode_commands
 from tests.differential.test_import import contents_of_redis, differences, fill, random_commands, running
+from tests.forks import FORKS
 
 pytestmark = [
     pytest.mark.integration,
@@ -24,8 +25,13 @@ WITHIN_S = 60
 
 
 def run(cluster, *words: str | Path, stdin: bytes | None = None) -> subprocess.CompletedProcess[bytes]:
-    command = [sys.executable, "-m", "raftkv", "import", "--to", cluster.addresses[cluster.follower()]]
-    return subprocess.run([*command, *map(str, words)], input=stdin, capture_output=True, timeout=WITHIN_S, check=False)
+    """Run ``raftkv import``. A call with ``stdin`` needs a fresh interpreter, and the others are forked."""
+    args = ["import", "--to", cluster.addresses[cluster.follower()], *map(str, words)]
+    if stdin is not None:
+        command = [sys.executable, "-m", "raftkv", *args]
+        return subprocess.run(command, input=stdin, capture_output=True, timeout=WITHIN_S, check=False)
+    done = FORKS.run(*args, timeout=WITHIN_S)
+    return subprocess.CompletedProcess(args, done.returncode, done.stdout.encode(), done.stderr.encode())
 
 
 @pytest.fixture
@@ -49,8 +55,7 @@ def test_cluster_imports_what_redis_saved(shared_cluster, saved):
     assert report["acknowledged"] >= report["keys"] == len(expected)
     assert not differences(contents_of_redis(client), expected)
     # Inspect the log of a running node.
-    words = [sys.executable, "-m", "raftkv", "wal", "verify", shared_cluster.members[0].directory / "data", "--json"]
-    looked = subprocess.run(words, capture_output=True, timeout=WITHIN_S, check=False)
+    looked = FORKS.run("wal", "verify", str(shared_cluster.members[0].data), "--json", timeout=WITHIN_S)
     assert looked.returncode == 0, looked.stdout
     found = json.loads(looked.stdout)
     assert found["in_use_by"] in {shared_cluster.pids[0], None}  # None if the kernel does not expose locks

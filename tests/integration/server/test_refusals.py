@@ -12,12 +12,14 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import pytest
 
 from chaos.cluster import RELAXED_TIMEOUTS, Cluster, wait_until
 from raftkv.admin.topology import server_command
 from raftkv.server.disk.failure import EXIT_DISK
+from tests.forks import FORKS
 from tests.integration.wire import OK, Wire
 from tests.ports import free_layout
 
@@ -47,6 +49,16 @@ def _refusal(process: subprocess.Popen[bytes], code: int = REFUSED) -> str:
         pytest.fail(f"it started: {output.decode()}")
     text = output.decode()
     assert process.returncode == code, (process.returncode, text)
+    assert "Traceback" not in text, text
+    return text
+
+
+def _forked_refusal(args: list[str], env: dict[str, str] | None = None) -> str:
+    """Like :func:`_refusal`, but forks the node to save the cost of a fresh interpreter."""
+    with mock.patch.dict(os.environ, {**RELAXED_TIMEOUTS, **(env or {})}):
+        done = FORKS.run(*args[args.index("server") :], timeout=EXIT_WITHIN_S)
+    text = done.stdout + done.stderr
+    assert done.returncode == REFUSED, (done.returncode, text)
     assert "Traceback" not in text, text
     return text
 
@@ -142,10 +154,10 @@ class TestDataDirectory:
         args = server_command(member, cluster.members)
         args[args.index("--id") + 1] = "n2"
         args[args.index("--peers") + 1] = args[args.index("--peers") + 1].replace("n1=", "n2=")
-        text = _refusal(_start(args))
+        text = _forked_refusal(args)
         assert "belongs to node 'n1', this is node 'n2'" in text
 
-        text = _refusal(_start(server_command(member, cluster.members), {"RAFTKV_CLUSTER_ID": "another"}))
+        text = _forked_refusal(server_command(member, cluster.members), {"RAFTKV_CLUSTER_ID": "another"})
         assert "belongs to cluster" in text
         assert "'another'" in text
 
@@ -153,12 +165,12 @@ class TestDataDirectory:
         identity = data / "identity"
         original = identity.read_bytes()
         identity.write_bytes(_of_version(original, 99))
-        text = _refusal(_start(server_command(member, cluster.members)))
+        text = _forked_refusal(server_command(member, cluster.members))
         assert "format 99" in text
         identity.write_bytes(original[:20])
-        assert "damaged" in _refusal(_start(server_command(member, cluster.members)))
+        assert "damaged" in _forked_refusal(server_command(member, cluster.members))
         identity.unlink()
-        assert "no identity file" in _refusal(_start(server_command(member, cluster.members)))
+        assert "no identity file" in _forked_refusal(server_command(member, cluster.members))
 
         identity.write_bytes(original)
         cluster.start(0)
