@@ -22,7 +22,8 @@ from tests.differential.harness import redis_server
 from tests.differential.resp import NIL_ARRAY, WireReply
 from tests.integration.wire import OK, QUEUED, Wire, resp
 
-SEEDS = range(5)
+SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5))]
+"""Even seeds block on lists and sorted sets, and odd seeds on streams."""
 REPLY_S = 20.0
 ELEMENTS = 300
 """The number of elements delivered before, during and after the leader kills."""
@@ -91,18 +92,16 @@ def redis_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("proto", [2, 3])
 def test_clients_on_three_nodes_are_served_like_clients_of_one_redis(
-    shared_cluster: Cluster, redis_port: int, proto: int
+    shared_cluster: Cluster, redis_port: int, proto: int, seed: int
 ) -> None:
-    for seed in SEEDS:
-        with Wire(shared_cluster.ports[0]) as wire:
-            wire.do("FLUSHALL")
-        clients = ClusterClients(shared_cluster, proto)
-        try:
-            compare(redis_port, clients, seed, proto)
-        finally:
-            clients.close()
+    clients = ClusterClients(shared_cluster, proto)
+    try:
+        compare(redis_port, clients, seed, proto)
+    finally:
+        clients.close()
 
 
 def test_timeouts_are_accurate(shared_cluster: Cluster) -> None:
