@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 
 from raftkv.admin.connection import ReplyError, as_fields
-from raftkv.admin.topology import spawn
 from tests.forks import FORKS
 
 WRITERS = 4
@@ -59,9 +58,9 @@ def start_as(cluster: Any, place: int, *args: str, peers: bool = True) -> None:
     """Start a node with extra flags added to its usual command line."""
     member = cluster.members[place]
     if peers:
-        cluster.processes[place] = spawn(member, cluster.members, args, cluster.env)
+        cluster.processes[place] = FORKS.spawn(member, cluster.members, args, cluster.env)
     else:
-        cluster.processes[place] = spawn(member, [member], args, cluster.env)
+        cluster.processes[place] = FORKS.spawn(member, [member], args, cluster.env)
 
 
 def prefix_of(connection: Any, number: int) -> int:

@@ -18,6 +18,8 @@ from tests.integration.load_checks import check_load
 
 CORRUPTED_BYTES = 3
 """The number of bytes corrupted at the end of a record."""
+CLIENTS = 6
+"""The load only has to keep writes in flight during a repair. More clients would take the CPU from the nodes."""
 
 
 def header_of(path: Path) -> SegmentHeader:
@@ -73,7 +75,7 @@ def disk_of(member: Any) -> str:
 
 
 def test_a_damaged_member_is_readmitted_automatically(cluster, load_on, wait_until):
-    load = load_on(cluster)
+    load = load_on(cluster, clients=CLIENTS)
     victim = cluster.leader()
     member = cluster.members[victim]
     before = disk_of(member)
@@ -122,7 +124,7 @@ def test_a_member_with_a_missing_or_stale_log_is_readmitted_automatically(cluste
     """The log and snapshot file systems disappear and later return. The node must not pass for the voter that
     it was.
     """
-    load = load_on(cluster)
+    load = load_on(cluster, clients=CLIENTS)
     load.wait_acknowledged(100)
     victim = cluster.follower()
     member = cluster.members[victim]
@@ -151,7 +153,7 @@ def test_a_member_with_a_missing_or_stale_log_is_readmitted_automatically(cluste
 
 def test_a_node_with_manual_repair_says_what_to_do(make_cluster, load_on, wait_until):
     cluster = make_cluster(repair="manual")
-    load = load_on(cluster)
+    load = load_on(cluster, clients=CLIENTS)
     victim = cluster.follower()
     assert "in use by process" in repair(cluster, victim, "--yes").stderr
     cluster.kill(victim)
