@@ -11,7 +11,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from raftkv.admin import probe
@@ -39,6 +39,25 @@ def wait_until(condition: Callable[[], T | None], what: str, within_s: float = 3
         if time.monotonic() > deadline:
             raise AssertionError(f"timed out after {within_s:g} s waiting for: {what}")
         time.sleep(POLL_S)
+
+
+def spawn_patched(
+    member: Member, founders: Sequence[Member], args: Sequence[str], env: Mapping[str, str], patch: str
+) -> subprocess.Popen[bytes]:
+    """Start a node that runs the Python code ``patch`` before it imports the server."""
+    launcher = member.directory.parent / f"patched-{member.node_id}.py"
+    member.directory.mkdir(parents=True, exist_ok=True)
+    launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
+    command = server_command(member, founders, args)
+    with member.log.open("ab") as log:
+        return subprocess.Popen(
+            [*PYTHON, str(launcher), *command[command.index("server") :]],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            process_group=0,
+            env={**os.environ, **search_path(), **env},
+        )
 
 
 class Cluster:
@@ -108,7 +127,7 @@ class Cluster:
         args = self.extra_args.get(node, [])
         founders = [] if "--join" in args else self.founders
         if patch := self.patches.get(node):
-            self._start_patched(node, patch, founders, args)
+            self.processes[node] = spawn_patched(self.members[node], founders, args, self.environment(node), patch)
         else:
             self.processes[node] = spawn(self.members[node], founders, args, env=self.environment(node))
 
@@ -125,22 +144,6 @@ class Cluster:
         self.patches[node] = patch
         self.start(node)
         self.patches[node] = usual
-
-    def _start_patched(self, node: int, patch: str, founders: Sequence[Member], args: Sequence[str]) -> None:
-        member = self.members[node]
-        launcher = member.directory.parent / f"patched{node}.py"
-        member.directory.mkdir(parents=True, exist_ok=True)
-        launcher.write_text(f"{patch}\n\nimport sys\nfrom raftkv.cli.main import main\n\nsys.exit(main())\n")
-        command = server_command(member, founders, args)
-        with member.log.open("ab") as log:
-            self.processes[node] = subprocess.Popen(
-                [*PYTHON, str(launcher), *command[command.index("server") :]],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                process_group=0,
-                env={**os.environ, **search_path(), **self.environment(node)},
-            )
 
     def environment(self, node: int) -> dict[str, str]:
         """Return the environment variables that a node gets in addition to those of this process."""

@@ -8,6 +8,7 @@ nodes of a cluster come from different fork servers, so that replicas must agree
 from __future__ import annotations
 
 import ctypes
+import gc
 import json
 import os
 import signal
@@ -16,15 +17,23 @@ import sys
 import tempfile
 import threading
 import time
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
+from chaos.cluster import spawn_patched
 from raftkv.admin import topology
 
 ROOT = Path(__file__).resolve().parents[1]
 POLL_S = 0.005
 FORK_SERVERS = 3
 PR_SET_PDEATHSIG = 1
+AFTER_IMPORTS = "# This patch also works after the server's imports.\n"
+"""The first line of a patch that may run in a forked node. Any other patch gets a fresh interpreter.
+
+Use it only for a patch that changes a class or a command in place, and whose test fails if it has no effect. A function
+that is replaced in its module would be missed by the modules that have already imported it.
+"""
 
 
 class Forked:
@@ -82,6 +91,10 @@ class ForkServer:
         self._process.communicate()
 
 
+def only_settings(env):
+    return all(name.startswith("RAFTKV_") for name in env)
+
+
 class ForkServerPool:
     """The fork servers of a test run, started on first use."""
 
@@ -90,14 +103,22 @@ class ForkServerPool:
 
     def spawn(self, member, members, extra=(), env=None):
         """Like :func:`raftkv.admin.topology.spawn`, and falls back to it if ``env`` holds more than settings."""
-        if not all(name.startswith("RAFTKV_") for name in env or {}):
+        if not only_settings(env or {}):
             return topology.spawn(member, members, extra, env)
+        process = self._fork_node(member, members, extra, env)
+        member.pid_file.write_text(f"{process.pid}\n")
+        return process
+
+    def spawn_patched(self, member, members, extra, env, patch):
+        """Like :func:`chaos.cluster.spawn_patched`, but forks if the patch starts with :data:`AFTER_IMPORTS`."""
+        start = self._fork_node if patch.startswith(AFTER_IMPORTS) and only_settings(env) else spawn_patched
+        return start(member, members, extra, env, patch)
+
+    def _fork_node(self, member, members, extra, env, patch=""):
         member.directory.mkdir(parents=True, exist_ok=True)
         member.log.touch()  # the node itself opens it, a little later
         words = topology.server_command(member, members, extra)
-        process = self._fork(member.number, words[words.index("server") :], member.log, member.log, env)
-        member.pid_file.write_text(f"{process.pid}\n")
-        return process
+        return self._fork(member.number, words[words.index("server") :], member.log, member.log, env, patch=patch)
 
     def run(self, *args, timeout=90.0):
         """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
@@ -115,13 +136,13 @@ class ForkServerPool:
         output.touch()
         return self._fork(0, words, output, output)
 
-    def _fork(self, number, words, out, err, env=None):
+    def _fork(self, number, words, out, err, env=None, *, patch=""):
         if not self._servers:
             self._servers = [ForkServer() for _ in range(FORK_SERVERS)]
         server = self._servers[number % FORK_SERVERS]
         environment = {**os.environ, **(env or {})}
         request = {"words": words, "env": environment, "cwd": str(Path.cwd()), "out": str(out), "err": str(err)}
-        return Forked(server, server.request(request))
+        return Forked(server, server.request(request | {"patch": patch}))
 
     def close(self):
         while self._servers:
@@ -133,15 +154,28 @@ FORKS = ForkServerPool()
 
 
 # ------------------------------------------------------------------------ inside the fork server
-def main():
+def preload():
+    """Do once what every child would otherwise repeat."""
     for name in (
+        "encodings.idna",
         "raftkv.server.start",
         "raftkv.server.eventual",
         "raftkv.server.http_api",
         "raftkv.cli.app",
         "raftkv.cli.cluster.members",
+        "raftkv.cli.cluster.survey",
     ):
         import_module(name)
+    # Typer builds the parsers of all commands at every call, and loads pydantic when it converts its first value.
+    typer, app = import_module("typer.main"), import_module("raftkv.cli.app").app
+    typer.get_command = cache(typer.get_command)
+    typer.get_command(app).make_context("raftkv", ["cluster"])
+    gc.collect()
+    gc.freeze()  # a collection in a child would visit, and so copy, every inherited object
+
+
+def main():
+    preload()
     for line in sys.stdin.buffer:
         request = json.loads(line)
         if "ended" in request:
@@ -172,6 +206,7 @@ def run_child(request):
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["raftkv", *request["words"]]
+    exec(request.get("patch", ""), {"__name__": "patch"})
     run()
 
 

@@ -11,9 +11,10 @@ import signal
 
 import raftkv.commands  # noqa: F401 -- fills the table
 from raftkv.commands.registry import TABLE
+from tests.forks import AFTER_IMPORTS
 
-BROKEN = f"import {__name__}\n{__name__}.install(True)"
-WORKING = f"import {__name__}\n{__name__}.install(False)"
+BROKEN = f"{AFTER_IMPORTS}import {__name__}\n{__name__}.install(True)"
+WORKING = f"{AFTER_IMPORTS}import {__name__}\n{__name__}.install(False)"
 
 
 def install(fails):

@@ -27,6 +27,8 @@ from tests.ports import free_layout
 
 # ------------------------------------------------------------------------ fixtures
 CLUSTERS: pytest.StashKey[list[Cluster]] = pytest.StashKey()
+SHORT_SEGMENTS: Final = {"segment_bytes": "8mb"}
+"""A new node fills a log segment with zeros. ``shared_cluster`` and the soak tests keep the default size."""
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -34,6 +36,7 @@ def _forked_nodes() -> Iterator[None]:
     """Fork the nodes of all clusters from a preloaded process, so that they import nothing (:mod:`tests.forks`)."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("chaos.cluster.spawn", FORKS.spawn)
+        patch.setattr("chaos.cluster.spawn_patched", FORKS.spawn_patched)
         yield
     FORKS.close()
 
@@ -52,10 +55,11 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
     """
     clusters: list[Cluster] = []
     shown = request.node.stash.setdefault(CLUSTERS, [])
+    defaults = {} if request.node.get_closest_marker("soak") else SHORT_SEGMENTS
 
     def make(nodes: int = 3, spares: int = 0, *, start: bool = True, wait: bool = True, **settings: object) -> Cluster:
         members = free_layout(nodes + spares, tmp_path / f"cluster{len(clusters) + 1}")
-        cluster = Cluster(members, spares, **settings)
+        cluster = Cluster(members, spares, **defaults | settings)
         clusters.append(cluster)
         shown.append(cluster)
         if start:

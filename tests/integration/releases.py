@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import os
 import subprocess
 from pathlib import Path
@@ -38,6 +39,7 @@ class Releases:
                 pytest.skip(f"commit {release} is not in the git history here (a shallow clone or a source archive)")
             tree.mkdir()
             subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
+            compileall.compile_dir(tree, quiet=1)  # with PYTHONDONTWRITEBYTECODE, every start would compile it
         return tree
 
     def start(self, cluster: Cluster, place: int, release: str, *args: str) -> None:

@@ -163,7 +163,7 @@ def test_log_and_memory_stay_bounded(make_cluster):
 
 def test_no_client_waits_for_a_snapshot(make_cluster):
     """Small writes continue while the leader writes consecutive snapshots of about 60 MiB."""
-    cluster = make_cluster()
+    cluster = make_cluster(segment_bytes=64 * MIB)
     leader = cluster.leader()
     with cluster.connect(leader, timeout_s=60) as connection:
         for part in range(60):

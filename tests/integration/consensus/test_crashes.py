@@ -17,6 +17,7 @@ from chaos.checkers.availability import first_acknowledged_s, longest_gap_s
 from chaos.checkers.linearizability import check
 from chaos.load import Load
 from raftkv.admin.resp import ErrorText
+from tests.forks import AFTER_IMPORTS
 from tests.integration.load_checks import check_load, describe
 
 DEFAULT_TIMING = {"election_timeout_ms": 400, "heartbeat_ms": 50}
@@ -170,13 +171,12 @@ Sessions.keep = lambda self, run, reply: None
 
 def start_with(cluster: Any, patch: str) -> None:
     for place in range(3):
-        cluster.start_patched(place, patch)
+        cluster.start_patched(place, AFTER_IMPORTS + patch)
     cluster.wait_ready()
 
 
 def test_injected_stale_reads_are_detected(make_cluster, load_on):
-    cluster = make_cluster(wait=False)
-    cluster.kill(0, 1, 2)
+    cluster = make_cluster(start=False)
     start_with(cluster, SKIPS_READ_BARRIER)
     load = load_on(cluster)
     load.wait_acknowledged(2000)
@@ -189,8 +189,7 @@ def test_injected_stale_reads_are_detected(make_cluster, load_on):
 @pytest.mark.parametrize("forgets", [False, True], ids=["sessions", "no sessions"])
 def test_lost_replies_are_retried(make_cluster, load_on, forgets):
     """Retries apply exactly once with sessions. With the injected bug they apply twice, and the checker detects it."""
-    cluster = make_cluster(wait=False)
-    cluster.kill(0, 1, 2)
+    cluster = make_cluster(start=False)
     start_with(cluster, LOSES_REPLIES + FORGETS_SESSIONS * forgets)
     load = load_on(cluster)
     load.wait_acknowledged(1500)

@@ -10,6 +10,7 @@ import pytest
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.resp import ErrorText
+from tests.forks import AFTER_IMPORTS
 
 BUG = """
 from collections import deque
@@ -35,7 +36,7 @@ object.__setattr__(command, "function", wrong)
 def start(make_cluster, nodes: int, buggy: list[int], **settings: object) -> Cluster:
     cluster: Cluster = make_cluster(nodes, start=False, **settings)
     cluster.may_diverge = True
-    cluster.patches.update(dict.fromkeys(buggy, BUG))
+    cluster.patches.update(dict.fromkeys(buggy, AFTER_IMPORTS + BUG))
     cluster.start_all()
     cluster.wait_ready()
     return cluster
