@@ -9,9 +9,12 @@ from chaos.sim.simulation import pinned, run_checked
 from chaos.sim.variants.divergence import DivergenceSimulation
 from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
 from raftkv.machine.sessions import Session
+from tests.repetition import in_soak
 from tests.simulation.repair_cluster import Cluster
 
 RARELY = 1_000_000
+FIVE_NODE_PROFILES = ("partitions", "storm")
+"""The profiles that ``make test`` runs on five nodes as well as three. ``make soak`` runs all on both."""
 
 
 @pytest.fixture
@@ -203,10 +206,13 @@ def run(seed, profile, nodes=3, *, diverges=True):
     )
 
 
+@pytest.mark.parametrize("always_five", [False, in_soak(value=True)])
 @pytest.mark.parametrize("profile", ["partitions", "unruly", "crashes", "snapshots", "transfers", "storm"])
-def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile):
-    results = [run(seed, profile, nodes) for seed, nodes in ((1, 3), (2, 5))]
-    assert [result.violation for result in results] == ["", ""]
+def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile, always_five):
+    results = [run(1, profile, 3)]
+    if always_five or profile in FIVE_NODE_PROFILES:
+        results.append(run(2, profile, 5))
+    assert [result.violation for result in results] == [""] * len(results)
     assert sum(result.guards["state_repairs_completed"] for result in results)
 
 

@@ -24,6 +24,7 @@ from raftkv.eventual.store import Store
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.lists import LIST
+from tests.repetition import soak_after
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "412f4ba"
@@ -51,7 +52,7 @@ def release(tmp_path_factory):
 
 
 # ------------------------------------------------------------------ the current code passes
-@pytest.mark.parametrize("seed", range(1, 17))
+@pytest.mark.parametrize("seed", soak_after(8, range(1, 17)))
 def test_generated_commands_pass_all_checks(seed):
     assert_passes(Case.of(MIXED, seed, LENGTH))
 

@@ -14,7 +14,7 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos.matrix import report
-from chaos.matrix.cells import Cell, DataLossError, cells, find_failpoints, run_cell
+from chaos.matrix.cells import Cell, DataLossError, Failpoint, cells, find_failpoints, run_cell
 from chaos.matrix.faults import COLUMNS, FAULTS
 from chaos.matrix.injected_bugs import INJECTED_BUGS, REDUNDANT_SYNCS, injected, skipped_sync
 from chaos.matrix.scenarios import SCENARIOS
@@ -26,6 +26,12 @@ from raftkv.errors import RaftKVError
 ROOT = Path(__file__).resolve().parents[2]
 QUICK = ("directory", "archive", "snapshots", "move", "set aside", "log", "full disk")
 """The scenarios that do not run a whole node, used to look for injected bugs."""
+
+
+@cache
+def failpoints(name: str) -> list[Failpoint]:
+    """Return the failpoints of a scenario. Must not be called while a bug is injected."""
+    return find_failpoints(name, SCENARIOS[name])
 
 
 @cache
@@ -41,7 +47,7 @@ def test_every_failpoint_survives_every_kind_of_fault(name):
     print(f"\n{name}: {report.summary(matrix)}")
     assert not matrix.lost, "\n".join(report.losses(matrix.lost))
     hit = {cell.point.name for cell in matrix.results}
-    assert hit == {point.name for point in find_failpoints(name, SCENARIOS[name])}
+    assert hit == {point.name for point in failpoints(name)}
     assert {cell.fault.column for cell in matrix.results} == set(COLUMNS)
 
 
@@ -55,7 +61,7 @@ def test_every_file_operation_survives_every_fault(name):
 
 # ------------------------------------------------------------------ nothing is left out
 def test_every_file_operation_in_the_source_is_reached_by_a_scenario():
-    call_sites = {point.site for name in SCENARIOS for point in find_failpoints(name, SCENARIOS[name])}
+    call_sites = {point.site for name in SCENARIOS for point in failpoints(name)}
     found = sites()
     assert len(found) > 50
     missed = [str(site) for site in found if not reached(site, call_sites)]
@@ -86,14 +92,19 @@ def test_the_list_of_methods_matches_the_files_interface():
 
 
 # ------------------------------------------------------------------ it can fail
-def first_lost(name: str, bug: Callable[[], AbstractContextManager[None]], *, full: bool) -> Cell | str | None:
-    """Return the first cell that loses data with the bug, or the error if even the fault-free run fails."""
+def first_lost(
+    name: str, bug: Callable[[], AbstractContextManager[None]], *, full: bool, start: int = 0
+) -> Cell | str | None:
+    """Return the first cell that loses data with the bug, or the error if even the fault-free run fails.
+
+    The cells before failpoint number ``start`` are tried last.
+    """
     try:
         with bug():
             points = find_failpoints(name, SCENARIOS[name])
     except (DataLossError, PersistenceError, RaftKVError) as error:
         return f"without a fault: {error}"
-    for cell in cells(name, points, FAULTS, full=full):
+    for cell in sorted(cells(name, points, FAULTS, full=full), key=lambda cell: cell.point.number < start):
         with bug():
             if run_cell(cell, SCENARIOS[name], full=full).outcome == "LOST":
                 return cell
@@ -113,7 +124,7 @@ def syncs() -> dict[str, str]:
     return {
         point.name: name
         for name in reversed(QUICK)
-        for point in find_failpoints(name, SCENARIOS[name])
+        for point in failpoints(name)
         if point.call.operation in ("sync", "syncdir") and point.name not in REDUNDANT_SYNCS
     }
 
@@ -121,12 +132,13 @@ def syncs() -> dict[str, str]:
 def test_no_sync_can_be_left_out():
     for sync, name in syncs().items():
         without = partial(skipped_sync, sync)
-        found = first_lost(name, without, full=False) or first_lost(name, without, full=True)
+        start = next(point.number for point in failpoints(name) if point.name == sync)
+        found = any(first_lost(name, without, full=full, start=start) for full in (False, True))
         assert found, f"no cell of {name} is lost without {sync}"
 
 
 def test_every_redundant_sync_names_a_real_failpoint():
-    assert set(REDUNDANT_SYNCS) <= {point.name for name in QUICK for point in find_failpoints(name, SCENARIOS[name])}
+    assert set(REDUNDANT_SYNCS) <= {point.name for name in QUICK for point in failpoints(name)}
 
 
 def test_data_loss_is_reported_with_an_exit_code_and_a_command_to_reproduce_it():

@@ -77,12 +77,13 @@ def test_parallel_runs_print_the_same_table(sim):
         "0",
     )
     code, alone, _ = sim(*words)
-    assert sim(*words, "--jobs", "2")[0] == code == 1
+    parallel_code, parallel, _ = sim(*words, "--jobs", "2")
+    assert parallel_code == code == 1
 
     def without_speed(text):
         return [line.split()[:3] + line.split()[4:] for line in text.splitlines()]
 
-    assert without_speed(sim(*words, "--jobs", "2")[1]) == without_speed(alone)
+    assert without_speed(parallel) == without_speed(alone)
     assert "VIOLATION rejoin" in alone
 
 

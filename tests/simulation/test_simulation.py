@@ -20,6 +20,7 @@ from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import Result, Simulation, simulate
 from chaos.sim.workloads.clients import Client
 from raftkv.consensus.replica import Replica
+from tests.repetition import soak_after
 
 SEEDS = range(1, 6)
 FIVE_NODE_SEEDS = range(1, 3)
@@ -27,7 +28,7 @@ SOAK_SEEDS = range(1, 351)
 """Across both cluster sizes and all profiles, these make more than twenty thousand runs."""
 STORM_S = 3.5
 CLIENTS_MAX = 3
-"""Limits that shorten the profiles and reduce their traffic, so that three hundred runs take two minutes."""
+"""Limits that shorten the profiles and reduce their traffic, so that a run takes less than half a second."""
 
 
 def check(plan: Plan, result: Result) -> Result:
@@ -47,25 +48,35 @@ def run_short(seed: int, name: str, nodes: int) -> Result:
     return check(plan, run(plan))
 
 
-@pytest.mark.parametrize("name", PROFILES)
-def test_three_nodes_violate_no_invariant(name):
-    results = [run_short(seed, name, 3) for seed in SEEDS]
-    assert sum(result.acknowledged for result in results) > 100
-    assert sum(result.reads for result in results) > 50
-    if PROFILES[name].faults:
-        assert sum(result.faults.total() for result in results) >= len(results)
+def enough_happened(name: str, results: list[Result]) -> bool:
+    return (
+        sum(result.acknowledged for result in results) > 100
+        and sum(result.reads for result in results) > 50
+        and (not PROFILES[name].faults or sum(result.faults.total() for result in results) >= len(results))
+    )
 
 
+@pytest.mark.parametrize("runs_min", soak_after(1, [2, len(SEEDS)]))
 @pytest.mark.parametrize("name", PROFILES)
-def test_five_nodes_violate_no_invariant(name):
-    for seed in FIVE_NODE_SEEDS:
-        run_short(seed, name, 5)
+def test_three_nodes_violate_no_invariant(name, runs_min):
+    results = []
+    for seed in SEEDS:
+        results.append(run_short(seed, name, 3))
+        if len(results) >= runs_min and enough_happened(name, results):
+            break
+    assert enough_happened(name, results), [(result.acknowledged, result.reads, result.faults) for result in results]
+
+
+@pytest.mark.parametrize("seed", soak_after(1, FIVE_NODE_SEEDS))
+@pytest.mark.parametrize("name", PROFILES)
+def test_five_nodes_violate_no_invariant(name, seed):
+    run_short(seed, name, 5)
 
 
 def test_profiles_exercise_their_target_scenarios():
-    assert sum(run_full(seed, "snapshots", 3).installed for seed in (1, 2)) > 0
+    assert any(run_full(seed, "snapshots", 3).installed for seed in (1, 2))
     assert run_full(1, "transfers", 3).elections > 3
-    assert sum(run_full(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4)) > 0
+    assert any(run_full(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4))
 
 
 def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
@@ -82,8 +93,7 @@ def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
 
 def test_a_proposal_that_never_gets_a_reply_is_detected(monkeypatch):
     monkeypatch.setattr(Replica, "_fail", lambda _self, _proposal, _cause: None)
-    found = [simulate(seed, "partitions", 3).violation for seed in range(1, 6)]
-    assert any("no answer" in item for item in found), found
+    assert any("no answer" in simulate(seed, "partitions", 3).violation for seed in range(1, 6))
 
 
 def test_paused_time_does_not_count_against_the_reply_deadline():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.commands.registry import Context
@@ -13,6 +13,7 @@ from raftkv.eventual.operations import Change, Operation, Part, TtlChange, encod
 from raftkv.fast import FORM
 from raftkv.machine.runner import Runner
 from raftkv.store.keyspace import Keyspace
+from tests.repetition import for_all
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock, assert_digests_are_current, plain
 
 KEYS = ("a", "b", "{a}c")
@@ -68,8 +69,7 @@ def assert_converged(nodes):
 
 
 # ------------------------------------------------------------------ one node
-@settings(max_examples=300, deadline=None)
-@given(st.lists(commands, max_size=30))
+@for_all(st.lists(commands, max_size=30), examples=100, soak=300)
 def test_single_node_replies_like_a_plain_database(row):
     wall = WallClock()
     node, keyspace, runner = Node(wall), Keyspace(), Runner()
@@ -84,8 +84,7 @@ def test_single_node_replies_like_a_plain_database(row):
     assert node.content() == {key: (plain(database.get(key)), database.expire_at(key)) for key in list(database.keys())}
 
 
-@settings(max_examples=300, deadline=None)
-@given(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6))
+@for_all(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6), examples=100, soak=300)
 def test_pipelines_are_captured_together(pipelines):
     wall = WallClock()
     node, other, keyspace, runner = Node(wall), Node(wall, 1), Keyspace(), Runner()
@@ -156,8 +155,7 @@ def settle(nodes):
                     node.copy_shards(other)
 
 
-@settings(max_examples=300, deadline=None)
-@given(steps)
+@for_all(steps, examples=100, soak=300)
 def test_replicas_converge(happens):
     wall = WallClock()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
@@ -168,8 +166,7 @@ def test_replicas_converge(happens):
     assert_converged(nodes)
 
 
-@settings(max_examples=300, deadline=None)
-@given(steps)
+@for_all(steps, examples=100, soak=300)
 def test_replicas_converge_by_operations_alone(happens):
     wall = WallClock()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]

@@ -1,0 +1,35 @@
+"""Splits repetition between ``make test``, which runs the first seeds or examples, and ``make soak``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis.strategies import SearchStrategy
+
+
+def in_soak(value: object) -> Any:
+    """Return a test parameter that only ``make soak`` runs."""
+    return pytest.param(value, marks=pytest.mark.soak)
+
+
+def soak_after(count: int, values: Iterable[object]) -> list[Any]:
+    """Return test parameters of which ``make test`` runs the first ``count``."""
+    return [value if place < count else in_soak(value) for place, value in enumerate(values)]
+
+
+def for_all(
+    *strategies: SearchStrategy[Any], examples: int, soak: int
+) -> Callable[[Callable[..., None]], Callable[[int], None]]:
+    """Like ``given`` without a deadline, with one number of examples for ``make test`` and one for ``make soak``."""
+
+    def decorate(check: Callable[..., None]) -> Callable[[int], None]:
+        @pytest.mark.parametrize("count", [examples, in_soak(soak)])
+        def test(count: int) -> None:
+            settings(max_examples=count, deadline=None)(given(*strategies)(check))()
+
+        return test
+
+    return decorate
