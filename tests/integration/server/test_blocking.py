@@ -114,6 +114,7 @@ def test_timeouts_are_accurate(shared_cluster: Cluster) -> None:
 
 
 def test_disconnected_client_receives_no_element(shared_cluster: Cluster) -> None:
+    orders = ((b"a", b"b"), (b"b", b"a"))
     for port in shared_cluster.ports:
         with Wire(shared_cluster.ports[0]) as producer, Client(port) as next_one:
             gone, half_gone = Client(port), Client(port)
@@ -123,8 +124,11 @@ def test_disconnected_client_receives_no_element(shared_cluster: Cluster) -> Non
             gone.close()
             half_gone.half_close()
             producer.do("RPUSH", "q", "a", "b")
-            assert next_one.read() == ("array", [("bulk", b"q"), ("bulk", b"a")])
-            wait_until(lambda: producer.do("LRANGE", "q", 0, -1) == ("array", [("bulk", b"b")]), "b stays")
+            # If the push is logged between the two disconnects, half_gone takes a, next_one gets b, and a is put back.
+            reply = next_one.read()
+            (left,) = (other for taken, other in orders if reply == ("array", [("bulk", b"q"), ("bulk", taken)]))
+            remaining = ("array", [("bulk", left)])
+            wait_until(lambda remaining=remaining: producer.do("LRANGE", "q", 0, -1) == remaining, "one element stays")
             assert half_gone.is_closed()
             half_gone.close()
             producer.do("DEL", "q")
