@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -18,6 +20,7 @@ from chaos.run.results import Fault
 from chaos.run.start import select_workloads
 from chaos.workloads import WORKLOADS
 from raftkv.errors import ConfigError
+from tests.forks import FORKS
 
 
 def chaos(*args, cwd, **environment):
@@ -25,6 +28,12 @@ def chaos(*args, cwd, **environment):
     return subprocess.run(
         command, cwd=cwd, capture_output=True, text=True, check=False, timeout=240, env={**os.environ, **environment}
     )
+
+
+def forked_chaos(*args, cwd):
+    """Like :func:`chaos`, without the cost of a fresh interpreter."""
+    with contextlib.chdir(cwd):
+        return FORKS.run("chaos", *args, timeout=240)
 
 
 def results(runs):
@@ -62,7 +71,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     assert "node started" in (directory / "logs" / "n1.log").read_text()
     assert f"\nVALID  runs/{directory.name}/report.html" in done.stdout
 
-    assert chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
+    assert forked_chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
     lines = (directory / "history.jsonl").read_text().splitlines()
     index = next(
         number
@@ -78,7 +87,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     lines[begun] = json.dumps(json.loads(lines[begun]) | {"action": "read", "value": None})
     lines[index] = json.dumps(forged)
     (tmp_path / "lie.jsonl").write_text("\n".join(lines))
-    checked = chaos("check", "lie.jsonl", cwd=tmp_path)
+    checked = forked_chaos("check", "lie.jsonl", cwd=tmp_path)
     assert checked.returncode == 1
     assert "the accounts sum to 6, not 800" in checked.stdout
 
@@ -148,7 +157,7 @@ def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, t
 @pytest.mark.integration
 def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_path):
     def refused(*args):
-        done = chaos("run", *args, cwd=tmp_path)
+        done = forked_chaos("run", *args, cwd=tmp_path)
         assert done.returncode == 2, done.stdout + done.stderr
         assert not (tmp_path / "runs").exists()
         return done.stderr
@@ -157,7 +166,10 @@ def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_
     assert "unknown nemesis 'partitoin'; valid nemeses: partition-leader" in refused("--nemesis", "partitoin")
     stderr = refused("--cluster", shared_cluster.addresses[0], "--nemesis", "kill")
     assert "use transfer, snapshots" in stderr
-    assert "no raftkv node answers" in refused("--cluster", "127.0.0.1:1", "--nemesis", "none")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # it does not listen, so connections are refused
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert "no raftkv node answers" in refused("--cluster", address, "--nemesis", "none")
 
 
 def test_nemesis_name_selects_all_nemeses_with_that_prefix():
@@ -170,6 +182,6 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
 
 
 def test_list_shows_every_workload_and_nemesis(tmp_path):
-    listed = chaos("list", cwd=tmp_path).stdout
+    listed = forked_chaos("list", cwd=tmp_path).stdout
     for item in [*WORKLOADS, *NEMESES]:
         assert f"  {item} " in listed
