@@ -64,6 +64,8 @@ def shared(tmp_path_factory):
 def empty(request):
     if "shared" in request.fixturenames:
         cluster = request.getfixturevalue("shared")
+        for client in clients(cluster, 0):
+            client.execute_command("FAULT", "HEAL")  # a failed test may have left a partition behind
         cluster_wait(lambda: clients(cluster, 0)[0].set("served", 1), "a leader: a test may have cut it off")
         clients(cluster)[0].flushdb()
         wait_on_all_nodes(cluster, lambda client: client.dbsize() == 0)
@@ -109,7 +111,15 @@ def wait_on_all_nodes(cluster, holds):
     cluster_wait(lambda: all(holds(client) for client in clients(cluster)), "the same on all nodes")
 
 
-def test_readme_session(shared, monkeypatch):
+def has_noticed_isolation(client):
+    try:
+        client.get("order")
+    except redis.RedisError as error:
+        return "cannot reach a majority" in str(error)
+    return False
+
+
+def test_quick_start_session(shared, monkeypatch):
     section = QUICK_START.read_text("utf-8").partition("## On both sides of a partition\n")[2].partition("\n## ")[0]
     typed = re.findall(r"^\$ \.venv/bin/raftkv (cli .*)\n((?:(?!\$|```).*\n)*)", section, re.MULTILINE)
     assert len(typed) > 10
@@ -120,6 +130,8 @@ def test_readme_session(shared, monkeypatch):
             args = args.replace(f"-p {7379 + index} ", f"-p {port} ")
         if "MGET" in args and "MGET" not in typed[number - 1][0]:
             converged_value(shared, lambda client: client.mget("visits", "owner"))
+        if shown.startswith("CLUSTERDOWN"):
+            wait_until(lambda: has_noticed_isolation(clients(shared, 0)[2]), "the node notices its isolation")
         run = FORKS.run(*shlex.split(args))
         wanted = re.escape(shown).replace(re.escape("..."), ".*")
         assert re.fullmatch(wanted, run.stdout + run.stderr, re.DOTALL), args
