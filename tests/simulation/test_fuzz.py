@@ -42,12 +42,14 @@ def fuzz_command(*words):
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
-    archive = subprocess.run(["git", "archive", LAST_RELEASE], cwd=ROOT, capture_output=True, check=False)
+    archive = subprocess.run(
+        ["git", "archive", LAST_RELEASE, "raftkv", "persistence"], cwd=ROOT, capture_output=True, check=False
+    )
     if archive.returncode:
         pytest.skip(f"this checkout has no commit {LAST_RELEASE}")
     tree = tmp_path_factory.mktemp("release")
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(tree, [file for file in files if file.name.startswith("raftkv")], filter="data")
+        files.extractall(tree, filter="data")
     return tree
 
 
