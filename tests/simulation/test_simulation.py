@@ -98,7 +98,7 @@ def test_a_proposal_that_never_gets_a_reply_is_detected(monkeypatch):
 
 def test_paused_time_does_not_count_against_the_reply_deadline():
     later = []
-    world = SimpleNamespace(scheduler=SimpleNamespace(after_step=lambda *what: later.append(what)))
+    world = SimpleNamespace(scheduler=SimpleNamespace(after=lambda *what: later.append(what)))
     client = SimpleNamespace(world=world, name="c0")
     client._check_deadline = ask = partial(Client._check_deadline, client)
     operation = SimpleNamespace(attempt=2, done=False, argv=[b"INCR", b"counter"])
