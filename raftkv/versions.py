@@ -18,5 +18,7 @@ V3: Final = 3
 """Users, ``maxmemory``, JSON and idempotency keys."""
 V4: Final = 4
 """The replicated cluster version, forwarding sessions, majority digests and scripts that behave as on Redis 7."""
-LATEST: Final = V4
+V5: Final = 5
+"""Exactly-once blocking pops when a client retries on another node, and a complete step limit for table traversals."""
+LATEST: Final = V5
 """The highest version that this build supports."""

@@ -24,6 +24,8 @@ _PAUSES_MS: Final = (0, 0, 1, 1, 10, 60, 400, 1100, -50)
 """Possible time differences between two entries. One is negative, because a new leader's clock may be behind."""
 _SESSION_TTL_MS: Final = 3_600_000
 _ORIGIN: Final = b"n1"
+_BLOCKING_SEQUENCE: Final = 1 << 32
+"""Blocking commands take their session sequence numbers from here on, apart from those of other commands."""
 _KIND_NAMES: Final = {
     getattr(batch, name): name.lower() for name in ("PLAIN", "TXN", "OPEN", "WATCH", "ALARM", "WAITING", "ORDER")
 }
@@ -202,7 +204,9 @@ class CaseGenerator:
             timeout_ms = None
         if timeout_ms is None:  # a server logs such a call like any other
             return [group_of(batch.PLAIN, database, [argv])]
-        return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv)]
+        # Requests with a nearby index share a sequence number, and so look like retries on another connection.
+        run = SessionRequest(self._session, _BLOCKING_SEQUENCE + self._index // 20, 0) if client % 2 else None
+        return [blocked_clients.block_group(_ORIGIN, client, self._index, timeout_ms, database, argv, run)]
 
     def _add_limits(self, groups: list[Group], version: int) -> None:
         """Occasionally add a record that restricts writes to ``groups``, the requests of one log entry. The record sets

@@ -3,9 +3,9 @@
 A node sends nothing while a command is blocked, so silence does not tell an empty list from a frozen or isolated node.
 The client therefore probes such a node on another connection. All commands that are blocked on a node share its probes.
 
-Leaving a node is a last resort. The node may still submit the abandoned attempt after the retry, and the cluster then
-takes that late copy for the current one. So a node that replies is left only if two probes in a row find it without a
-leader, which an ordinary election does not cause.
+Leaving a node is a last resort, because the command may lose its position in the queue, and because the abandoned attempt
+can displace the retry below cluster version 5. So a node that replies is left only if two probes in a row find it
+without a leader, which an ordinary election does not cause.
 """
 
 from __future__ import annotations

@@ -417,7 +417,8 @@ class Policy:
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
         block_s = sum(request.block_s for request in blocking) if blocking else 0.0
-        # Closing the connection makes the cluster forget a retried pop, so that a late copy cannot undo it.
+        # Closing the connection makes the cluster forget a retried pop, so that a late copy cannot undo it below
+        # cluster version 5.
         reuse = not (blocking and blocking[0].in_doubt)
         outcome = yield Exchange(
             address,
@@ -531,8 +532,9 @@ class Policy:
     def _start_over(self, request: Request) -> None:
         """Turn a retried pop that found nothing into a new request, for the rest of its timeout.
 
-        A node that recovers may resubmit the abandoned attempt. That copy displaces the retry, which would then never be
-        served. So a retry blocks only briefly, and the wait continues under a sequence number that has no copies.
+        A node that recovers may resubmit the abandoned attempt. Below cluster version 5, that copy displaces the retry,
+        which would then never be served. So a retry blocks only briefly, and the wait continues under a sequence number
+        that has no copies.
         """
         self._release_sequence(request)
         request.session, request.done, request.in_doubt = None, False, False

@@ -11,6 +11,11 @@ and yields the stored reply. So an origin node that does not know the outcome of
 A client may disconnect before its reply arrives. An element that is known not to have been delivered is put back. The
 server determines that (:mod:`raftkv.server.blocking.reply_dispatcher`).
 
+A client with a session may retry a command through another node, and the two *attempts* can reach the log in either order.
+The log does not show which one the client is waiting for. So all attempts share one queue position and get the same reply,
+and the element is put back only if none of them was delivered. Before cluster version 5, the attempt that was logged last
+replaced the other, which could deliver an element twice.
+
 In a log entry this is a group of kind WAITING. Its first command is one of these; ASK is followed by the blocking command:
 
 =====================================================  =================================================================
@@ -29,8 +34,9 @@ from __future__ import annotations
 import heapq
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import attrgetter
 from typing import Final, Protocol, TypeAlias
 
 import msgspec
@@ -44,6 +50,7 @@ from raftkv.machine.sessions import Sessions
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.store.keyspace import DATABASES, Keyspace, type_name
+from raftkv.versions import V5
 
 ASK: Final = b"ASK"
 LEAVE: Final = b"LEAVE"
@@ -89,7 +96,7 @@ class BlockedCommand:
     """The log index and the position in that entry at which the command blocked. It orders the queues."""
     database: int
     argv: Argv
-    """The blocking command. Empty once it has a reply."""
+    """The blocking command. Empty once it has a reply, unless an entry below version 5 took that from the session."""
     deadline_ms: int = 0
     """The time at which the command times out, or 0 for never."""
     run: SessionRequest | None = None
@@ -177,8 +184,8 @@ class BlockedClients:
         """Each client's newest blocking command, by origin node and client ID."""
         self.checksum = 0
         """A checksum of all commands for comparing replicas, or 0 if there are none."""
-        self._runs: dict[tuple[bytes, int], BlockedCommand] = {}
-        """The commands that belong to a session, by session ID and sequence number."""
+        self._attempts: dict[tuple[bytes, int], list[BlockedCommand]] = {}
+        """The attempts of each session request, by session ID and sequence number. Any one stands for all in a queue."""
         self._queues: dict[tuple[int, bytes], OrderedDict[tuple[int, int], BlockedCommand]] = {}
         self._ready: dict[tuple[int, bytes], None] = {}
         """Keys that may be able to serve their queues, in the order in which they became ready."""
@@ -222,7 +229,7 @@ class BlockedClients:
         if known is not None and int(args[3]) <= known.sequence:
             return True
         run = _run_of(args[2:])
-        return run is not None and ((run.session, run.sequence) in self._runs or self._sessions.has_reply(run))
+        return run is not None and ((run.session, run.sequence) in self._attempts or self._sessions.has_reply(run))
 
     def _apply_ask(self, context: Context, origin: bytes, args: Argv, argv: Argv, ordinal: int) -> None:
         client, sequence, timeout_ms = map(int, args[:3])
@@ -232,14 +239,14 @@ class BlockedClients:
                 self._resend_reply(known)
             return  # otherwise it is still blocked, or this is a late copy of a finished command
         if known is not None:
-            self._remove(known)  # its client has moved on
+            self._remove(known, delivered=True)  # its client has moved on
         run = _run_of(args)
         resolve = _blocking(argv).resolve
         if resolve is not None:
             argv = resolve(context, argv)
         until = context.now_ms + timeout_ms if timeout_ms else 0
         blocked = BlockedCommand(origin, client, sequence, (context.index, ordinal), context.db_index, argv, until, run)
-        if run is None or not self._resume(blocked, run, context.now_ms):
+        if run is None or not self._resume(context, blocked, run):
             self._register(blocked)
             (reply,) = self._runner.run_atomically(context, (argv,))
             if reply is None or reply is NIL_ARRAY:
@@ -255,36 +262,40 @@ class BlockedClients:
         if self.listener is not None:
             self.listener.on_reply(blocked)
 
-    def _resume(self, blocked: BlockedCommand, run: SessionRequest, now_ms: int) -> bool:
+    def _resume(self, context: Context, blocked: BlockedCommand, run: SessionRequest) -> bool:
         """Handle a blocking command that a client retried within its session, possibly through another node.
 
-        The retry takes over the first attempt: either its place in the queue or its stored reply. ``run`` holds the
+        The retry inherits either the queue position of the first attempt or its stored reply. ``run`` holds the
         session ID and sequence number that identify the command. Return False if there was no earlier attempt.
         """
         try:
-            answer = self._sessions.find(run, now_ms)
+            answer = self._sessions.find(run, context.now_ms)
         except CommandError as error:
             answer = encode(error, 2), encode(error, 3)
-        known = self._runs.get((run.session, run.sequence))
-        if known is not None:
-            self._unregister(known)
-            known.origin, known.client, known.sequence = blocked.origin, blocked.client, blocked.sequence
+        attempts = self._attempts.get((run.session, run.sequence))
+        if attempts:
+            first = attempts[0]
+            blocked = replace(first, origin=blocked.origin, client=blocked.client, sequence=blocked.sequence)
+            if context.version < V5:
+                self._unregister(first)
+                if first.reply is None:
+                    self._replace_in_queues(blocked)
         elif answer is None:
             return False
         else:
-            known = blocked
-            known.reply, known.reply_index = answer, self.index
-        self._register(known)
-        if known.reply is not None:
-            self._resend_reply(known)
+            blocked.reply, blocked.reply_index = answer, self.index
+            if context.version >= V5:  # the reply stays in the session even if this attempt does not deliver it
+                blocked.run, blocked.argv = None, []
+        self._register(blocked)
+        if blocked.reply is not None:
+            self._resend_reply(blocked)
         return True
 
     def _apply_leave(self, context: Context, origin: bytes, client: int, sequence: int) -> int:
         blocked = self.by_origin.get(origin, {}).get(client)
         if blocked is None:
             return 0
-        self._remove(blocked)
-        if blocked.reply is not None and blocked.sequence > sequence:
+        if self._remove(blocked, delivered=blocked.sequence <= sequence):
             self._undo(context, blocked)
             self.serve(context)
         return 1
@@ -293,7 +304,14 @@ class BlockedClients:
         blocked = self.by_origin.get(origin, {}).get(client)
         if blocked is None or blocked.sequence != sequence or blocked.reply is not None:
             return 0
-        self._complete(blocked, UnblockedError("client unblocked via CLIENT UNBLOCK") if error else NIL_ARRAY)
+        reply = UnblockedError("client unblocked via CLIENT UNBLOCK") if error else NIL_ARRAY
+        if len(self._attempts_of(blocked)) == 1:
+            self._complete(blocked, reply)
+        else:  # a node unblocks an attempt that its client has abandoned, which must not end the others
+            self._remove(blocked, delivered=False)
+            blocked.run = None
+            self._register(blocked)
+            self._set_reply(blocked, (encode(reply, 2), encode(reply, 3)), [])
         return 1
 
     def _apply_gone(self, context: Context, origin: bytes, unsent: dict[int, int]) -> int:
@@ -316,12 +334,15 @@ class BlockedClients:
         return self._drop_origin(context, origin, clients, lost)
 
     def _drop_origin(
-        self, context: Context, origin: bytes, clients: Sequence[BlockedCommand], lost: Iterable[BlockedCommand]
+        self, context: Context, origin: bytes, clients: Sequence[BlockedCommand], lost: Sequence[BlockedCommand]
     ) -> int:
+        undelivered = set(lost)
         for blocked in clients:
-            self._remove(blocked)
+            if blocked not in undelivered:
+                self._remove(blocked, delivered=True)
+        to_undo = [blocked for blocked in lost if self._remove(blocked, delivered=False)]
         # Undo in reverse order, so that the element served first ends up at the front.
-        for blocked in sorted(lost, key=lambda command: (command.reply_index, command.since), reverse=True):
+        for blocked in sorted(to_undo, key=lambda command: (command.reply_index, command.since), reverse=True):
             self._undo(context, blocked)
         self.serve(context)
         if self.listener is not None:
@@ -383,15 +404,20 @@ class BlockedClients:
         If the reply comes from running a command, ``argv`` is that command. ``argv`` is used to record how to put the
         popped elements back, in case the reply is never delivered.
         """
-        self._toggle_checksum(blocked)
         self._dequeue(blocked)
+        undo = []
         blocking = None if argv is None else lookup(argv).blocking
         if argv is not None and blocking is not None and not isinstance(reply, CommandError):
-            blocked.undo = blocking.undo(argv, reply)
-        blocked.reply, blocked.reply_index = (encode(reply, 2), encode(reply, 3)), self.index
-        blocked.argv = []
+            undo = blocking.undo(argv, reply)
+        encoded = encode(reply, 2), encode(reply, 3)
         if blocked.run is not None:
-            self._sessions.store_late_reply(blocked.run, blocked.reply, self._keyspace.now_ms)
+            self._sessions.store_late_reply(blocked.run, encoded, self._keyspace.now_ms)
+        for attempt in self._attempts_of(blocked):
+            self._set_reply(attempt, encoded, undo)
+
+    def _set_reply(self, blocked: BlockedCommand, reply: tuple[bytes, bytes], undo: list[Argv]) -> None:
+        self._toggle_checksum(blocked)
+        blocked.reply, blocked.reply_index, blocked.argv, blocked.undo = reply, self.index, [], undo
         self._toggle_checksum(blocked)
         if self.listener is not None:
             self.listener.on_reply(blocked)
@@ -419,7 +445,7 @@ class BlockedClients:
     def _register(self, blocked: BlockedCommand) -> None:
         self.by_origin.setdefault(blocked.origin, {})[blocked.client] = blocked
         if blocked.run is not None:
-            self._runs[blocked.run.session, blocked.run.sequence] = blocked
+            self._attempts.setdefault((blocked.run.session, blocked.run.sequence), []).append(blocked)
         self._toggle_checksum(blocked)
 
     def _unregister(self, blocked: BlockedCommand) -> None:
@@ -428,13 +454,43 @@ class BlockedClients:
         if not clients:
             del self.by_origin[blocked.origin]
         if blocked.run is not None:
-            self._runs.pop((blocked.run.session, blocked.run.sequence), None)
+            attempts = self._attempts_of(blocked)
+            attempts.remove(blocked)
+            if not attempts:
+                del self._attempts[blocked.run.session, blocked.run.sequence]
         self._toggle_checksum(blocked)
 
-    def _remove(self, blocked: BlockedCommand) -> None:
+    def _attempts_of(self, blocked: BlockedCommand) -> list[BlockedCommand]:
+        run = blocked.run
+        return [blocked] if run is None else self._attempts[run.session, run.sequence]
+
+    def _remove(self, blocked: BlockedCommand, *, delivered: bool) -> bool:
+        """Forget a command, and return whether it has a reply that must now be undone.
+
+        ``delivered`` says whether its reply, if it has one, may have reached the client.
+        """
+        others = [attempt for attempt in self._attempts_of(blocked) if attempt is not blocked]
         self._unregister(blocked)
         if blocked.reply is None:
-            self._dequeue(blocked)
+            if others:
+                self._replace_in_queues(others[0])
+            else:
+                self._dequeue(blocked)
+        elif delivered:
+            for attempt in others:
+                self._toggle_checksum(attempt)
+                attempt.run, attempt.undo = None, []
+                self._toggle_checksum(attempt)
+            if others and blocked.run is not None:
+                del self._attempts[blocked.run.session, blocked.run.sequence]
+        return blocked.reply is not None and not delivered and not others
+
+    def _replace_in_queues(self, blocked: BlockedCommand) -> None:
+        """Let ``blocked`` stand for its session request at the queue positions that another attempt has held."""
+        for key in _keys_of(blocked):
+            self._queues[blocked.database, key][blocked.since] = blocked
+        if blocked.deadline_ms:
+            self._timed[blocked.since] = blocked
 
     def _enqueue(self, blocked: BlockedCommand) -> None:
         for key in _keys_of(blocked):
@@ -493,7 +549,7 @@ class BlockedClients:
     def packed(self) -> list[PackedCommand]:
         """Serialize all commands for a snapshot, oldest first."""
         found = [command for clients in self.by_origin.values() for command in clients.values()]
-        return [command.packed() for command in sorted(found, key=lambda command: command.since)]
+        return [command.packed() for command in sorted(found, key=attrgetter("since", "origin", "client"))]
 
     def restore(self, rows: Iterable[PackedCommand]) -> None:
         """Load the output of :meth:`packed`."""
@@ -614,7 +670,7 @@ def check_packed(rows: Iterable[PackedCommand]) -> None:
         command = unpacked(row)
         if (
             command.database >= DATABASES
-            or (command.reply is None) == (not command.argv)
+            or (command.reply is None and not command.argv)
             or (command.argv and not _blocks(command.argv))
         ):
             msg = f"snapshot is damaged: a client waits in database {command.database} for {command.argv[:2]!r}"

@@ -42,6 +42,7 @@ from raftkv.scripting.values import (
     to_integer,
     to_lua,
 )
+from raftkv.versions import V5
 
 
 class Limits(NamedTuple):
@@ -118,7 +119,7 @@ def _sha1(text: bytes) -> bytes:
 class _State:
     """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
-    def __init__(self, host: dict[bytes, Callable[..., Any]], *, private: bool) -> None:
+    def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, *, private: bool) -> None:
         lua = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -130,7 +131,7 @@ class _State:
         services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
         core = lua.execute(_source("core"), services, *LIMITS, private, name=b"=prelude")
-        for name in _FILES:
+        for name in (*_FILES, "version5") if version >= V5 else _FILES:
             lua.execute(_source(name), core, name=b"=prelude")
         core[b"seal"]()
         self.run, self.run_tables, self.examine = core[b"run"], core[b"run_tables"], core[b"examine"]
@@ -153,9 +154,10 @@ class _State:
 
 
 class Engine:
-    """Runs Lua scripts with the semantics of cluster version 4. Each state machine has its own instance."""
+    """Runs Lua scripts with the semantics of one cluster version, 4 or later. Each state machine has its own."""
 
-    def __init__(self, call: Call, acl_check: AclCheck, log: Log) -> None:
+    def __init__(self, call: Call, acl_check: AclCheck, log: Log, version: int) -> None:
+        self._version = version
         self._call = call
         self._acl_check = acl_check
         self._log = log
@@ -229,7 +231,7 @@ class Engine:
             b"seed": lambda: 0 if self._examining else self._command(SEED),
             b"set_resp": self._set_resp,
         }
-        return _State(host, private=private)
+        return _State(host, self._version, private=private)
 
     def _shared_state(self) -> _State:
         if self._shared is None:

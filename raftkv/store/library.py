@@ -46,7 +46,7 @@ class Library:
         """Function library sources by name. Change this only by replacing it with :meth:`set_functions`."""
         self.time_us = 0
         """The last time that TIME returned to a script. Replicated by :mod:`raftkv.machine.script_clock`."""
-        self.runtimes: dict[bool, Any] = {}
+        self.runtimes: dict[int, Any] = {}
         """The interpreters and their compiled code (:func:`raftkv.commands.scripts.runtime.get_runtime`). Not replicated."""
         self._transient: dict[bytes, None] = {}
         self._transient_bytes = 0

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from raftkv.versions import LATEST
 from tests.compatibility import surface
 
 RELEASED = json.loads(surface.RELEASED_FILE.read_text(encoding="utf-8"))
@@ -65,8 +66,14 @@ def test_released_commands_accept_the_same_argument_counts():
 
 
 def test_released_settings_keep_their_names_and_defaults():
-    now = surface.settings()
-    assert {name: now[name] for name in RELEASED["settings"]} == RELEASED["settings"]
+    now, released = surface.settings(), dict(RELEASED["settings"])
+    # The default of this setting, and its upper bound, is the newest cluster version.
+    released["max_cluster_version"] = [
+        *released["max_cluster_version"][:2],
+        str(LATEST),
+        f"an integer from 1 to {LATEST}",
+    ]
+    assert {name: now[name] for name in released} == released
 
 
 def test_released_subcommands_keep_their_options():

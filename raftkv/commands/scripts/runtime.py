@@ -43,14 +43,13 @@ def digest_of(text: bytes) -> bytes:
 
 
 class ScriptRuntime:
-    """Runs the scripts of one :class:`Library` with the interpreter for one range of cluster versions."""
+    """Runs the scripts of one :class:`Library` with the interpreter of one cluster version."""
 
-    def __init__(self, *, legacy: bool) -> None:
-        """Create the Lua interpreter. With ``legacy``, create the older interpreter, which runs the scripts in log
-        entries from before cluster version 4.
-        """
-        self.legacy = legacy
-        self.engine: Engine | EngineV3 = (EngineV3 if legacy else Engine)(self._call, self._acl_check, _log_from_script)
+    def __init__(self, version: int) -> None:
+        self.legacy = version < V4
+        """Whether this is the older interpreter, which runs the scripts of entries from before cluster version 4."""
+        host = self._call, self._acl_check, _log_from_script
+        self.engine: Engine | EngineV3 = EngineV3(*host) if self.legacy else Engine(*host, version)
         self._scripts: dict[bytes, Script] = {}
         self._direct = {
             name: (command.function, command.arity, command.write, self._cost_of(command))
@@ -59,7 +58,7 @@ class ScriptRuntime:
             and not command.subcommands
             and "noscript" not in command.flags
             and command.group != "json"
-            and _exists_in(command, V3 if legacy else V4)
+            and _exists_in(command, version)
         }
         """Dispatch table by upper-case and lower-case name, so that most commands need a single lookup."""
         self._ctx = Context(Keyspace())
@@ -196,10 +195,10 @@ def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Ar
 
 def get_runtime(library: Library, version: int) -> ScriptRuntime:
     """Return the script runtime for log entries of cluster version ``version``, creating it on first use."""
-    legacy = version < V4
-    runtime: ScriptRuntime | None = library.runtimes.get(legacy)
+    version = max(version, V3)  # scripts behave the same in all earlier versions
+    runtime: ScriptRuntime | None = library.runtimes.get(version)
     if runtime is None:
-        runtime = library.runtimes[legacy] = ScriptRuntime(legacy=legacy)
+        runtime = library.runtimes[version] = ScriptRuntime(version)
     return runtime
 
 

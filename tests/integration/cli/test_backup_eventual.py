@@ -10,7 +10,7 @@ import pytest
 import redis
 
 from raftkv.offline.points import from_backup
-from raftkv.versions import V4
+from raftkv.versions import LATEST
 from tests.integration.cli.test_backup import address_flags, as_json, empty_cluster, run
 from tests.integration.eventual.test_eventual import BUGS, clients, wait_served
 from tests.integration.releases import SECOND
@@ -45,7 +45,9 @@ def test_a_backup_has_every_members_writes_and_becomes_a_cluster(make_cluster, t
     # Small, delayed batches: a member that was cut off needs a while to deliver its writes.
     old = make_cluster(eventual="1", faults="yes", pending_drain_batch_size=10, pending_drain_batch_delay_ms=100)
     wait_served(old)
-    old.wait_until(lambda: all(old.status(n)["cluster_version"] == str(V4) for n in range(3)), "cluster version 4")
+    old.wait_until(
+        lambda: all(old.status(n)["cluster_version"] == str(LATEST) for n in range(3)), "the latest cluster version"
+    )
     old.wait_until(lambda: all(readiness(old, n)[0] == 200 for n in range(3)), "the first exchange")
     one, two, three = clients(old)
     one.set("text", "a", ex=10_000)
@@ -111,7 +113,7 @@ def test_a_backup_omits_only_the_quarantined_key(make_cluster, tmp_path):
     cluster.patches[0] = BUGS
     cluster.start(0)
     wait_served(cluster)
-    cluster.wait_until(lambda: cluster.status(0)["cluster_version"] == str(V4), "cluster version 4")
+    cluster.wait_until(lambda: cluster.status(0)["cluster_version"] == str(LATEST), "the latest cluster version")
     (client,), file = clients(cluster), tmp_path / "backup"
     clients(cluster, 0)[0].set("order", 1)
     client.incr("{unloggable}same shard")

@@ -12,7 +12,7 @@ from benchmarks.systems import resident_mib
 from chaos.cluster import wait_until
 from raftkv.config import CLUSTER_WIDE
 from raftkv.util.setting_types import MIB
-from raftkv.versions import V4
+from raftkv.versions import LATEST
 from tests.differential.test_import import running
 from tests.integration.conftest import SMALL
 from tests.integration.eventual.test_eventual import wait_served
@@ -179,7 +179,9 @@ def test_an_eventual_cache_evicts_without_a_leader_and_leaves_database_0_alone(m
     orders = redis.Redis(port=cluster.ports[0])
     here, there = (redis.Redis(port=port, db=1) for port in cluster.ports)
     wait_served(cluster)
-    wait_until(lambda: all(cluster.status(n)["cluster_version"] == str(V4) for n in range(2)), "cluster version 4")
+    wait_until(
+        lambda: all(cluster.status(n)["cluster_version"] == str(LATEST) for n in range(2)), "the latest cluster version"
+    )
     fill(orders, "order", 200)
     fill(here, "a", 2000)
     assert orders.set("more", 1)

@@ -19,7 +19,8 @@ def words(text: str) -> list[bytes]:
 class BlockingHarness:
     """A state machine, and the replies that its blocked clients have received, by client ID."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = 1) -> None:
+        self.version = version
         self.machine = StateMachine(digest_interval=8)
         self.machine.blocked.listener = self
         self.now_ms = 1000
@@ -36,8 +37,8 @@ class BlockingHarness:
     def replaced(self) -> None:
         self.replies = {}
 
-    def apply(self, *groups: Group, version: int = 1):
-        entry = header(self.now_ms, version) + b"".join(map(encode_group, groups))
+    def apply(self, *groups: Group, version: int | None = None):
+        entry = header(self.now_ms, version or self.version) + b"".join(map(encode_group, groups))
         for group in groups:
             StateMachine().validate_group(group)
         return self.machine.apply(self.machine.index + 1, entry)

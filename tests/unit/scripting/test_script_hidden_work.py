@@ -6,13 +6,14 @@ import pytest
 
 from raftkv.errors import CommandError
 from raftkv.scripting import engine
-from raftkv.versions import LATEST
+from raftkv.versions import LATEST, V4
 from tests.unit.scripting.script_replica import Replica
 
 STEPS = 5_000_000
 LIST = "local t = {} for i = 1, 30000 do t[i] = i end "
 MAP = "local t = {} for i = 1, 30000 do t[-i] = i end "
 EMPTIED = "for k in pairs(t) do t[k] = nil end "
+SORTED_TRAVERSALS = MAP.replace("30000", "10000") + "t[{}] = 1 " + EMPTIED + "for i = 1, 5000 do next(t) end"
 
 
 @pytest.fixture(autouse=True)
@@ -35,6 +36,7 @@ def is_stopped(reply: object) -> bool:
         MAP + "for i = 2, 30000 do t[-i] = nil end for i = 1, 5000 do next(t) end",
         LIST + "for i = 1, 25000 do t[i] = nil end for i = 1, 5000 do next(t) end",
         MAP + "while next(t) do t[next(t)] = nil end",
+        SORTED_TRAVERSALS,
         LIST + "local function f(...) for i = 1, 3e4 do select('#', ...) end end f(unpack(t, 1, 7000))",
         "local function f(n) if n > 0 then return n, f(n - 1) end end for i = 1, 60 do f(4000) end",
         "local s = string.rep('1', 10000) for i = 1, 5e4 do tonumber(s) end",
@@ -45,6 +47,10 @@ def is_stopped(reply: object) -> bool:
 )
 def test_work_within_an_instruction_is_charged(script: str) -> None:
     assert is_stopped(Replica(LATEST).eval(script))
+
+
+def test_version_4_still_leaves_sorted_traversals_of_an_emptied_table_uncharged() -> None:
+    assert Replica(V4).eval(SORTED_TRAVERSALS + " return 1") == 1
 
 
 @pytest.mark.parametrize(

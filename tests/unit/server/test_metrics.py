@@ -33,6 +33,7 @@ from raftkv.server.telemetry.counters import (
     Metrics,
 )
 from raftkv.store.keyspace import Keyspace
+from raftkv.versions import LATEST
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "reference" / "metrics.md"
 
@@ -298,7 +299,7 @@ def test_a_scrape_shows_replication(node):
         "leader_changes_total": 2,
         "elections_total": 3,
         "cluster_version": 3,
-        "supported_version": 4,
+        "supported_version": LATEST,
     }
     assert {name: seen[f"raftkv_raft_{name}",] for name in expected} == expected
     assert [seen["raftkv_raft_role", role] for role in ("leader", "follower", "candidate")] == [1, 0, 0]

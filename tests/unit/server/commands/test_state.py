@@ -16,6 +16,7 @@ from raftkv.server.commands.info import SECTIONS, percentile_us
 from raftkv.server.commands.replication import followers_holding
 from raftkv.server.telemetry.counters import CommandStatistics, Statistics
 from raftkv.server.telemetry.process import read_process_usage
+from raftkv.versions import LATEST
 
 GET_STATISTICS = CommandStatistics(calls=10, micros=905, rejected=1, failed=2, histogram=((50, 5), (100, 9), (200, 10)))
 
@@ -231,7 +232,7 @@ class TestRaft:
             b"configuration_index": 0,
             b"changing": 0,
             b"cluster_version": 3,
-            b"supported_version": 4,
+            b"supported_version": LATEST,
             b"client_addresses": [b"127.0.0.1:7379", b"127.0.0.1:7380", b"127.0.0.1:7381"],
         }
 

@@ -1,0 +1,152 @@
+"""A blocking pop that its client retries through other nodes, while the abandoned attempts may still reach the log."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftkv.machine import blocked_clients
+from raftkv.machine.batch import OPEN, Group, SessionRequest
+from raftkv.versions import LATEST, V4
+from tests.unit.machine.test_blocked_clients import BlockingHarness
+
+ABANDONED, RETRY = 1, 2
+ELEMENT = [b"q", b"a"]
+
+
+class Retries(BlockingHarness):
+    """Attempts of one session request. Attempt ``n`` is client ``n`` of node ``n``."""
+
+    def __init__(self, version=LATEST):
+        super().__init__(version)
+        (identity,) = self.apply(Group(OPEN, 0, 0, b"", numbers=(60_000,)))
+        self.run = SessionRequest(bytes.fromhex(identity.decode()), 1, 0)
+
+    def ask(self, attempt, timeout_ms=0):
+        self.sequences[attempt] = 1
+        self.block(attempt, "BLPOP q 0", timeout_ms, origin=origin(attempt), run=self.run, again=True)
+
+    def leave(self, attempt, *, delivered=False):
+        self.apply(blocked_clients.leave_group(origin(attempt), attempt, int(delivered)))
+
+    def unblock(self, attempt):
+        self.apply(blocked_clients.unblock_group(origin(attempt), attempt, 1, error=False))
+
+    def restart(self):
+        digest, dump = self.machine.digest(), list(self.machine.dump())
+        self.machine = type(self.machine)(digest_interval=8)
+        self.machine.load(dump)
+        self.machine.blocked.listener = self
+        assert self.machine.digest() == digest
+
+    def queue(self):
+        return self.do("LRANGE q 0 -1")[0]
+
+
+def origin(attempt):
+    return b"n%d/a" % attempt
+
+
+@pytest.mark.parametrize(("version", "left"), [(LATEST, []), (V4, [b"a"])])
+def test_a_late_attempt_does_not_put_back_a_delivered_element_except_in_old_logs(version, left):
+    stage = Retries(version)
+    stage.ask(ABANDONED)
+    stage.ask(RETRY)
+    stage.do("RPUSH q a")
+    assert stage.take()[RETRY] == ELEMENT
+    stage.ask(ABANDONED)
+    stage.leave(ABANDONED)
+    assert stage.queue() == left
+
+
+@pytest.mark.parametrize("unblocked", [False, True])
+def test_the_retry_keeps_its_position_when_a_late_attempt_ends(unblocked):
+    stage = Retries()
+    stage.ask(RETRY)
+    stage.block(9, "BLPOP q 0", origin=b"n9/a")
+    stage.ask(ABANDONED)
+    if unblocked:
+        stage.unblock(ABANDONED)
+        assert stage.take() == {ABANDONED: b"*-1\r\n"}
+    stage.leave(ABANDONED, delivered=unblocked)
+    stage.do("RPUSH q a")
+    assert stage.take() == {RETRY: ELEMENT}
+
+
+def test_the_retry_times_out_after_the_first_attempt_has_left():
+    stage = Retries()
+    stage.ask(ABANDONED, 50)
+    stage.ask(RETRY, 50)
+    stage.leave(ABANDONED)
+    stage.now_ms += 50
+    stage.queue()
+    assert stage.take() == {RETRY: b"*-1\r\n"}
+
+
+def test_a_retry_that_is_not_delivered_keeps_the_reply_for_the_next_one():
+    stage = Retries()
+    stage.do("RPUSH q a b")
+    stage.ask(ABANDONED)
+    stage.leave(ABANDONED, delivered=True)  # written to a socket that the client had given up
+    stage.ask(RETRY)
+    stage.leave(RETRY)
+    stage.ask(3)
+    assert stage.take()[3] == ELEMENT
+    assert stage.queue() == [b"b"]
+
+
+@pytest.mark.parametrize("version", [V4, LATEST])
+def test_a_snapshot_with_a_reply_taken_from_the_session_can_be_loaded(version):
+    stage = Retries(version)
+    stage.do("RPUSH q a")
+    stage.ask(ABANDONED)
+    stage.leave(ABANDONED, delivered=True)
+    stage.ask(RETRY)
+    stage.restart()
+    stage.ask(RETRY)
+    assert stage.take()[RETRY] == ELEMENT
+
+
+def run_random_attempts(seed, version):
+    """Return the elements that were pushed, and those that reached a client or are still in the list."""
+    rng, stage = Random(seed), Retries(version)
+    pushed, delivered, live, finished = [], set(), set(), set()
+
+    def end(attempt):
+        reply = stage.replies.pop(attempt, b"")
+        was_delivered = bool(reply) and rng.random() < 0.4
+        if was_delivered:
+            delivered.update(reply.split(b"\r\n")[4:5])
+        if rng.random() < 0.7:
+            stage.leave(attempt, delivered=was_delivered)
+        else:
+            stage.apply(blocked_clients.origin_exited_group(origin(attempt), 0, [(attempt, 1)] * was_delivered))
+        live.remove(attempt)
+        finished.add(attempt)
+
+    for _ in range(20):
+        attempt, draw = rng.randint(1, 4), rng.random()
+        if draw < 0.15:
+            pushed.append(b"%d" % len(pushed))
+            stage.do(f"RPUSH q {pushed[-1].decode()}")
+        elif draw < 0.2:
+            stage.restart()
+        elif draw < 0.65 and attempt not in finished:
+            live.add(attempt)
+            stage.ask(attempt)
+        elif draw < 0.75 and attempt in live:
+            stage.unblock(attempt)
+        elif attempt in live:
+            end(attempt)
+    for attempt in sorted(live):
+        end(attempt)
+    assert stage.machine.blocked.checksum == 0
+    assert len(delivered) <= 1
+    return sorted(pushed), sorted([*delivered, *stage.queue()])
+
+
+def test_no_order_of_attempts_loses_or_duplicates_an_element():
+    for seed in range(150):
+        pushed, found = run_random_attempts(seed, LATEST)
+        assert found == pushed, f"seed {seed}"
