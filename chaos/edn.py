@@ -18,8 +18,9 @@ from chaos.checkers.signatures import excerpt
 
 DEPTH_MAX: Final = 200
 
-_STRING: Final = r'"(?:[^"\\]++|\\.)*+"'
-_LINE: Final = re.compile(rf'(?:[^"\\;\n]++|{_STRING}|\\[^\n]?|;[^\n]*+)*+(?:\n|(?P<unterminated>")|\Z)', re.DOTALL)
+# Atomic groups, because Python before 3.11.5 (as in Debian 12) mismatches a possessive repeat of a group.
+_STRING: Final = r'"(?>(?:[^"\\]++|\\.)*)"'
+_LINE: Final = re.compile(rf'(?>(?:[^"\\;\n]++|{_STRING}|\\[^\n]?|;[^\n]*+)*)(?:\n|(?P<unterminated>")|\Z)', re.DOTALL)
 """A line, and as many more as a string in it spans."""
 _TOKEN: Final = re.compile(
     rf"""[\[\](){{}}] | \#[{{_] | {_STRING} | ;[^\n]*+ | (?:\\\S|[^\s"\[\](){{}},;])[^\s"\[\](){{}},;\\]*+""",

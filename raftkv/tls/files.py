@@ -19,7 +19,8 @@ from raftkv.util.text_encoding import encoding_of
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size limit of a PEM file, about twenty times the size of a bundle of all public CAs."""
-_BLOCK: Final = re.compile(r"-----BEGIN ([^-\n]+)-----((?:[^-]|-(?!----))*+)-----END \1-----")
+# An atomic group, because Python before 3.11.5 (as in Debian 12) mismatches a possessive repeat of a group.
+_BLOCK: Final = re.compile(r"-----BEGIN ([^-\n]+)-----((?>(?:[^-]++|-(?!----))*))-----END \1-----")
 _BEGIN: Final = re.compile(r"^-----BEGIN", re.MULTILINE)
 _HEADER: Final = re.compile(r"^[A-Za-z-]+:.*\n", re.MULTILINE)
 """Matches PEM headers, such as DEK-Info in a traditionally encrypted key."""
