@@ -17,8 +17,9 @@ from raftkv.admin.topology import server_command
 ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
 SECOND: Final = "412f4ba"
+PREVIOUS: Final = "c041cc5"
 CURRENT: Final = "current"
-SUPPORTS: Final = {FIRST: 1, SECOND: 3}
+SUPPORTS: Final = {FIRST: 1, SECOND: 3, PREVIOUS: 4}
 """The highest cluster version of each release."""
 
 

@@ -16,7 +16,7 @@ from raftkv.errors import RaftKVError
 from raftkv.versions import LATEST
 from tests.forks import FORKS
 from tests.integration.load_checks import check_load
-from tests.integration.releases import CURRENT, FIRST, SECOND, SUPPORTS
+from tests.integration.releases import CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
 from tests.integration.web import serving
 
 EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
@@ -87,15 +87,16 @@ def check_refusals(db, remedy):
     assert db.exists("in-multi", "bits", "s") == 0
 
 
-def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client):
-    cluster = releases.found(make_cluster(start=False), SECOND)
+@pytest.mark.parametrize("release", [SECOND, PREVIOUS])
+def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
+    cluster = releases.found(make_cluster(start=False), release)
     load = load_on(cluster, clients=4)
     releases.restart(cluster, 0, CURRENT)
     lead(cluster, 0)
     assert client(cluster, 1).execute_command("JSON.SET", "document", "$", "1")
-    assert version(cluster, 0) == 3
+    assert version(cluster, 0) == SUPPORTS[release]
     client(cluster, 0).save()
-    releases.restart(cluster, 0, SECOND)
+    releases.restart(cluster, 0, release)
     for place in range(3):
         load.wait_acknowledged(50)
         releases.restart(cluster, place, CURRENT)

@@ -117,7 +117,7 @@ def test_a_new_leader_applies_the_log_before_it_refuses_anything():
     cluster.applied_term = 1
     cluster.run(request)
     assert (request.got, cluster.entries) == ([], [])
-    cluster.machine.apply(1, header(1, 4))
+    cluster.machine.apply(1, header(1, LATEST))
     cluster.barriers.pop()(0, None)
     cluster.run()
     assert request.got == [[0]]
