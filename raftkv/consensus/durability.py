@@ -50,9 +50,9 @@ class DurabilityGuard:
 
         Return False if ``send`` refuses a reply. That reply stays queued.
 
-        The log's sync thread calls this after each sync, with a thread-safe ``send``, because the leader is waiting for
-        the reply. The term may change during the call. Such a term change is harmless, just like a term change while
-        the reply is in flight.
+        The log's sync thread calls this after each sync, with a thread-safe ``send``, so that the leader gets the
+        replies without waiting for this node's event loop. The event loop may change the term during the call. That is
+        harmless, because it is equivalent to a term change while the reply is on the network.
         """
         core, held = self._core, self._held
         with self._release_lock:

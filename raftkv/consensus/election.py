@@ -161,8 +161,10 @@ class ElectionGuard:
 
     # ------------------------------------------------------------ terms
     def adopt_term(self, peer: str, term: int) -> None:
-        """Make pysyncobj adopt the higher ``term`` and step down, by delivering a vote request that can never be
-        granted.
+        """Make pysyncobj adopt ``term`` and step down, if ``term`` is higher than its own.
+
+        This is done by passing pysyncobj a fake RequestVote for that term. The request's last log term is -1, so the
+        vote is never granted.
         """
         if term > self._core.term:
             self._core.count("term_adopted")

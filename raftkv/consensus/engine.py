@@ -223,7 +223,9 @@ class Engine(SyncObj):
                 self._SyncObj__raftCommitIndex = held
 
     def apply(self) -> None:
-        """Apply committed entries until ``may_apply`` returns False. The next call continues from there."""
+        """Apply committed entries, stopping early if the ``may_apply`` callback returns False because the replica has
+        paused apply. The next call continues with the first unapplied entry.
+        """
         applied, commit = self.raftLastApplied, self.raftCommitIndex
         if commit > applied and self.may_apply():
             self.applying = (self.raftCurrentTerm, commit)

@@ -59,9 +59,10 @@ class HeartbeatThread:
     def on_tick(self) -> None:
         """Record that the event loop ticked, and save the heartbeat messages that the background thread may repeat.
 
-        If the tick is late, extend the election and check-quorum timers by the delay. Heartbeats and replies may be
-        waiting unread, and counting the delay would trigger a spurious election or quorum loss. The first
-        :data:`LATE_HEARTBEATS` heartbeat intervals always count, so that timers still expire if every tick is late.
+        If the event loop was blocked since the previous tick, extend the election and check-quorum timers by that
+        pause. Messages from peers may be waiting unread, so the silence would otherwise trigger a needless election or
+        make the leader step down. Only the part of the pause beyond :data:`LATE_HEARTBEATS` heartbeat intervals is
+        added, so that the timers still expire if every tick is late.
         """
         core = self._core
         now = core.monotonic()

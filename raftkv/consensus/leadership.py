@@ -42,10 +42,10 @@ class LeadershipTransfer:
         return max(alive, key=lambda peer: (progress[peer].match_index, peer), default="")
 
     def start(self, target: str, done: Done, *, committed: bool = True) -> None:
-        """Transfer leadership to ``target``, or to the best successor if ``target`` is empty.
+        """Transfer leadership to ``target``, or to the most up-to-date reachable voter if ``target`` is empty.
 
-        With ``committed``, wait until the whole log is committed first. ``done`` gets None once another node leads, or
-        an error if this node is still the leader or knows of no leader.
+        If ``committed`` is true, wait until the whole log is committed first. ``done`` gets None once another node
+        leads, or an error if this node is still the leader or knows of no leader.
         """
         core = self._core
         target = target or self.target or self.best_successor()

@@ -452,7 +452,8 @@ class RaftNode:
     def halt(self, reason: str, log_failure: Exception | None = None) -> None:
         """Stop serving permanently. The next tick fails all pending requests.
 
-        ``log_failure`` is a write error of another log on the same disk, and is handled like a failure of the Raft log.
+        Pass ``log_failure`` if the cause is a write error in another log on the same disk, such as the log of the
+        eventual databases. The node then handles it like a failure of the Raft log.
         """
         self.replica.core.halt(reason)
         self._log_failure = self._log_failure or log_failure
@@ -463,7 +464,9 @@ class RaftNode:
         return self.replica.replication.is_alive(peer)
 
     def send_application(self, peer: str, data: bytes, *, answers: bool = False) -> bool:
-        """Send application data, a request or a reply, to ``peer``. Return False if it was definitely not sent."""
+        """Send a non-Raft message of the server layer, such as a forwarded write, to ``peer``. ``answers`` marks the
+        message as a reply. Return False if it was definitely not sent.
+        """
         return self.links.send(peer, Application(data, answers))
 
     def supports(self, peer: str, version: int) -> bool:

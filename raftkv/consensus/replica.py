@@ -130,17 +130,18 @@ class Replica:
     ) -> None:
         """``first`` is the bootstrap configuration, used until the log or a snapshot provides another.
 
-        ``disk`` and ``address`` are this node's disk id and peer address (see :mod:`raftkv.consensus.membership.configuration`). A
-        node that ``waits_to_join`` has an empty ``first`` and is idle until a leader contacts it. So is a node with
-        ``former`` disk ids (:mod:`raftkv.consensus.membership.readmission`).
+        ``disk`` is the random id of this node's data directory, and ``address`` is where peers reach the node (see
+        :mod:`raftkv.consensus.membership.configuration`). A node that ``waits_to_join`` has an empty ``first`` and is
+        idle until a leader contacts it. A node that lost its data to corruption waits in the same way; ``former`` holds
+        the ids of its earlier data directories (:mod:`raftkv.consensus.membership.readmission`).
 
         ``machine`` either holds the snapshot ``loaded``, or is empty and gets the newest snapshot on the first tick.
 
-        ``snapshot_file`` can be any existing file: the engine only checks that it exists when there is a snapshot.
-        ``background`` runs slow disk operations off the event loop. Without ``progress``, a restart forgets failed
-        applies.
+        ``snapshot_file`` can be any existing file: pysyncobj requires one to exist when there is a snapshot, but never
+        reads it. ``background`` runs slow disk operations off the event loop. ``progress`` remembers across restarts
+        which entries failed to apply; without it, a restart forgets them.
 
-        Raises InvariantError if there is a gap between the snapshot and the start of the log.
+        The replica starts halted if there is a gap between the snapshot and the start of the log.
         """
         seams.install(monotonic, rng)
         newest = store.newest()
@@ -248,8 +249,9 @@ class Replica:
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from another member.
 
-        If ``core.wants_tick`` is set afterwards, the caller must soon call :meth:`tick`. The cheaper :meth:`advance` is
-        enough if ``core.changed`` is false. One call of either method can follow many messages.
+        If ``core.wants_tick`` is set afterwards, the caller must soon call :meth:`tick`. If ``core.changed`` is false,
+        only committing and applying remain to be done, and the cheaper :meth:`advance` is enough. The caller may
+        deliver many messages before it calls either method.
         """
         core = self.core
         if core.halted or not self._started:
@@ -298,7 +300,7 @@ class Replica:
         """Commit and apply entries, and run the callbacks that are due.
 
         This is the latency-critical part of :meth:`tick`. It may be called instead of :meth:`tick` while
-        ``core.changed`` is false, which means that no other work is pending.
+        ``core.changed`` is false, which means that nothing has happened that needs the rest of a tick.
         """
         core = self.core
         core.may_commit = False
@@ -319,10 +321,12 @@ class Replica:
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
 
     def on_durable(self) -> None:
-        """Handle the news that more log entries have become durable on this node's disk.
+        """Continue the work that was waiting for log entries to become durable on this node's disk. Called after the
+        log has synced.
 
-        The caller may skip this call, except in two cases: ``core.awaits_disk`` is set, or the log's sync thread failed
-        to send an AppendEntries reply that was waiting for the sync (:meth:`DurabilityGuard.release_replies`).
+        The call is required only if ``core.awaits_disk`` is set, which means that a commit or a client may be waiting
+        for the sync, or if the log's sync thread failed to send a delayed AppendEntries reply
+        (:meth:`DurabilityGuard.release_replies`).
         """
         if self.stall.waits_s:
             self.stall.update()

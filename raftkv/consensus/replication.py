@@ -208,7 +208,9 @@ class Replication:
         return self._core.timing.election_max_s + size / SLOWEST_LINK_BYTES_S
 
     def _heartbeat(self, peer: str, progress: Progress, now: float) -> None:
-        """Send a heartbeat. It has no log position, so it may overtake entries or a snapshot in flight."""
+        """Send a Heartbeat message. Unlike an empty AppendEntries, it has no previous log index to match, so it can
+        safely overtake entries or a snapshot in flight.
+        """
         core = self._core
         self._sequence += 1
         progress.last_sent = now
@@ -219,7 +221,8 @@ class Replication:
     def last_heartbeat(self) -> tuple[Heartbeat, tuple[tuple[str, Progress], ...]]:
         """Return a heartbeat that the heartbeat thread may resend, and the (follower, Progress) pairs to send it to.
 
-        The Progress objects always belong to the heartbeat's term, because they are never reused in another term.
+        The thread can safely read the Progress objects later. Each term gets new ones, so these never describe a term
+        other than the heartbeat's.
         """
         core = self._core
         followers = tuple(self.progress.items()) if core.is_leader and self._term == core.term else ()

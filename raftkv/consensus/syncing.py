@@ -1,8 +1,9 @@
 """Waits for a real fsync of this node's log, regardless of the fsync setting. Used by WAITAOF, SYNC and COMPACT.
 
-With ``fsync = everysec`` or ``no``, a record counts as durable before it is safe from power loss, so each wait requests
-its own fsync. Waits are tracked by log sequence number: the entry is committed and already in the log, so it is on disk
-once everything written so far has been synced.
+With ``fsync = everysec`` or ``no``, the log reports a record as durable before it has been fsynced, so each waiting
+request asks for an fsync itself. The entry that a request waits for is committed and already written to the log. The
+request therefore only remembers the sequence number of the log's latest write, and completes once an fsync has covered
+that write.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ class SyncWaiters:
     def wait(self, index: int, done: Synced) -> None:
         """Call ``done`` once the committed entry ``index`` is applied locally and the log up to it is synced.
 
-        Fails with the errors of :meth:`ReadIndex.await_applied`, as busy, or as stopped if the log fails meanwhile.
+        ``done`` gets an error if waiting for the entry fails (:meth:`ReadIndex.await_applied`), if too many requests
+        are already waiting for an fsync, or if the log fails or the node halts.
         """
         self._reads.await_applied(index, lambda error: done(error) if error is not None else self._sync(done))
 
@@ -51,7 +53,7 @@ class SyncWaiters:
             log.request_fsync()
 
     def on_durable(self) -> None:
-        """Complete the waits that the latest sync covers."""
+        """Call back the waiting requests whose log records have now been fsynced."""
         waiting = self._waiting
         if not waiting:  # fast path: called after every sync
             return

@@ -115,7 +115,9 @@ class Node(Protocol):
         ...
 
     def partition_from(self, peers: set[str], ms: int) -> None:
-        """FAULT: drop the links to these members for ``ms`` milliseconds (0: until the next call)."""
+        """Simulate a network partition between this node and ``peers`` for ``ms`` milliseconds, for the FAULT command.
+        If ``ms`` is 0, the partition lasts until the next call.
+        """
         ...
 
     def change_settings(self, settings: Settings) -> None:
@@ -141,7 +143,11 @@ class Node(Protocol):
 
 @dataclass(slots=True)
 class ServerContext:
-    """First argument of every function with ``scope="server"``."""
+    """The first argument of every server command's handler: the node, and the client that sent the command.
+
+    A *server command*, such as INFO or CLIENT, is declared with ``scope="server"``. It runs on the node that receives
+    it rather than in the replicated state machine.
+    """
 
     node: Node
     client: Client

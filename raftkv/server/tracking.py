@@ -1,8 +1,9 @@
 """Client-side caching: sends invalidation messages when keys that a client has read change.
 
-Each node notifies its own clients as it applies the log. A local read is registered in the same event loop iteration in
-which it runs, so no change can slip in between. When that cannot be guaranteed, the node invalidates too much rather
-than too little: all keys when it loses its leader, and the keys read by a writing transaction immediately.
+Each node notifies its own clients as it applies the log. The keys of a local read are registered for tracking in the
+same event loop iteration as the read, so they cannot change between the two. Where a change could be missed, the node
+invalidates too much rather than too little. It invalidates all keys when it loses its leader. If a transaction both
+reads and writes, the node invalidates the keys that it read immediately.
 
 Source: https://redis.io/docs/latest/develop/reference/client-side-caching/
 """
@@ -111,7 +112,9 @@ class Tracking:
             self.replaced()
 
     def replaced(self) -> None:
-        """Invalidate everything, because the whole state was replaced or this node may be missing changes."""
+        """Tell every tracking client to invalidate its whole cache, because a snapshot replaced this node's data or
+        this node may be missing changes.
+        """
         self._readers.clear()
         for client in self.clients:
             with contain("listener", self.clients[client].close):

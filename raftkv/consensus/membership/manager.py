@@ -92,7 +92,9 @@ class Membership:
         waits_to_join: bool,
         former: tuple[str, ...] = (),
     ) -> None:
-        """``former`` lists the disk ids that this node had before disk corruption."""
+        """``disk`` is the random id of this node's data directory. ``former`` lists the ids of the earlier data
+        directories that this node abandoned after corruption.
+        """
         self._core = core
         core.disk, core.former_disks = disk, former
         self._replication = replication
@@ -151,8 +153,9 @@ class Membership:
     def voter_configuration_index(self) -> int:
         """The log index of the latest configuration if this node is a voter in it, otherwise 0.
 
-        A learner gets 0, because the entry that added the learner to the cluster may still be rolled back. A node is
-        promoted to voter only after that entry was committed.
+        This node sends the index in its handshake, and a peer with an older configuration then trusts that the node is
+        a member. A learner reports 0, because the entry that added it to the cluster may still be rolled back. For a
+        voter, that entry is known to be committed.
         """
         return self.latest.index if self._core.is_voter else 0
 
@@ -256,9 +259,10 @@ class Membership:
         it, or an empty string to admit it.
 
         ``disk`` is the id of the peer's data directory, and ``index`` is the peer's :attr:`voter_configuration_index`.
-        A removed node is refused only once its removal is committed. A member with the wrong disk id is refused as soon
-        as the right id is in the log. The disk id is not compared if the peer has a newer configuration than the local
-        node. In that case, a log entry that the local node lacks may have registered the peer's disk id.
+        A removed node is refused only once its removal is committed. A member is refused if the latest configuration,
+        committed or not, lists a different disk id for it. The disk id is not compared if the peer has a newer
+        configuration than the local node. In that case, a log entry that the local node lacks may have registered the
+        peer's disk id.
         """
         if disk and disk in self._applied.removed:
             return "removed"
@@ -380,7 +384,10 @@ class Membership:
 
     # ------------------------------------------------------------ automatic changes
     def tick(self) -> None:
-        """On a leader, register disk ids and addresses, readmit members, and promote learners that have caught up."""
+        """On the leader, start the automatic membership changes that are due: record the data directory ids and
+        addresses that members have reported, readmit members after disk corruption, and promote learners that have
+        caught up.
+        """
         core = self._core
         if not core.is_leader:
             self._catch_up.clear()
@@ -429,7 +436,11 @@ class Membership:
         self._readmission_error = reason or self._readmission_error
 
     def _track_catch_up(self, learner: str) -> None:
-        """Start the learner's next catch-up round if it has reached the target of the current one."""
+        """Time how quickly the learner catches up with the log, to decide when to promote it (Raft thesis 4.2.1).
+
+        A catch-up round ends when the learner has the entries that the leader had when the round began. The next round
+        then starts.
+        """
         core = self._core
         progress = self._replication.progress.get(learner)
         if progress is None or progress.needs_snapshot or not self._replication.is_alive(learner):
@@ -467,7 +478,9 @@ class Membership:
 
 
 def configurations(log: WriteAheadLog, covered: int) -> Iterator[Configuration]:
-    """Yield the configurations in the log after entry ``covered``, in order. Scans the first byte of every entry."""
+    """Yield the cluster configurations in the log after entry ``covered``, in order. Finding them requires reading the
+    first byte (the entry type) of every such entry.
+    """
     for payload, index, _ in log.beginning_with(CONFIGURATION, covered + 1):
         yield Configuration.decode(payload, index)
 

@@ -1,4 +1,5 @@
-"""The leader lease: for a while after a quorum round no other leader can be elected, so reads need no round.
+"""The leader lease: after a majority has confirmed the leader, no other leader can be elected for a while. During that
+time, linearizable reads need no ReadIndex round of their own.
 
 A voter refuses to vote for one election timeout after a message from its leader (Raft thesis 6.4.1). A probe round that
 was *sent* at ``t`` and acknowledged by a majority therefore excludes other leaders until ``t`` plus the election
@@ -12,11 +13,12 @@ The lease depends on these conditions:
 * **Stickiness**: a voter that acknowledged a probe neither votes nor campaigns for an election timeout
   (:class:`ElectionGuard`), and a member that is about to campaign does not acknowledge (:meth:`Replica._on_probe`).
 * **Restarts**: a restarted voter assumes that it has just had leader contact (:class:`ElectionGuard`).
-* **Transfers** bypass stickiness. Once TimeoutNow has been sent there is no lease for the rest of the term, because a
-  delayed TimeoutNow can still be obeyed (:meth:`Lease.revoke_for_term`). It is valid only for the next term.
+* **Leadership transfers** bypass stickiness. Once TimeoutNow has been sent there is no lease for the rest of the term,
+  because a delayed TimeoutNow can still be obeyed (:meth:`Lease.revoke_for_term`). A TimeoutNow is valid only for an
+  election in the next term, so it cannot affect later leases.
 * **Membership**: a change of voters changes the majorities and ends the lease (:meth:`Lease.expire`).
 
-With or without a lease, a round requires that the leader has committed an entry of its own term.
+With or without a lease, the leader starts a ReadIndex round only after it has committed an entry of its own term.
 """
 
 from __future__ import annotations
@@ -77,5 +79,7 @@ class Lease:
         self.until = -1e9
 
     def revoke_for_term(self) -> None:
-        """Disable the lease for the rest of this term, before sending TimeoutNow."""
+        """Disable the lease for the rest of this term. Call this before sending TimeoutNow, because a leadership
+        transfer can elect a new leader before the lease runs out.
+        """
         self._revoked_term = self._core.term

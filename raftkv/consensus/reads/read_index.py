@@ -178,10 +178,11 @@ class ReadIndex:
             self._core.wire.send(peer, probe)
 
     def _widen_rounds(self) -> None:
-        """Send a leadership probe to all voters if it has gone unconfirmed for :data:`WIDEN_S`.
+        """Resend a ReadIndex round's leadership probe to all voters if a majority has not confirmed it within
+        :data:`WIDEN_S`.
 
-        A probe first goes to just enough voters for a majority. Voters that have not replied are chosen last for later
-        probes.
+        A probe initially goes to just enough voters to form a majority. Voters that have not replied move to the end of
+        the order in which later probes choose their recipients.
         """
         now = self._core.monotonic()
         for number, waiting in self._rounds.items():

@@ -1,8 +1,8 @@
 """Abort records: log entries that make every replica skip one command of an earlier entry.
 
 An abort record comes after the entry that it refers to, so code that replays a log has to look ahead: first collect the
-records in an :class:`Aborts`, then apply the entries through it. :mod:`raftkv.consensus.repair.apply_recovery` decides when a
-record is written.
+records in an :class:`Aborts`, then apply the entries with :meth:`Aborts.replay`.
+:mod:`raftkv.consensus.repair.apply_recovery` decides when a record is written.
 
     record = u8 4 | u8 format | u64 entry | i32 group | i32 command      (network order)
 """

@@ -1,19 +1,21 @@
 """Recovery from a committed entry that cannot be applied.
 
-A replica whose apply raises discards its half-changed state and pauses apply. It keeps replicating and voting, and
-sends an :class:`ApplyStatus` to the other members until one of two things happens:
+A replica that gets an exception while applying an entry discards its half-changed state and pauses apply. It keeps
+replicating and voting, and sends an :class:`ApplyStatus` to the other members until one of two things happens:
 
 * Another replica has applied the entry. That result stands, and this replica is repaired from the other's snapshot.
-* Every voter reports the failure. The leader commits an abort record, and each replica rebuilds its state and applies
-  the entry with an error in place of the failing command.
+* Every voter reports the failure. The leader commits an *abort record*, a log entry that orders every replica to skip
+  the failing command. Each replica then rebuilds its state and applies the entry with an error in place of the failing
+  command.
 
-A failure that may be local (MemoryError, OSError, a killed process), or whose command is not known, is first retried
-once from a rebuilt state, one command at a time.
+Before it reports a failure, a replica retries the entry once if the cause may be local (MemoryError, OSError, a killed
+process) or if it does not know which command failed. The retry starts from a rebuilt state and runs one command at a
+time.
 
 An abort must never undo an acknowledged write. Two rules ensure that:
 
-* A report is a durable promise not to try the entry again, even after a restart. Otherwise a replica could apply the
-  entry and acknowledge it while the leader acts on its earlier report.
+* A replica's report of a failure is a durable promise not to try the entry again, even after a restart. Otherwise a
+  replica could apply the entry and acknowledge it while the leader acts on its earlier report.
 * A replica may fail while replaying an entry that it applied successfully before. Its report then says so, and the
   leader leaves the decision to an operator. Releases before cluster version 4 kept no record of what they applied. An
   operator therefore also decides on an entry of such a version that was in the log when the process started.
@@ -246,7 +248,9 @@ class ApplyRecovery:
     # ------------------------------------------------------------ recovering
     @property
     def has_more_to_do(self) -> bool:
-        """Whether the next tick should run immediately."""
+        """Whether the next tick should run immediately, because the state is still being rebuilt or a discarded state
+        is still being freed.
+        """
         return self._garbage is not None or self._rebuild is not None
 
     def tick(self) -> None:

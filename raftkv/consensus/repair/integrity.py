@@ -1,8 +1,8 @@
 """Startup checks that a node still has all its durable state and may resume as the same member. No direct I/O.
 
-The checks fail if the log is corrupt, missing or from another disk (the directory's identity records its log), or if a
-corrupt snapshot held entries that the log lacks. A snapshot without a log always counts as data loss: a node with a
-snapshot has had a term, and terms are stored only in the log.
+The checks fail if the log is corrupt, missing or from another disk (the data directory's identity file records which
+log belongs to it), or if a corrupt snapshot held entries that the log lacks. A snapshot without a log always counts as
+data loss: a node with a snapshot has had a term, and terms are stored only in the log.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ AnyLog = TypeVar("AnyLog", bound=Log)
 
 
 class UnsoundError(PersistenceError):
-    """Durable data has been lost. ``offset`` is None when the whole of ``path`` is affected."""
+    """Data that was durable has been lost, because the file or directory ``path`` is corrupt or missing. ``offset`` is
+    the position of the damage, or None if all of ``path`` is affected.
+    """
 
     definite = False
 
@@ -34,7 +36,8 @@ class UnsoundError(PersistenceError):
 def open_intact_log(directory: DataDirectory, open_log: Callable[[], AnyLog]) -> AnyLog:
     """Open and return the log. Raises UnsoundError if it is corrupt or missing; other errors propagate.
 
-    The caller must call :meth:`DataDirectory.begin_log` before using the log.
+    The caller must call :meth:`DataDirectory.begin_log` before writing to the log. That call records the log's
+    identity, so that a later start can detect a lost log.
     """
     if lost := directory.lost_log:  # check first: a newly created log would hide the loss at the next start
         raise UnsoundError(directory.log_path, None, lost)

@@ -29,11 +29,15 @@ class Machine(Abortable, State, Protocol):
         ...
 
     def scratch(self) -> Machine:
-        """Return an empty state machine that has no listeners."""
+        """Return a temporary, empty state machine in which to rebuild the state. It has no listeners, so replaying old
+        entries in it notifies no clients.
+        """
         ...
 
     def take_over(self, scratch: Any) -> None:
-        """Adopt the state of ``scratch``, which must not be used afterwards."""
+        """Replace this machine's state with that of ``scratch``, the temporary state machine in which the state was
+        rebuilt. ``scratch`` must not be used afterwards.
+        """
         ...
 
 

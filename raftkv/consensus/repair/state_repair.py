@@ -1,15 +1,16 @@
 """Replaces a replica's untrusted state with a snapshot from another member.
 
 Only the state machine is replaced; the log, the term and the vote are kept. The replica pauses apply, keeps replicating
-and voting, and requests a snapshot from each source in turn. The file goes through the ordinary sender and receiver.
-The source need not be the leader, and the replica under repair may be.
+and voting, and requests a snapshot from each source in turn. The file is transferred by the same code as a leader's
+snapshot. The source may be a follower, and the replica under repair may be the leader.
 
 The snapshot must cover everything this replica has applied, so the applied index never decreases: reads stay monotonic,
 and no entry repeats its side effects (pub/sub messages, replies to blocked clients). The snapshot is installed only
 once its last entry is known to be committed here, so the local log continues from it and is never truncated.
 
-After a crash before the file is in place, the replica is unchanged and the fault is detected again. After a later crash
-the replica is repaired (:meth:`persistence.snapshots.SnapshotStore.replace`).
+If the node crashes before the snapshot file is renamed into place, it restarts with its old state, and the fault is
+detected again. If it crashes after the rename, it restarts with the repaired state
+(:meth:`persistence.snapshots.SnapshotStore.replace`).
 """
 
 from __future__ import annotations

@@ -1,14 +1,16 @@
 """Compares state digests across replicas and repairs the replicas in the minority.
 
-The leader opens a round by announcing its last log index. When a member has applied exactly that entry, it computes a
-digest of its whole state off the event loop and broadcasts it. Each member then tallies the digests itself. A digest
-shared by a majority of the voters is correct, even against the leader, and a member with a different digest repairs
-itself from that majority (:mod:`raftkv.consensus.repair.state_repair`). Rounds write nothing to the log, so they work on an
-idle cluster and are not repeated on replay.
+The leader starts a comparison (a *round*) by announcing its last log index. When a member has applied exactly that
+entry, it computes a digest of its whole state off the event loop and broadcasts it. Each member then tallies the
+digests itself. A digest shared by a majority of the voters is taken as correct, even if the leader's digest differs. A
+member with a different digest replaces its state with a snapshot from a member of that majority
+(:mod:`raftkv.consensus.repair.state_repair`). Rounds write nothing to the log, so they work on an idle cluster and are
+not repeated on replay.
 
 Without a majority no replica is known to be wrong, so none is overwritten or stopped. The disagreement is reported, and
-rounds repeat until a missing voter or an operator resolves it. Copies do not make a majority: a follower that has just
-loaded a diverged leader's snapshot must not help outvote the last good replica.
+rounds repeat until a missing voter or an operator resolves it. A follower that has just loaded a leader's snapshot is
+not independent evidence, because that leader may have diverged. Such followers cannot tip a comparison, or they could
+outvote the last good replica.
 
 Any message may be lost. That leaves a round undecided at some members, and the leader opens another.
 """
@@ -116,8 +118,8 @@ class DigestVerifier:
         repair.on_repaired.append(self._on_repaired)
 
     def enable(self, digester: Digester, interval: int, takes_part: Callable[[str], bool]) -> None:
-        """Start comparing state digests across replicas every ``interval`` log entries, or less often if
-        :data:`CPU_SHARE` requires it.
+        """Start comparing state digests across replicas every ``interval`` log entries, or less often if computing the
+        digests would use more than the fraction :data:`CPU_SHARE` of a core.
 
         ``takes_part`` returns whether a member is connected and its release supports digest comparison and repair from
         a peer's snapshot.

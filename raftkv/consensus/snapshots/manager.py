@@ -197,16 +197,18 @@ class Snapshots:
         return False
 
     def _write_another(self) -> None:
-        """Replace a corrupt snapshot file, even if nothing has been applied since it was written."""
+        """Request a new snapshot to replace a corrupt snapshot file, even if no entry has been applied since that file
+        was written.
+        """
         if not self.is_backing_off:
             self._core.engine.forget_snapshot()
             self.request()
 
     def settle(self) -> None:
-        """Finish a snapshot request if pysyncobj's tick did not start writing a snapshot for it.
+        """Report the outcome of a requested snapshot that pysyncobj did not start writing during its tick.
 
-        The request is reported as a success, because nothing was applied since the newest snapshot. If the state
-        machine's data is marked invalid, the request is reported as a failure instead.
+        Normally that means that no entry was applied since the newest snapshot, so the request succeeds with that
+        snapshot. If the state machine's data is marked invalid, the request fails instead.
         """
         if self._requested:
             self._requested = False
@@ -333,8 +335,9 @@ def continues_from(log: WriteAheadLog, meta: Meta) -> bool:
 def describe_log_gap(log: WriteAheadLog, covered: int) -> str:
     """Return an error message if entries are missing between the snapshot and the start of the log, or else "".
 
-    ``covered`` is the snapshot's last index, or 0 if there is no snapshot. Falling back to an older snapshot would not
-    help, because loading it would discard acknowledged entries.
+    ``covered`` is the snapshot's last index, or 0 if there is no snapshot. Such a gap can arise when the newest
+    snapshot is corrupt and only an older one is valid. The node must not start from the older snapshot, because the
+    acknowledged entries in the gap would be lost.
     """
     if log.last_index and log.first_index > max(covered - 1, 1):
         return f"the log begins at entry {log.first_index}, and the newest valid snapshot ends at {covered}"

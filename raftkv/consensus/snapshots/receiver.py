@@ -6,8 +6,8 @@ few milliseconds at a time. Finally the file is renamed into place, and the engi
 in one step.
 
 A partial file survives link failures, leader changes and restarts. A transfer resumes only with the identical file:
-every chunk and acknowledgement identifies it by size and seal, and cumulative chunk checksums verify it. An obsolete
-partial file is deleted.
+every chunk and acknowledgement identifies it by its size and its *seal* (the checksums at the end of the file), and
+cumulative chunk checksums verify it. An obsolete partial file is deleted.
 
 A disk error ends the transfer but leaves the node running and unchanged. Retries back off exponentially, and a transfer
 does not start if the disk has no space for the file.
@@ -179,7 +179,9 @@ class SnapshotReceiver:
 
     @property
     def has_more_to_do(self) -> bool:
-        """Whether the next tick should run immediately."""
+        """Whether the next tick should run immediately, because received snapshot data remains to be loaded or an old
+        state remains to be freed.
+        """
         return self._has_data_to_load or self._released is not None
 
     # ------------------------------------------------------------ chunks

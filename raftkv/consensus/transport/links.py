@@ -262,7 +262,9 @@ class Links:
             self.drop(peer)
 
     def sever(self, peers: set[str]) -> None:
-        """Block connections with ``peers`` in both directions, until a later call omits them."""
+        """Simulate a network partition: close and block the connections to and from ``peers``. Each call replaces the
+        previous set of blocked peers.
+        """
         healed, self._severed = self._severed - peers, peers
         for peer in peers:
             self.drop(peer)
@@ -569,7 +571,9 @@ class Links:
             raise HandshakeError(msg)
 
     def _admit(self, peer: str, hello: dict[str, Any]) -> None:
-        """Record an authenticated peer's details. Raises HandshakeError if its disk id or version is not accepted."""
+        """Record the details in an authenticated peer's handshake. Raises HandshakeError if the peer was removed from
+        the cluster, has an unexpected data directory id, or does not support the current cluster version.
+        """
         client, http, boot, address, disk = (
             str(hello.get(name, "")) for name in ("client", "http", "boot", "peer", "disk")
         )

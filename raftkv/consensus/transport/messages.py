@@ -52,10 +52,11 @@ class AppendEntries:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """Leader to a follower that is receiving entries or a snapshot: asserts leadership without a log position.
+    """Leader to a follower that is receiving entries or a snapshot: a heartbeat that, unlike an empty AppendEntries,
+    has no previous log index.
 
-    A heartbeat may therefore overtake data in flight, whereas an empty append would name an index that the follower
-    lacks.
+    It can therefore safely overtake the data in flight. An empty AppendEntries that did so would be rejected, because
+    the follower would not have its previous index yet.
     """
 
     term: int

@@ -71,8 +71,8 @@ class AccessControl(Component):
         self.settings = settings
 
     def effective_user(self, name: str) -> User:
-        """Return a user as enforced on this node. A password in the settings turns off ``nopass`` for the
-        default user.
+        """Return the ACL user ``name`` as this node enforces it. If this node's settings include ``requirepass`` or
+        ``admin_password``, the default user needs a password even if its ACL says ``nopass``.
         """
         user = self.users.get(name, User())
         if name == DEFAULT_NAME and (self.settings.requirepass or self.settings.admin_password):
@@ -96,7 +96,8 @@ class AccessControl(Component):
     def log_in(self, client: Client, word: bytes, password: bytes) -> bool:
         """Try to log the client in as the user named ``word``, without blocking.
 
-        Return False if :meth:`log_in_async` has to decide. Raises AuthError (WRONGPASS).
+        Return True on success. Return False if the answer requires waiting, for a slow password hash or for pending ACL
+        changes; the caller must then use :meth:`log_in_async`. Raises AuthError (WRONGPASS).
         """
         name = word.decode("utf-8", "surrogateescape")
         if self._password_matches(name, password):
@@ -147,8 +148,9 @@ class AccessControl(Component):
         """Replace this node's ACL users, and disconnect the clients that may no longer stay logged in.
 
         If a user was deleted and created again, that user's clients are normally disconnected. ``same`` names the users
-        that are exempt from this rule. The exemption is for the initial users from the settings: another node may
-        commit an equivalent record that replaces this node's record.
+        that are exempt from this rule. The exemption is for the initial users, which each node creates from its
+        settings. If another node commits its copy of such a user first, that copy replaces the local one and would look
+        like a recreated user.
         """
         self.users = {DEFAULT_NAME: DEFAULT, **users}
         for client in self._clients:

@@ -1,8 +1,8 @@
 """Replicates ACL changes and keeps this node's users in sync with the cluster's.
 
 A node that has just started or has lost its leader may have missed a change, so its users are not *up to date* until it
-passes a read barrier. Meanwhile it checks local commands against the users it knows. Commands that need the cluster
-wait and are checked afterwards.
+passes a read barrier. Until then, commands that this node can serve alone are checked against its possibly stale users.
+Commands that need a leader anyway wait for the read barrier and are checked afterwards.
 """
 
 from __future__ import annotations

@@ -1,9 +1,12 @@
 """Samples commands for analytics: all of them at low traffic, and a fixed number per second under load.
 
-Sampling spends credit that refills over time, like a token bucket. While credit remains, every command is sampled. In
-debt, the sampling probability halves for every :data:`HALVING` owed, so at any load it settles where spending equals
-the refill rate. The gap to the next sample is drawn from a geometric distribution, which is equivalent to a coin flip
-per command. A periodic access pattern therefore cannot hide a key, and a batch with no sample costs one subtraction.
+Each sample takes credit from a token bucket, whose balance may go negative. While credit remains, every command is
+sampled. The sampling probability halves for every :data:`HALVING` credits below zero, so at any load the probability
+settles where samples use credit as fast as the bucket refills.
+
+The number of commands to skip before the next sample is drawn from a geometric distribution, which is equivalent to a
+coin flip per command. Unlike with a fixed interval, a key that is accessed periodically cannot always fall between
+samples. A batch of commands that contains no sample costs only a subtraction from the number to skip.
 """
 
 from __future__ import annotations

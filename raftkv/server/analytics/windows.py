@@ -68,13 +68,13 @@ class Window:
         self.databases[db_key[0]].add_sample(weight, write)
 
     def close(self) -> None:
-        """Discard all but the hottest keys."""
+        """End this time window, and discard the counts of all but its most accessed keys."""
         ranked = sorted(self.keys.items(), key=lambda item: -item[1].uses)
         self.keys = dict(ranked[:KEPT_MAX])
         self.forgotten = {database: estimate.uses for (database, _), estimate in reversed(ranked[KEPT_MAX:])}
 
     def ranking(self, database: int) -> Ranking:
-        """Return this window's keys for a database, unsorted."""
+        """Return the estimated access counts of the keys of ``database`` in this time window, unsorted."""
         keys = {key: estimate for (number, key), estimate in self.keys.items() if number == database}
         return Ranking(keys, self.forgotten.get(database, 0))
 

@@ -69,8 +69,8 @@ class TrackingOptions:
     """The CLIENT CACHING choice for the next command."""
 
     def should_track_next(self) -> bool:
-        """Return whether to track the next command's keys. Consumes the CLIENT CACHING choice: call once per
-        command.
+        """Return whether to track the keys that the next command reads. Call this once per command, because it clears
+        any CLIENT CACHING YES or NO, which applies to one command only.
         """
         choice, self.caching = self.caching, None
         return not self.broadcast and (choice is True if self.opt_in else choice is not False)

@@ -66,7 +66,7 @@ class UnpipelinedBatch:
 
     # ------------------------------------------------------------ run
     def run(self, runner: Runner, context: Context) -> tuple[list[bytes], int]:
-        """Execute the batch on the fast path, stopping at the first command that the fast path cannot handle.
+        """Execute the batch's commands in an optimized loop, stopping at the first command that the loop cannot handle.
 
         Return the encoded replies so far, and how many of them are nil.
         """
@@ -74,7 +74,9 @@ class UnpipelinedBatch:
         return runner.run_unpipelined(context, self.rows, self.proto, writes=self.writes)
 
     def run_one(self, runner: Runner, context: Context, index: int) -> EncodedReplies:
-        """Execute the command at ``index`` on the general path."""
+        """Execute only the command at ``index``, with the ordinary command runner. Used for commands that the optimized
+        loop in :meth:`run` cannot handle.
+        """
         owner: UnpipelinedConnection | None = self._socket_states[index].owner
         context.db_index = self.database
         limit = 0 if owner is None else owner.max_reply_bytes

@@ -1,4 +1,6 @@
-"""ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES: kvlite's analytics commands, aggregated over all members."""
+"""ANALYZE, HOTKEYS, SUGGEST-TTL and ANOMALIES: key access analytics, aggregated over all members. The commands come
+from the kvlite key-value store.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""STATS and HEALTH: kvlite's commands for a short summary of this node. INFO and RAFT.STATUS give the details."""
+"""STATS and HEALTH: short summaries of this node, for compatibility with the kvlite key-value store. INFO and
+RAFT.STATUS give the details.
+"""
 
 from __future__ import annotations
 

@@ -109,7 +109,9 @@ def _key_spec(use: list[str], at: int, kind: bytes, where: Reply) -> Reply:
 
 
 def _keyword_keys(keys: KeywordKeys) -> Reply:
-    """Return the spec for keys that follow a keyword, or for keys that only COMMAND GETKEYS can find."""
+    """Return the COMMAND key spec for keys that follow a keyword. If ``keys`` has no keyword, the spec has type
+    ``unknown``, so clients must use COMMAND GETKEYS to find the keys.
+    """
     flags: Reply = SetReply(keys.flags.split())
     if keys.keyword is None:
         unknown: Reply = {b"type": b"unknown", b"spec": {}}

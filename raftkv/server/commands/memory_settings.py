@@ -48,7 +48,8 @@ def changes_nothing(node: Node, values: dict[str, str]) -> bool:
     """Return whether a CONFIG SET of these memory settings would change nothing, as when a tool sets ``maxmemory 0`` on
     a node without a limit.
 
-    Such a command needs no log entry. This matters because members on an older version could not read the entry.
+    Such a command needs no log entry. Skipping the entry lets the command succeed even while some members run an older
+    release that could not read it.
     """
     untouched = not (node.memory.accounting_enabled or node.machine.memory.settings)
     return untouched and all(value in {"", str(getattr(node.settings, name))} for name, value in values.items())

@@ -4,9 +4,9 @@ Durability does not depend on the first four, because an acknowledged write is a
 compacts the log, which is all that an AOF rewrite would do. BGSAVE and BGREWRITEAOF therefore do the same work, one at
 a time, and reply as Redis does while one of them is running.
 
-SYNC and COMPACT come from kvlite. In Redis, SYNC requests a full copy of the data. It has that meaning here if the
-client first sent REPLCONF (as Redis and ``redis-cli --rdb`` do) or CLUSTER NODES (as ``redis-cli --cluster backup``
-does).
+SYNC (fsync the log) and COMPACT (take a snapshot and compact the log) exist for compatibility with the kvlite key-value
+store. In Redis, SYNC instead requests a full copy of the data. SYNC has the Redis meaning here if the client first sent
+REPLCONF (as Redis and ``redis-cli --rdb`` do) or CLUSTER NODES (as ``redis-cli --cluster backup`` does).
 """
 
 from __future__ import annotations

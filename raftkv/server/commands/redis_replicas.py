@@ -68,7 +68,9 @@ async def psync(context: ServerContext, _argv: Argv) -> Reply:
 
 
 async def send_copy(context: ServerContext, *, announced: bool = False) -> Reply:
-    """Stream the data to a Redis replica. The stream is written directly, so the command's own reply is empty."""
+    """Send a full copy of the data to a Redis replica, followed by a stream of changes. Both are written directly to
+    the connection, so the reply returned here is empty.
+    """
     context.client.replica = context.client.replica or ReplicaOptions()
     await context.node.replicas.copy(context.client, announced=announced)
     return Raw(b"")

@@ -102,7 +102,9 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
 
 
 def members(node: Node) -> list[Member]:
-    """Return the members with their advertised slots, sorted by node id. This node is included even if not a member."""
+    """Return the cluster members, sorted by node id, each with the Redis Cluster hash slots that clients are told it
+    serves. This node is always included, even if it is not in the Raft configuration.
+    """
     found = _unassigned(node, node.replicator.status())
     masters = _masters(found, node.settings)
     owners = [member.node_id for member in found if member.reachable and member.node_id in masters]

@@ -59,9 +59,11 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
 
 
 def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:
-    """Return whether a data command can be batched unchanged: its arity is valid and the ACL ``rights`` permit it.
+    """Return whether a command that reads or writes keys can join a batch as it is: its arity is valid and the ACL
+    ``rights`` permit it.
 
-    Always False for a script, which must first be wrapped with the user's permissions.
+    Always False for a script. The user's permissions must first be attached to a script, so that the commands that it
+    calls can be checked.
     """
     try:
         command.check_arity(argv)

@@ -160,7 +160,9 @@ class Connection(Dispatcher):
     def eof_received(self) -> bool:
         """Handle a half-close: reply to the commands already sent (``printf ... | nc``), then close.
 
-        The client may be gone, so nothing blocks on its behalf: WAIT and WAITAOF are cancelled or reply immediately.
+        A half-close looks the same as a client that has gone away, so no command may block afterwards. A client that is
+        already blocked, for example in WAIT or WAITAOF, is disconnected. Such commands that have not started yet reply
+        immediately.
         """
         client = self.client
         if client.socket_state.in_flight:
@@ -236,10 +238,11 @@ class Connection(Dispatcher):
             self.transport.set_write_buffer_limits(high=settings.client_output_buffer_limit)
 
     def _switch_auth_limits(self) -> None:
-        """Switch the parser limits after a successful AUTH, or after RESET has undone it.
+        """Switch between the strict input size limits for unauthenticated clients and the normal limits, after AUTH or
+        RESET.
 
-        Input that followed AUTH in the same packet may exceed the earlier limits, so it is parsed again. Input that
-        followed RESET in the same packet is already parsed, within the limits that applied then.
+        Input that followed AUTH in the same packet may have exceeded the strict limits, so it is parsed again. Input
+        that followed RESET in the same packet has already been parsed under the normal limits.
         """
         self._auth_limits = not self.client.authenticated
         if self._auth_limits:

@@ -79,7 +79,9 @@ class SocketReader(Protocol):
 
 
 class ConnectionHost(Node, Protocol):
-    """The node as a connection sees it: the interface of server commands, plus routing and the read paths."""
+    """The interface that a client connection needs from the node: everything in :class:`Node`, plus command routing,
+    read execution and socket reading.
+    """
 
     log: Logger
     now: float

@@ -126,7 +126,11 @@ class ReplySequencer(ReplyWriter):
             client.socket_state.lane = self._lane
 
     def _select_paths(self) -> None:
-        """Recompute the read path, write path and fast-path eligibility after the client's state may have changed."""
+        """Decide again how this connection's commands are executed, because the client's state may have changed.
+
+        This chooses where reads and writes go (Raft, or the eventually consistent databases), and whether whole
+        pipelines may be submitted at once (the fast path) rather than one command at a time.
+        """
         client = self.client
         eventual = self.node.eventual
         client.eventual = eventual is not None and client.db in eventual
@@ -166,7 +170,9 @@ class ReplySequencer(ReplyWriter):
 
     # ------------------------------------------------------------ pending requests
     def _muted(self) -> bool:
-        """Return whether CLIENT REPLY suppresses the next reply, consuming a pending SKIP."""
+        """Return whether CLIENT REPLY OFF or SKIP suppresses the next reply. Each call counts as one reply towards a
+        SKIP.
+        """
         client = self.client
         mute = not client.reply_on or client.reply_skip > 0
         if client.reply_skip:
@@ -316,7 +322,9 @@ class ReplySequencer(ReplyWriter):
 
     # ------------------------------------------------------------ one command
     def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
-        """Complete a command that ran outside the fast path: record its statistics and send its reply."""
+        """Complete a command that was dispatched individually rather than in a batch: record its statistics and send
+        its reply.
+        """
         self.node.account.record_command(resolved, started, value, self.client)
         self.reply(value)
         self.refresh_dispatch()

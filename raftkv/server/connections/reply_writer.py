@@ -111,9 +111,11 @@ class ReplyWriter(asyncio.Protocol):
         self.transport.close()
 
     def abandon(self, where: Where, error: Exception) -> None:
-        """Close the connection after an unexpected exception: its state, and so the order of replies, is in doubt.
+        """Report an unexpected exception and close the connection, because its state may be inconsistent and further
+        replies could be out of order.
 
-        A client that loses its connection knows that the outcome of its unanswered commands is unknown.
+        Closing is safe, because a client that loses its connection must already treat its unanswered commands as having
+        an unknown outcome.
         """
         containment.handle(where, error)
         with contain(where, self.transport.abort):

@@ -83,8 +83,8 @@ class Routing(Component):
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:
-        """Recompute whether commands must bypass the fast path. They must do so whenever a command may be redirected,
-        paused or rejected.
+        """Recompute whether commands must be dispatched one at a time instead of as whole pipelines. That is necessary
+        whenever a command may be redirected, paused or rejected.
 
         Call this after a change of leader, alarms or ``settings``.
         """
@@ -103,7 +103,8 @@ class Routing(Component):
     def moved(self, command: Command, argv: Argv, consistency: Consistency) -> MovedError | None:
         """Return a MOVED error for a command with keys if this node is a follower configured to redirect.
 
-        Reads at a weaker consistency level are not redirected, because the client wants them served locally.
+        Reads that need not be linearizable are not redirected, because the client chose a weaker consistency level to
+        have them served locally.
         """
         if self._settings.redirect != "moved" or self._raft.is_leader:
             return None

@@ -4,8 +4,8 @@ The event loop reads slices of applied entries from the log, and a separate thre
 Archive problems never stop the node: a failure is logged and retried, and a hung disk blocks only that thread.
 
 The log retains unarchived entries up to a limit. If the limit is exceeded or the log's history changes, the archive has
-a **gap**, which is logged as an error, and a new run starts with a fresh base backup. After a failure or restart,
-archiving resumes from the last complete file.
+a **gap**, which is logged as an error. The archive then starts a new *run* (a gapless sequence of entries) with a fresh
+base backup. After a failure or restart, archiving resumes from the last complete file.
 """
 
 from __future__ import annotations
@@ -180,7 +180,10 @@ class Archiver(Component):
             self._failed(error)
 
     def _step(self, now: float) -> None:
-        """Choose the next job. Time-based jobs go first, because a busy node has new entries at every step."""
+        """Start the next archiving job. Jobs that fall due with time (taking a base backup, flushing buffered entries)
+        go before copying new log entries. Otherwise they would never run on a busy node, which has new entries at every
+        step.
+        """
         view = self._view
         if view is None or self._writer is None:
             self._submit(self._open)

@@ -1,7 +1,8 @@
-"""Runs the digest comparisons of a node and reports what is wrong with its data: divergence, and bad values.
+"""Runs a node's state digest comparisons, and reports diverged replicas and bad values.
 
-A bad value is one that a bug has left in a form that cannot be digested or written to a snapshot. It stops neither apply
-nor the comparisons. Snapshots fail, loudly, until its key is deleted: one without the key would silently lose data.
+A *bad value* is a key's value that cannot be digested or written to a snapshot, because a bug has corrupted it. Log
+entries are still applied and digests are still compared. Snapshots, however, fail with an error until the key is
+deleted, because a snapshot that left the key out would silently lose data.
 """
 
 from __future__ import annotations

@@ -115,7 +115,9 @@ class SpaceAlarmPolicy:
             self._propose_throttled(now, clear_command(self._node_id, NOSPACE))
 
     def alarm_reason(self, free: int, low: int) -> str:
-        """Return the reason to raise an alarm, or empty if there is none."""
+        """Return why this node should raise its NOSPACE alarm, given ``free`` bytes and the threshold ``low``. Return
+        an empty string if there is enough disk space.
+        """
         shortage = self._shortage() or self._reserve.shortage
         if shortage:
             return shortage

@@ -76,7 +76,8 @@ def _repair(settings: Settings, directory: DataDirectory, damage: UnsoundError) 
 
 
 def _begin_log(directory: DataDirectory, salt: int, reserve: Reserve) -> None:
-    """Record the salt of a new log in the data directory's identity file.
+    """Record the log's ``salt``, a random number that identifies the log, in the data directory's identity file. A
+    later start can then detect that the log is missing or was replaced.
 
     If the disk is full, free the space set aside for that case (``reserve``) and try again.
     """

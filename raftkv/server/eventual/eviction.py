@@ -1,14 +1,16 @@
 """Eviction in eventual databases. An eviction is an ordinary replicated delete, so anti-entropy cannot undo it.
 
-All members see the same excess over ``maxmemory``. If each freed it, they would together free it several times. So
-every byte of the excess is assigned to a member, without a leader:
+All members hold the same data, so they all exceed ``maxmemory`` by the same amount. Evictions replicate, so if each
+member evicted that amount, several times too much would be deleted. There is no leader to coordinate, so the cause of
+the growth decides which member evicts:
 
 * Growth from a node's own clients is freed by that node, in the same event loop iteration. Other members receive the
   writes and the deletes together.
-* Growth from other members is freed only beyond the slack, as when a partition heals. These victims are taken in an
-  order that all members share, so members that evict at the same time evict the same keys.
-* The rest (a lowered limit, growth of linearizable databases) is freed by the connected member with the lowest name.
-  The other members take over one by one if the excess does not fall.
+* Growth from other members' writes is freed only if usage exceeds the limit by more than a tolerated margin, as when a
+  partition heals. All members choose keys for this in the same order, so members that evict at the same time evict the
+  same keys.
+* Any other excess (from a lowered limit, or from growth of linearizable databases) is freed by the connected member
+  with the lowest name. The other members take over one by one if the excess does not fall.
 
 This module does no I/O and reads no clock of its own.
 """
@@ -81,7 +83,9 @@ class Evictor:
 
     @property
     def pending(self) -> bool:
-        """Whether :meth:`after_commands` should be called again soon."""
+        """Whether bytes remain to be evicted. If so, the caller should soon call :meth:`after_commands` again to
+        continue.
+        """
         return bool(self._own or self._received or self._rest)
 
     @property
@@ -112,8 +116,8 @@ class Evictor:
             self._evict()
 
     def _after_receiving(self) -> None:
-        """Evict keys if writes received from peers have pushed memory usage further above ``maxmemory`` than
-        :attr:`MemoryBudget.slack` allows.
+        """Evict keys if writes replicated from peers have pushed memory usage above ``maxmemory`` by more than the
+        tolerated margin, :attr:`MemoryBudget.slack`.
         """
         self._received = max(self._received + self._growth(), 0)
         self._evict()
@@ -122,7 +126,8 @@ class Evictor:
         """Evict keys when usage exceeds ``maxmemory`` for a reason other than writes to eventual databases, such as a
         lowered limit.
 
-        Members take turns in name order, so that they do not all free the same excess. Called ten times a second.
+        Evictions replicate, so one member is enough to free the excess. The connected member with the lowest name
+        evicts first. The others take over, in name order, only if usage does not fall. Called ten times a second.
         """
         self._growth()  # large values are measured late on every node; that is not a local write
         now, excess = self._monotonic(), self._budget.eventual_excess

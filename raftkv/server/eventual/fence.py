@@ -1,11 +1,11 @@
 """Stops a node from acknowledging writes to eventual databases that no member would ever receive.
 
-Members do not communicate with a removed node. So a node fences itself when the leader warns that the node is about to
-be removed, or when the node learns that it has been removed already.
+Members do not communicate with a removed node. So a node *fences* itself, that is, refuses such writes, when the leader
+warns that the node is about to be removed, or when the node learns that it has been removed already.
 
-The fence is a file, which survives restarts, and it is lifted only when a quorum
-confirms that the node is still a member. A timeout would not be safe: the node may be partitioned before the removal
-reaches it.
+The fence is recorded in a file, so it survives restarts. It is lifted only when a quorum confirms that the node is
+still a member. Lifting it after a timeout would not be safe, because a partition may keep the node from learning that
+it was removed.
 """
 
 from __future__ import annotations

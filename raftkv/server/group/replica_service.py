@@ -72,7 +72,9 @@ class ReplicaService(Component):
             self._log.warning("leadership was not handed over in time")
 
     def partition_from(self, peers: set[str], ms: int) -> None:
-        """Drop the links to these members for ``ms`` milliseconds (0: until the next call)."""
+        """Simulate a network partition between this node and ``peers`` for ``ms`` milliseconds. If ``ms`` is 0, the
+        partition lasts until the next call.
+        """
         if self._healing is not None:
             self._healing.cancel()
         self._log.warning("fault injection: partitioned from", peers=",".join(sorted(peers)) or "nobody", ms=ms)

@@ -1,9 +1,10 @@
 """Rejects cross-origin browser requests. Any web page can make a browser send requests from inside its network.
 
-- Requests from scripts, and all POST requests, name the page in ``Origin``.
-- Images, frames and links send ``Sec-Fetch-Site`` instead. A request with neither header is a GET, which changes
-  nothing, and :data:`SECURITY_HEADERS` stops the page from using the response.
-- With DNS rebinding the browser considers the page same-origin, but ``Host`` then carries the page's own host name.
+- Requests from scripts, and all POST requests, carry the page's origin in the ``Origin`` header.
+- Requests for images, frames and links carry the ``Sec-Fetch-Site`` header instead. A request with neither header is a
+  GET, which changes nothing, and :data:`SECURITY_HEADERS` stops the page from using the response.
+- With DNS rebinding the browser considers the page same-origin, but ``Host`` then carries the page's host name, which
+  is rejected because it is not a known name of this node.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Runs one request's commands: selects the database and consistency level, then executes the plan.
+"""Runs the Redis commands that one HTTP request translates to, after selecting the database and consistency level.
 
-A plan with an idempotency key runs at most once. Only the commands that a request needs are sent, so a user who may run
-nothing but GET can still read.
+A request with an idempotency key runs at most once. Setup commands such as SELECT are sent only if the request needs
+them, so a user whose ACL allows nothing but GET can still read.
 """
 
 from __future__ import annotations

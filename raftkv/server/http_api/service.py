@@ -1,7 +1,8 @@
 """Handles an API request: checks the origin, routes, authenticates, parses, runs the commands and responds.
 
 The body is read only after authentication. This uses aiohttp's low-level server, because its ``Application`` would
-route on a normalized path, request bodies from unauthenticated clients and produce some error responses itself.
+normalize the path before routing, ask unauthenticated clients to send their request bodies, and produce some error
+responses itself.
 """
 
 from __future__ import annotations
@@ -131,7 +132,9 @@ class _Protocol(web.RequestHandler):
         return response
 
     def log_exception(self, *args: object, **kw: object) -> None:
-        """Ignore malformed bodies of rejected requests, so that unauthenticated clients cannot flood the log."""
+        """Do not log the exception. aiohttp calls this when the body of an already rejected request is malformed, and
+        logging that would let unauthenticated clients flood the log.
+        """
 
 
 def _response(body: object) -> web.Response:

@@ -1,8 +1,9 @@
-"""Tracks memory usage against the limit, and computes the leader's memory directives (:mod:`raftkv.machine.memory`).
+"""Tracks memory usage against the limit, and computes the control commands, such as evictions, that the leader adds to
+the log (:mod:`raftkv.machine.memory`).
 
 Redis evicts before each command. raftkv evicts before each log entry, and puts the eviction into that same entry, so
-eviction costs no extra round trip or fsync. A ceiling (:mod:`raftkv.machine.growth`) bounds what the entry itself adds.
-This module uses neither the clock nor the network.
+eviction costs no extra round trip or fsync. The memory that the entry's own commands may add is limited separately,
+while the entry is applied (:mod:`raftkv.machine.growth`). This module uses neither the clock nor the network.
 
 Linearizable and eventual databases each evict their own keys. Each kind is entitled to half of the memory available for
 evictable keys, and may use whatever the other does not.
@@ -104,8 +105,9 @@ class MemoryBudget:
             self._configure(usage)
 
     def set_peer_limit(self, peer_limit: int) -> None:
-        """Set the lowest limit among the peers (0: none). Every member holds all the data, so the lowest
-        limit applies.
+        """Record the lowest ``maxmemory`` among the peers, or 0 if none has a limit.
+
+        This node enforces the lower of that limit and its own, because every member must be able to hold all the data.
         """
         limit = min(filter(None, (self.own_limit, peer_limit)), default=0)
         if limit != self.limit:
@@ -166,8 +168,8 @@ class MemoryBudget:
     # ------------------------------------------------------------ sharing the limit
     @property
     def slack(self) -> int:
-        """The tolerated overshoot of ``maxmemory``, in bytes. Beyond it, keys are evicted or writes are refused without
-        delay.
+        """The number of bytes by which memory usage may exceed ``maxmemory`` while eviction catches up. If usage is
+        higher still, keys are evicted or writes are refused immediately.
         """
         return max(self.limit // (SLACK_SHARE_EVICTING if self.evicts else SLACK_SHARE), SLACK_BYTES_MIN)
 
@@ -229,7 +231,9 @@ class MemoryBudget:
 
     @property
     def excess(self) -> int:
-        """The bytes above the limit that linearizable databases must free, beyond the evictions already proposed."""
+        """The bytes that must still be evicted from the linearizable databases to get under ``maxmemory``. Evictions
+        that are proposed but not yet applied count as done.
+        """
         if not self.limit or self._above <= 0:
             return 0
         if not self.eventual_can_evict:
@@ -279,11 +283,12 @@ class MemoryBudget:
         return groups, victims
 
     def _renew_ceiling(self, version: int) -> list[Group]:
-        """Return a control command for the log that updates the growth ceiling, or an empty list if the current ceiling
-        is close enough.
+        """Return a control command for the log that updates the growth ceiling, or an empty list if the ceiling in
+        effect is still close to the right value.
 
-        The ceiling limits how much the data may grow while entries are applied (:mod:`raftkv.machine.growth`). While
-        some keys have not been measured yet, memory use is underestimated, so the computed ceiling is too high.
+        The *growth ceiling* limits how many bytes commands may add while log entries are applied
+        (:mod:`raftkv.machine.growth`). It is computed from the free memory. Until the sizes of all keys have been
+        measured, the free memory is overestimated, so the ceiling is too high.
         """
         memory, policy = self._machine.memory, self.settings.maxmemory_policy
         headroom = memory.headroom

@@ -1,6 +1,7 @@
-"""Selects keys to evict: draws ``samples`` random keys per victim, and takes the coldest of the whole sample.
+"""Selects keys to evict by sampling. For each key to be evicted, ``samples`` random keys are drawn. The keys that the
+eviction policy ranks first in the combined sample, such as the least recently used, are selected.
 
-Redis evicts one key at a time and keeps the runners-up in a pool, which is equivalent.
+Redis gets the same effect by evicting one key at a time and keeping the next best candidates in a pool.
 """
 
 from __future__ import annotations

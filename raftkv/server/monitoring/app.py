@@ -55,7 +55,7 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class _Barriers:
-    """Runs read barriers for probes, with at most BARRIERS_MAX outstanding."""
+    """Runs read barriers (ReadIndex) for HTTP readiness probes, with at most BARRIERS_MAX outstanding."""
 
     def __init__(self, node: Node) -> None:
         self._node = node

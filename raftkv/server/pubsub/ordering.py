@@ -49,11 +49,12 @@ class HeldMessages:
         self._start_timer()
 
     def before_logged_message(self) -> None:
-        """Preserve publish order. Call this just before delivering a message that the current log entry published.
+        """Deliver the held pub/sub messages that must precede a message published by the log entry being applied. Call
+        this just before delivering that message.
 
-        Some messages came directly from a peer and are held until a given log entry is applied. Those that wait for an
-        earlier entry are delivered now. Those that wait for the current entry are delivered after that entry's own
-        messages.
+        A held message came directly from a peer, and waits until a given log entry has been applied. Messages that wait
+        for an earlier entry are delivered now. Messages that wait for the current entry are delivered after that
+        entry's own messages.
         """
         if self._heap:
             self._release(self._applied() - 1)

@@ -197,7 +197,9 @@ class PubSub(Component):
                 self.deliver(*message)
 
     def publish_from_script(self, command: bytes, channel: bytes, message: bytes) -> None:
-        """Publish a message cluster-wide for a script that runs only on this node."""
+        """Publish a message to the whole cluster for a Lua script that runs on an eventually consistent database. Such
+        a script runs only on this node, so the message must be sent to the other nodes.
+        """
         self.publish(SHARD if command == b"SPUBLISH" else CHANNEL, channel, message)
 
     # ------------------------------------------------------------ cluster-wide subscriber counts

@@ -1,17 +1,18 @@
 """Makes reads wait according to their consistency level, and chooses the time at which they evaluate expiry.
 
-**Anything a reply reveals about time is in the log first.** A write evaluates expiry at the timestamp of its entry. If
-a read reported a key as expired based on a clock, a write already in flight could still find the key, and the key would
-reappear. A key therefore expires only when an entry with a later timestamp has been applied, for reads and writes
-alike, on every node.
+**A reply may show a key as expired only after the log has recorded a time past the key's deadline.** A write evaluates
+expiry at the timestamp of its entry. If a read reported a key as expired based on a clock, a write already in flight
+could still find the key, and the key would reappear. A key therefore expires only when an entry with a later timestamp
+has been applied, for reads and writes alike, on every node.
 
-A read runs at the time that the leader supplied with its barrier. Almost always, none of its keys expires between the
-last applied timestamp and that time, so the log would give the same result and the replies stand. Otherwise they are
-discarded. A linearizable read then waits for the log's time to advance (:meth:`Gates.advance_log_time`) and runs again
-at the state machine's own time. The other levels run again immediately.
+A read first evaluates expiry at the leader's clock time, which arrives with the read barrier (ReadIndex). Almost
+always, none of the read's keys has a deadline between that time and the timestamp of the last applied entry. Both times
+then give the same result, and the replies are sent. Otherwise the replies are discarded, and the read runs again at the
+timestamp of the last applied entry. A linearizable read first waits for a new entry to advance that timestamp
+(:meth:`Gates.advance_log_time`). Reads at the other levels run again immediately.
 
-Only remaining lifetimes (TTL, PTTL) come from the leader's clock. Reads without a barrier use the latest leader time
-from a barrier completed on this node, never the local clock.
+The leader's clock therefore shows in replies only as remaining lifetimes (TTL, PTTL). A read without a barrier of its
+own uses the leader's time from the latest barrier completed on this node, never the local clock.
 """
 
 from __future__ import annotations

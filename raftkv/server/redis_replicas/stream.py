@@ -97,7 +97,9 @@ class ReplicaStream:
                     await self.send(data)
 
     def _batch(self, until: float) -> bytes:
-        """Return the commands that update the next changed keys, working until the time ``until``."""
+        """Return RESP commands that bring the Redis replica up to date for some of the changed keys. Keys are added
+        until none is left or the monotonic clock reaches ``until``.
+        """
         if not self._remaining:
             changed, self._changed = self._changed, [{} for _ in range(DATABASES)]
             self._remaining = sum(map(len, changed))

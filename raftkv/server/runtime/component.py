@@ -1,7 +1,8 @@
 """The lifecycle of the parts of a node.
 
-A component is constructed, attached, given the settings, started, stepped until shutdown, drained and stopped. It
-overrides only the methods that it needs. All of them run on the event loop.
+The node calls each :class:`Component` in this order: ``attach`` to subscribe to events, ``apply_settings``, ``start``,
+``step`` periodically until shutdown, ``drain`` to prepare for shutdown, and ``stop``. A component overrides only the
+methods that it needs. All of them run on the event loop.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ from raftkv.server.telemetry import contain
 
 
 class Component:
-    """A part of a node. :meth:`drain` and :meth:`stop` are also called if startup failed before :meth:`start`."""
+    """Base class for the parts of a node that share its lifecycle: startup, periodic work and shutdown.
+
+    If startup fails, :meth:`drain` and :meth:`stop` are called even on a component whose :meth:`start` never ran.
+    """
 
     def attach(self, events: GroupEvents) -> None:
         """Subscribe to the events and peer messages of a Raft group, before the group starts."""
@@ -32,7 +36,7 @@ class Component:
         """Prepare for shutdown. :meth:`step` is no longer called, but clients and peers are still connected."""
 
     async def stop(self) -> None:
-        """Finish outstanding work and release resources. Every component has been drained."""
+        """Finish outstanding work and release resources. Called after :meth:`drain` has run on every component."""
 
 
 class ComponentSet(Component):

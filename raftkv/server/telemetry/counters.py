@@ -110,7 +110,9 @@ class Histogram:
         return sum(self.counts)
 
     def cumulative(self) -> list[tuple[float, int]]:
-        """(bound, values at or below it), ascending, ``inf`` last."""
+        """Return (upper bound, number of values at or below it) for each bucket, in ascending order. The last bound is
+        infinity.
+        """
         rows, seen = [], 0
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
             seen += count
@@ -123,7 +125,9 @@ class Histogram:
 
 
 class CommandStat:
-    """One command's counters. Keep the object and add to it: look-ups are not free on the hot path."""
+    """One command's counters. Callers on the hot path keep a reference to this object, to avoid looking it up for every
+    call.
+    """
 
     __slots__ = ("command", "errors", "latency", "name", "rejected")
 
@@ -272,7 +276,9 @@ class Metrics:
         self._samples.append((now, sum(stat.calls for stat in self._stats.values()), self.bytes_in, self.bytes_out))
 
     def statistics(self, *, expired_keys: int = 0, keyspace_hits: int = 0, keyspace_misses: int = 0) -> Statistics:
-        """Return the figures for INFO. The keyspace counters are passed in; rates come from :meth:`sample`."""
+        """Return the statistics for INFO. The caller supplies the keyspace counters. Per-second rates are computed from
+        the totals that :meth:`sample` has recorded.
+        """
         first, last = (self._samples[0], self._samples[-1]) if self._samples else ((0.0, 0, 0, 0),) * 2
         span_s = last[0] - first[0]
         ops, read, written = (((last[at] - first[at]) / span_s if span_s > 0 else 0.0) for at in (1, 2, 3))

@@ -6,12 +6,12 @@
 * JSON:
   ``{"time":"2026-01-02T03:04:05.678Z","level":"info","logger":"raftkv.server","message":"became leader","term":3}``
 
-One record is one line: line breaks and other control characters are escaped, so that no client can forge a record by
-what it sends. A layer below the server, which may not import this module, uses ``logging`` itself and passes fields as
+One record is one line: line breaks and other control characters are escaped, so that client input cannot forge a
+record. Lower layers, which must not import the server package, use ``logging`` directly and pass fields as
 ``extra={"fields": {...}}``.
 
-Secrets: a :class:`~raftkv.config.Secret` shows as ``***`` wherever it stands in a field, and the texts of the secrets
-that :func:`configure` was given are masked in messages, fields and tracebacks, should one have slipped into them.
+A :class:`~raftkv.config.Secret` anywhere in a field is written as ``***``. As a safeguard, the secret strings passed to
+:func:`configure` are also masked wherever they appear in a message, field or traceback.
 """
 
 from __future__ import annotations

@@ -42,7 +42,9 @@ def clients_possible(wanted: int) -> int:
 
 
 def _field_kib(lines: str, name: str) -> int:
-    """The number after ``name:`` in the format of /proc/self/status, in bytes; 0 if there is none."""
+    """Find the field ``name`` in ``lines``, which have the format of /proc/self/status, and return its value converted
+    from KiB to bytes. Return 0 if the field is missing.
+    """
     for line in lines.splitlines():
         if line.startswith(name + ":"):
             return int(line.split()[1]) * _KIB

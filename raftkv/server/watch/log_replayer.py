@@ -1,7 +1,8 @@
 """Reconstructs past changes for watchers that start at an earlier index.
 
 The log stores commands, not their effects. Storing the effects too would make every write pay for watchers that may
-never connect. Instead, a forked child loads an earlier state and applies the entries that follow it.
+never connect. Instead, a forked child loads an earlier state, applies the entries that follow it, and reports the key
+changes that they make.
 """
 
 from __future__ import annotations

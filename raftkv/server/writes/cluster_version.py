@@ -1,12 +1,13 @@
-"""Decides which cluster version new log entries carry, and raises it.
+"""Decides which cluster version new log entries carry, and raises that version when all members allow it.
 
-The cluster version is the highest version of any applied entry (:mod:`raftkv.versions`), so it is replicated with the log
-and needs no member to be up once it has risen. Members announce in the link handshake which version they support and how
-high they let the cluster go (``max_cluster_version``). The leader stamps its entries with the lowest of these.
+The *cluster version* determines which commands exist and how they behave (:mod:`raftkv.versions`). It is the highest
+version of any applied entry. It is thus replicated with the log, and stays in effect even if members go down. In the
+peer handshake, each member announces the highest version that it supports and the highest that it allows
+(``max_cluster_version``). The leader writes the lowest announced version into its entries.
 
-A member that is down holds the version where it is, because it may come back with another release. The exception is a
-member that has never connected: it has no data that an upgrade could strand, and a new cluster must be usable as soon as a
-majority is up. If it turns out to be too old, the handshake refuses it.
+A member that is down blocks upgrades, because it may come back with an older release. The exception is a member that
+has never connected. It has no data that an upgrade could make unusable, and a new cluster must work as soon as a
+majority is up. If such a member turns out to be too old, the handshake refuses it.
 """
 
 from __future__ import annotations
@@ -45,10 +46,10 @@ class MemberVersion(NamedTuple):
         """The highest cluster version that this member currently allows. A connected member allows the limit that it
         announced in its handshake. A disconnected member allows only version 1, and so blocks any upgrade.
 
-        The exception is a member last seen running the old release 412f4ba, which supports version 3. That member's
-        announced limit applies even while the member is down. The reason is that a 412f4ba leader accepts version 3
-        commands without raising the cluster version. Its successor must be able to raise the version, or else would
-        refuse commands that worked a moment before.
+        The exception is a member last seen running the old raftkv release 412f4ba, which supports version 3. Its
+        announced limit applies even while it is down. As leader, that release accepts version 3 commands without
+        raising the cluster version. If such a leader went down and blocked the upgrade, the next leader would refuse
+        commands that worked a moment before.
         """
         return self.limit if self.connected or self.supported == V3 else V1
 
@@ -70,8 +71,8 @@ class ClusterVersion:
 
     # ------------------------------------------------------------ members
     def _members(self) -> list[MemberVersion]:
-        """Return the version support of each member, including learners. A member that has never connected is left out,
-        so it cannot block an upgrade.
+        """Return the cluster versions that each member, including learners, supports and allows. A member that has
+        never connected is left out, so it cannot block an upgrade.
         """
         me, links = self._raft.me, self._raft.links
         found = [MemberVersion(me.node_id, me.version, me.version_limit, connected=True)]
@@ -92,7 +93,9 @@ class ClusterVersion:
     # ------------------------------------------------------------ the leader
     @property
     def current(self) -> int:
-        """The version that an entry created now would carry."""
+        """The cluster version for new log entries: the highest version that every member allows, but never lower than
+        the version that the cluster has already reached.
+        """
         if self._machine.cluster_version == LATEST:
             return LATEST
         return max(self._reached, self._agreed())

@@ -65,16 +65,16 @@ class _Placeholder(PendingRequest):
         self.count, self.group, self.encoded = request.count, request.group, request.encoded
 
     def complete(self, replies: Sequence[Reply]) -> None:
-        """Ignored."""
+        """Do nothing, because the client already has its reply."""
 
     def complete_encoded(self, result: EncodedReplies) -> None:
-        """Ignored."""
+        """Do nothing, because the client already has its reply."""
 
     def complete_raw(self, replies: bytes) -> None:
-        """Ignored."""
+        """Do nothing, because the client already has its reply."""
 
     def fail(self, error: RaftKVError) -> None:
-        """Ignored."""
+        """Do nothing, because the client already has its reply."""
 
 
 class ForwardSession:
@@ -168,7 +168,8 @@ class ForwardSession:
     def _resend_all(self) -> None:
         """Mark every pending batch to be sent again at the next call of :meth:`route`.
 
-        Resending at once would cause a tight loop with a node that rejects everything.
+        The batches are not resent immediately, because a leader that rejects every batch would then cause a tight loop
+        of rejections and resends.
         """
         self._route = ("", 0)
 

@@ -1,12 +1,14 @@
 """Routes this node's writes to the leader: to the local proposer if this node leads, otherwise over the network.
 
 A write is held here while no leader can be reached. If that lasts until its deadline, it was definitely not applied.
-From cluster version 4 on, writes travel in this node's session (:mod:`raftkv.server.writes.forward_session`), which
-resends them after a failover. Without a session a write is sent once, and resent only if the leader reports that it had
-no effect; its outcome is unknown when the link breaks.
+From cluster version 4 on, forwarded writes are sent in numbered batches that the state machine deduplicates, so they
+can be resent after a failover (:mod:`raftkv.server.writes.forward_session`). A write without that deduplication is
+resent only if the leader reports that it had no effect. If the link to the leader breaks, the outcome of such a write
+is unknown.
 
 Commands of one connection take effect in the order in which they were sent, even when leadership moves to or from this
-node. Responses carry the request's number, so that they cannot be mismatched (failure class RedisRaft #26).
+node. Each response carries the number of its request, so that no client gets another request's reply (as in RedisRaft
+issue 26).
 """
 
 from __future__ import annotations
@@ -159,7 +161,8 @@ class Forwarder(Component):
         self.retry()
 
     def _requeue(self, requests: Sequence[PendingRequest], until: float) -> None:
-        """Queue requests that the leader rejected for another attempt, preserving the order of each client connection.
+        """Queue requests for another attempt after the leader rejected them, keeping each client connection's requests
+        in order.
 
         A request fails instead if a later request from the same connection is already in flight or done, because a
         retry would reorder the two.

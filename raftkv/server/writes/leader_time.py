@@ -29,7 +29,9 @@ class LeaderTime:
     """The :class:`raftkv.util.clock.Clock` that the leader uses to timestamp entries and reads."""
 
     def __init__(self, clock: Clock, newest_stamp_ms: Callable[[], int]) -> None:
-        """``newest_stamp_ms`` returns the last applied timestamp, a lower bound for this clock."""
+        """``newest_stamp_ms`` returns the timestamp of the last applied log entry. This clock never reports an earlier
+        time.
+        """
         self._clock = clock
         self._newest_stamp_ms = newest_stamp_ms
         self._now_ms = float(clock.wall_ms())

@@ -1,12 +1,13 @@
-"""Remembers whether the cluster ever ran release 7ed8c9e, because that decides how old EVALSHA log entries are applied.
+"""Remembers whether the cluster ever ran the old raftkv release 7ed8c9e, because that decides how old EVALSHA log
+entries are applied.
 
 Releases 7ed8c9e and 412f4ba write identical log entries for EVALSHA, marked as cluster version 1, but execute them
 differently. For the ``Lock.extend`` script of redis-py 8.2, 7ed8c9e replies NOSCRIPT, while 412f4ba extends the lock.
-The log does not show which release wrote an entry, so this flag is the only input to apply that does not come from the
-log.
+The log does not show which release wrote an entry, so each node keeps a flag that says whether the cluster ran 7ed8c9e.
+This flag is the state machine's only input that does not come from the log.
 
-A node sets the flag when it connects to a voter that supports only version 1, or to any peer that has the flag set.
-That is early enough, because a node applies nothing before it has connected to another member.
+A node sets the flag when it connects to a voter that supports only cluster version 1 (as 7ed8c9e does), or to any peer
+that has the flag set. That is early enough, because a node applies nothing before it has connected to another member.
 """
 
 from __future__ import annotations

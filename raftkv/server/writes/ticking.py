@@ -31,7 +31,9 @@ class Ticker(Component):
         self._ticking = False
 
     def tick(self, done: Applied) -> None:
-        """Advance the log's time to now. ``done`` receives the entry's index."""
+        """Propose a log entry without commands, whose timestamp advances the state machine's time to the leader's
+        current time. ``done`` receives the entry's index.
+        """
         self._submit(PendingGroup(tick_group(), [], 2, done))
 
     def step(self) -> None:
