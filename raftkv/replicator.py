@@ -164,7 +164,7 @@ class OpenSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """The result of COMPACT."""
+    """The result of log compaction, which writes a snapshot and deletes the log entries that the snapshot covers."""
 
     index: int
     """Last entry that the newest snapshot covers."""

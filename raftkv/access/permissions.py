@@ -143,7 +143,9 @@ class _SelectorChecker:
         return self._arguments[command.full_name]
 
     def prefixes(self, needed: int) -> tuple[bytes, ...]:
-        """Return the key prefixes for which the selector grants the ``needed`` access."""
+        """Return the prefix of each key pattern of the form ``prefix*`` for which the selector grants the ``needed``
+        access (READ, WRITE or both).
+        """
         fitting = (pattern for pattern, uses in self._selector.keys if uses & needed == needed)
         return tuple(pattern[:-1] for pattern in fitting if _is_prefix(pattern))
 

@@ -252,7 +252,8 @@ def format_user(name: str, user: User) -> bytes:
 def parse_acl_file(text: bytes, source: str, known: Mapping[str, User], entropy: Entropy) -> dict[str, User]:
     """Parse an ACL file into users by name. Raises CommandError with the line number.
 
-    A user who is already in ``known`` is reset and updated rather than recreated, and so keeps the same identity.
+    A user who is already in ``known`` is reset and updated rather than recreated. The user therefore keeps the random
+    :attr:`User.secret`, which distinguishes an existing user from a new one of the same name.
     """
     found: dict[str, User] = {}
     for number, line in enumerate(text.splitlines(), 1):

@@ -33,7 +33,9 @@ _GROUP_CLASSES: Final = {
 
 
 def default_event(command: Command) -> tuple[str, bytes]:
-    """Return the class and name of a command's event, such as ``lpush`` or ``xgroup-create``."""
+    """Return the keyspace notification that a command emits by default, as (event class, event name). The name is
+    derived from the command's name, such as ``lpush`` or ``xgroup-create``.
+    """
     event_class = _GROUP_CLASSES.get(command.group, MODULE) if command.write else GENERIC
     return event_class, command.full_name.lower().replace(" ", "-").encode()
 

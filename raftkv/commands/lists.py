@@ -183,7 +183,7 @@ def _pop(ctx: Context, argv: Argv, *, left: bool) -> Reply:
 
 
 def _take(items: Elements, count: int, *, left: bool) -> list[bytes]:
-    """Remove at most ``count`` elements from one end, the outermost first."""
+    """Pop up to ``count`` elements from the left or right end of a list, and return them in the order popped."""
     pop = items.popleft if left else items.pop
     return [pop() for _ in range(min(count, len(items)))]
 

@@ -108,7 +108,9 @@ def _listening(settings: SettingsSchema) -> list[str]:
 
 
 def _is_in_use(path: Path, data: Path) -> bool:
-    """Return whether ``path`` is the data directory, or inside a subdirectory that the node creates and empties."""
+    """Return whether ``path`` is the data directory ``data`` itself, or lies in a subdirectory whose files the node
+    creates and deletes (``log``, ``snapshots`` or ``damaged-*``).
+    """
     first = next(iter(Path(os.path.relpath(path.absolute(), data.absolute())).parts), "")
     return first in ("", "log", "snapshots") or first.startswith("damaged-")
 

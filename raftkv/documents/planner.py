@@ -66,8 +66,8 @@ def _narrowest(plans: list[list[Range]]) -> list[Range] | None:
     """Choose the index ranges to scan for an AND condition. ``plans`` holds one list of ranges per operand.
 
     Return the list that covers the fewest index entries. If several operands each give one range on the same index, the
-    intersection of those ranges is also considered. That shortcut is not used for an index that can hold several values
-    per document.
+    intersection of those ranges is also considered. Ranges are not intersected on an index that can hold several values
+    per document, because a different value may satisfy each operand.
     """
     cut: dict[Index, Range] = {}
     for ranges in plans:

@@ -15,8 +15,9 @@ def block(size: int) -> int:
 
 
 def shallow_size(value: Any) -> int:
-    """Return the size of a value excluding its children. Small integers, single characters, booleans and null are
-    shared and free.
+    """Return the memory size of a JSON value in bytes, excluding its children.
+
+    Small integers, single ASCII characters, booleans and null count as 0, because CPython shares one object for each.
     """
     kind = type(value)
     if kind is str:

@@ -1,7 +1,8 @@
 """JSON parsing and serialization that behave identically on every replica.
 
-The standard library does the work, and it parses numbers the same way in every Python version. Its error messages and
-recursion limit do vary, and a script can store an error, so neither is exposed.
+The standard ``json`` module does the work, and it parses numbers the same way in every Python version. Its error
+messages and recursion limit do vary between versions. A Lua script can store an error message in a key, so either
+difference could make replicas diverge. This module therefore uses its own messages and nesting limit.
 """
 
 from __future__ import annotations

@@ -42,8 +42,8 @@ class ReplicationBacklog:
         """Set how many operations the replication backlog keeps. A node without peers passes 0, which turns the backlog
         off.
 
-        Turning the backlog on or off empties it. ``seen``, the current version vector of each shard, is then recorded
-        as the history that is older than the backlog.
+        Turning the backlog on or off empties it. ``seen``, the current version vector of each shard, then becomes
+        ``floor``, which records that the operations applied so far can no longer be sent from the backlog.
         """
         if bool(capacity) != bool(self._capacity):
             self.records.clear()

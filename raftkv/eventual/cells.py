@@ -5,8 +5,8 @@ Usually there is one. If there are concurrent writes, the newest is visible (las
 *sum* for each replica that has incremented it, and the sums are added to the visible write. An overwrite or delete
 *cuts* each sum at the total that it has observed, so concurrent increments survive.
 
-A fully cut sum is kept as a tombstone until every member has received the cut, because its replica may still be
-incrementing it.
+A fully cut sum is kept as a tombstone until every member has received the cut, because the replica that owns the sum
+may still be adding to it.
 """
 
 from __future__ import annotations
@@ -131,7 +131,9 @@ class Cell(msgspec.Struct, gc=False, eq=False):
 
     # ------------------------------------------------------------ preparing local changes
     def overwrite(self, element: bytes, value: Payload | None) -> Change:
-        """Return the change that supersedes the cell's whole state with ``value``. None deletes the cell."""
+        """Return the CRDT change that overwrites this cell with ``value``: it supersedes the cell's current writes and
+        cancels its increments. A ``value`` of None deletes the element.
+        """
         cuts = [
             Cut(epoch, item.stamp, exact_numbers.packed(item.total)) for epoch, item in self.sums.items() if item.alive
         ]

@@ -1,9 +1,9 @@
 """Sends the state of a shard in chunks of bounded size, while writes to the shard continue.
 
-The keys in the chunks are a fuzzy snapshot: each key, and each element of a large value, is read at a different time.
-The chunks also carry every operation that was applied to the shard meanwhile. Applying those operations in order to the
-fuzzy snapshot gives the exact state at the time of the last chunk, because an operation adds or removes specific writes
-and is idempotent.
+A shard is a range of hash slots. The keys in the chunks are a fuzzy snapshot: each key, and each element of a large
+value, is read at a different time. The chunks also carry every operation that was applied to the shard meanwhile.
+Applying those operations in order to the fuzzy snapshot gives the exact state at the time of the last chunk, because an
+operation adds or removes specific writes and is idempotent.
 """
 
 from __future__ import annotations

@@ -20,7 +20,11 @@ Reason: TypeAlias = Literal["older write", "other type", "popped twice", "intern
 
 
 class Conflict(NamedTuple):
-    """The write ``lost`` was discarded in favour of ``won``. For an element popped twice, these are the two pops."""
+    """A write that conflict resolution discarded. ``lost`` is its timestamp, and ``won`` is the timestamp of the
+    concurrent write that was kept.
+
+    If two nodes popped the same list element, ``lost`` and ``won`` are the timestamps of the two pops.
+    """
 
     database: int
     key: bytes

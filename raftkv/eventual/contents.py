@@ -451,7 +451,11 @@ class CrdtList(deque[bytes], CrdtValue):
             yield position, Cell({mark: values[position]}, {}) if type(mark) is bytes else self.cell(position)
 
     def _index_of(self, position: bytes) -> int:
-        """Return the index of a position, or its insertion point. The search starts at the ends, the common case."""
+        """Return the list index of the element with the position identifier ``position``, or the index at which such an
+        element would be inserted.
+
+        The search works inwards from both ends of the list, because most operations are near an end.
+        """
         places = self.places
         if not places or position > places[-1]:
             return len(places)

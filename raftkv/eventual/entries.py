@@ -72,7 +72,9 @@ class Entry:
 
     @property
     def at_ms(self) -> int:
-        """The key's expiry time, or 0 for never. Among concurrent deadlines the latest wins."""
+        """The key's expiry time in milliseconds since the epoch, or 0 for never. If replicas set expiry times
+        concurrently, the one furthest in the future wins.
+        """
         if not self.deadlines:
             return 0
         text = self.contents.get(TEXT)
@@ -250,8 +252,8 @@ class Entry:
     def prune(self) -> None:
         """Discard this key's obsolete CRDT state.
 
-        Each expiry time refers to the writes that made up the value when the TTL was set. The expiry time is dropped
-        once all those writes are gone. A value is dropped if it has neither elements nor tombstones left.
+        An expiry time that is attached to particular writes, rather than to the whole key, is dropped once all those
+        writes have been overwritten or deleted. A value is dropped if it has neither elements nor tombstones left.
         """
         if self.deadlines:
             self.deadlines = {

@@ -39,7 +39,10 @@ class LazyFreeQueue:
 
 
 def drain(collection: Any) -> Iterator[None]:
-    """Empty a dict, list, deque, set or sorted set, bypassing the methods of a subclass."""
+    """Empty a dict, list, deque, set or sorted set incrementally, yielding after each batch of elements.
+
+    A subclass's overridden methods are bypassed, so a CRDT container does not record the removals as changes.
+    """
     if isinstance(collection, IndexedSet | ZSet):
         for part in collection.containers():
             if type(part) in (dict, list):

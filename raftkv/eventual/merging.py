@@ -1,9 +1,12 @@
-"""Merges a shard that arrived in chunks, in steps between which clients are served.
+"""Merges a peer's copy of a shard (a range of hash slots), received in chunks, into the local data. The merge runs in
+short steps, and clients are served between the steps.
 
-In the log and in the version vector the merge is atomic: it happens at the last chunk. In memory, keys switch to their
-merged value one at a time, each atomically, so a client never sees half a value. A large value is built beside the
-value in use. A local write to a key that has not switched counts as concurrent with the transfer, and is applied again
-to the merged value. The caller must hold back the operations of other members until the merge has finished.
+The log and the shard's version vector treat the merge as one atomic event, which happens when the last chunk arrives.
+In memory, keys switch to their merged value one at a time. Each switch is atomic, so a client never sees a half-merged
+value: a large merged value is built separately while clients still use the old one.
+
+If a client writes to a key that has not switched yet, the write counts as concurrent with the peer's data, and is
+applied again to the merged value. The caller must delay operations from other members until the merge has finished.
 """
 
 from __future__ import annotations

@@ -86,7 +86,7 @@ class TtlChange(msgspec.Struct, array_like=True, gc=False):
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False):
-    """One write to one key."""
+    """A replicated CRDT operation: the changes that one replica made to one key, or a FLUSHDB of one shard."""
 
     stamp: Timestamp
     database: int
@@ -116,8 +116,8 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
     def purges(self) -> bool:
         """Whether the operation deletes a key that was quarantined after an internal error.
 
-        Such a delete is recognized by its form: it removes every string write that a version vector covers, which no
-        other operation does.
+        No flag marks such a delete. It is recognized because its first part removes all string writes that a version
+        vector covers, which no other operation does.
         """
         return bool(self.parts) and self.parts[0].kind == 0 and self.parts[0].wiped
 

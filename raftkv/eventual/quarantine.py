@@ -110,7 +110,9 @@ class Quarantined:
         return Operation(stamp, self.database, self.key, parts, context=list(seen.values()))
 
     def is_purged_by(self, operation: Operation) -> bool:
-        """Return whether nothing of the key is left after ``operation``."""
+        """Return whether ``operation`` deletes this quarantined key entirely, covering every write to the key that this
+        node has received.
+        """
         return operation.purges and dominates({replica_of(item): item for item in operation.context}, self.vector)
 
     def tombstones(self) -> KeyRow:

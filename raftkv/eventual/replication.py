@@ -370,7 +370,9 @@ class EventualReplicator:
         return sum(peer.up and peer.acked_position >= position for peer in self.peers.values())
 
     def is_caught_up_with(self, name: str, time_ms: int) -> bool:
-        """Return whether this node has received everything that a peer had at ``time_ms`` on the peer's clock."""
+        """Return whether this node has received all the operations that peer ``name`` had when that peer's clock read
+        ``time_ms``.
+        """
         peer = self.peers.get(name)
         return peer is not None and peer.clock_ms > time_ms
 
@@ -617,7 +619,12 @@ class EventualReplicator:
         return None
 
     def _compare(self, name: str, peer: Peer, check: DigestProbe, now: float) -> None:
-        """Compare a peer's shard digest with the local digest. This is meaningful only if the version vectors match."""
+        """Compare a peer's digest of a shard with the local digest, and schedule a full sync in both directions if they
+        differ.
+
+        The comparison is skipped unless the two version vectors are equal, because otherwise the digests are expected
+        to differ.
+        """
         shard = check.shard
         if sorted(self.store.seen[shard].values()) != check.vector:
             return

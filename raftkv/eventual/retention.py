@@ -1,15 +1,17 @@
 """Garbage-collects expired keys and tombstones, and limits how many of them are kept for an absent member.
 
-Normally an expired key or tombstone (an *item*) is removed once it is causally stable, that is, once every member has
-passed the expiry or delete. Until then a member may have extended the TTL, or be incrementing the deleted counter. When
-the items kept for absent members exceed a memory budget, the node stops waiting for those members, in two stages:
+Normally an expired key or tombstone (an *item*) is removed once it is causally stable: every member's clock has passed
+the expiry time, or every member has received the delete. Until then, a member may have extended the TTL, or may be
+incrementing the deleted counter. When the items kept for absent members exceed a memory budget, the node stops waiting
+for those members, in two stages:
 
-* *Excused.* A member can only extend a TTL or increment a counter that it has received. So items created after its last
-  contact with any present member are removed. Older items are kept (*pinned*). They are bounded by the data that
-  existed when the member left, and none of its writes is lost.
-* *Abandoned.* Pinned items are removed too. This happens if they exceed the budget while ``maxmemory`` is nearly
-  reached, or if they grow by another budget because the time of last contact keeps advancing. The member's increments
-  to those counters and its extensions of those TTLs are lost.
+* *Excused.* A member can extend a TTL or increment a counter only if it has received the key. So items whose value was
+  created after the member's last contact with any present member are removed. Older items are kept (*pinned*). Their
+  total size is bounded by the data that existed when the member left, and none of the member's writes is lost.
+* *Abandoned.* Pinned items are removed too, so the member's increments to those counters and its extensions of those
+  TTLs are lost. This happens in two cases. Either the pinned items exceed the budget while ``maxmemory`` is nearly
+  reached, or they have grown by more than the budget. They grow if the member never catches up but still has contact
+  with some present member, because newer and newer items must then be pinned.
 """
 
 from __future__ import annotations
@@ -154,11 +156,12 @@ class Retention:
         self._review_keys, self._review_tombstones = len(self._expired), len(self._store.pinned)
 
     def _horizon_ms(self) -> int:
-        """Return the time of the newest write that any *excused* member may have received, or 0 if no member is
-        excused.
+        """Return the time of the newest write that any absent member in the ``"excused"`` stage may have received, or 0
+        if no member is in that stage.
 
-        An excused member is an absent member for which garbage collection keeps only old data. A tombstone or expired
-        key is kept for such a member only if the key's value was created by the returned time.
+        Such a member cannot have incremented a value or extended its TTL unless it had received the value. So garbage
+        collection keeps a tombstone or expired key for that member only if the key's value was created by the returned
+        time.
         """
         excused = [presence for presence in self.members.values() if presence.stage == "excused"]
         return max((presence.contact_ms or self._started_ms for presence in excused), default=0)

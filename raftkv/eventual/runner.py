@@ -178,7 +178,11 @@ class EventualRunner(Runner):
             self._operations += self._store.capture_changes(number)
 
     def _run_increment(self, context: Context, argv: Argv) -> Reply:
-        """Run an increment command. The amount is derived by comparing the value before and after."""
+        """Run an increment command, such as INCR, and replicate it as a CRDT counter increment rather than as an
+        overwrite.
+
+        The amount of the increment is the difference between the values before and after the command.
+        """
         database = context.db_index
         self._operations += self._store.capture_changes(database)
         if argv[1] in self._store.views[database].quarantined:  # by that capture

@@ -209,7 +209,9 @@ class Store:
                 self.conflicts.record_local_pop(change.element, cast("bytes", content.touched[change.element]), stamp)
 
     def _capture_flush(self, number: int, view: EventualDatabase) -> list[EncodedOperation]:
-        """Return the operations for FLUSHDB, which remove every write that this node has observed."""
+        """Return the CRDT operations that replicate a FLUSHDB. They remove only the writes that this node has observed,
+        so concurrent writes on other nodes survive.
+        """
         view.flushed = False
         found: list[EncodedOperation] = []
         for shard, entries in enumerate(view.entries):

@@ -150,9 +150,9 @@ class EventualDatabase(Database):
     def sample_expiring(self, count: int, rng: Random) -> list[bytes]:
         """Return a sample of about ``count`` keys that have a TTL.
 
-        The sample is drawn from the index of expiry times. An expired key leaves that index when :meth:`due` yields the
-        key, even if the key still exists. To represent such keys, a proportional part of the sample is taken from the
-        keys that have had a TTL the longest.
+        Most of the sample is drawn from the index of expiry times. That index lacks the expired keys that :meth:`due`
+        has already yielded but that are not deleted yet. To give those keys their share of the sample, that share is
+        taken from the keys that have had a TTL the longest.
         """
         total = len(self._expires)
         unindexed = count * (total - len(self._by_deadline)) // total if count < total else 0
@@ -178,7 +178,8 @@ class EventualDatabase(Database):
     def drop_uncounted(self, shard: int) -> None:
         """Drop the CRDT metadata of a shard's keys after :meth:`clear` has flushed the database.
 
-        Keys that hold per-replica counter totals keep their metadata.
+        Keys that have been incremented, as by INCR, keep their metadata, because it holds each replica's total of
+        increments.
         """
         old = self.entries[shard]
         self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
@@ -189,9 +190,10 @@ class EventualDatabase(Database):
 
     # ------------------------------------------------------------ changes that are not captured
     def put(self, key: bytes, value: Any, at_ms: int) -> None:
-        """Set a key's visible value and deadline without recording a change.
+        """Set the value and expiry time that commands see for a key. Unlike a command's write, this produces no
+        operation to replicate.
 
-        A ``value`` of None removes the key. ``at_ms`` is 0 for no deadline, and may be in the past.
+        A ``value`` of None removes the key. ``at_ms`` is 0 for no expiry, and may be in the past.
         """
         slot = key_slot(key)
         if not self._buckets:
@@ -237,7 +239,9 @@ class EventualDatabase(Database):
             yield at_ms, keys[0]
 
     def requeue(self, key: bytes) -> None:
-        """Let :meth:`due` yield a key again, if it still has a deadline."""
+        """Put a key back into the index of expiry times, so that :meth:`due` yields the key again. Do nothing if the
+        key no longer has a TTL.
+        """
         if key in self._expires:
             self._by_deadline.add(self._expires[key], key)
 

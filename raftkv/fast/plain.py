@@ -65,11 +65,11 @@ def _number(data: bytes, at: int, mark: bytes, most: int) -> tuple[int, int]:
 def _short_commands(
     data: bytes, at: int, most: int, words_max: int, word_bytes_max: int
 ) -> tuple[list[list[bytes]], int]:
-    """Parse commands like :func:`parse`, at a third of the cost. Stop at the first command with an argument that is
-    long or contains CRLF.
+    """Parse commands like :func:`parse`, but about three times as fast. Stop at the first command with an argument that
+    is long or contains CRLF.
 
-    The data is simply split at every CRLF. The split is correct if each ``$`` length equals the length of the next
-    line.
+    The data is split at every CRLF, without reading the declared lengths first. A command is then accepted only if each
+    of its ``$`` headers declares exactly the length of the line that follows.
     """
     commands: list[list[bytes]] = []
     if word_bytes_max < _SHORT:
@@ -117,9 +117,9 @@ def scan(
 
 
 def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tuple[int, int, int, int, bytes]:
-    """Execute up to ``most`` commands from offset ``at``, with the same effect as the general path.
+    """Execute up to ``_most`` commands from offset ``at``, with the same effect as the general path.
 
-    ``proto`` is the RESP version of the replies, or 0 to discard them. The remaining arguments are the parts of a
+    ``_proto`` is the RESP version of the replies, or 0 to discard them. The remaining arguments are the parts of a
     :class:`~raftkv.store.keyspace.Database`, the time, and the reply size at which one call stops.
 
     Return the end offset, the number of commands executed, the change in the number of keys, the number of nil replies,
@@ -171,8 +171,8 @@ def apply_strings(
     time: int,
     *_store: Any,
 ) -> tuple[int, list[tuple[int, bytes, bytes]], int, int]:
-    """Apply the encoded CRDT string writes that another member's :func:`capture_strings` produced, from index ``at``
-    on.
+    """Apply the encoded CRDT string writes in ``_records``, from index ``at`` on. Another member produced them with
+    :func:`capture_strings`.
 
     Duplicates are skipped. The function stops at the first operation that the caller must handle in Python, which
     includes any with a timestamp after ``_latest``. ``_known`` holds the sender's version vectors, which are updated.

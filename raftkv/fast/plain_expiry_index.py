@@ -1,11 +1,12 @@
-"""The keys of a database in order of (deadline, key), in Python.
+"""The Python implementation of the index that keeps a database's keys in order of (expiry deadline, key).
 
-The index is exact: a deadline that is changed or removed leaves it at once. A heap would keep such items until they are
-due or the heap is rebuilt, and either can take seconds. That work could not be spread over log entries, because
-replicas differ in their stale items: a snapshot has none.
+When a key's deadline is changed or removed, the old item leaves the index at once. A heap would instead keep stale
+items until they are due or the heap is rebuilt, and removing many of them can take seconds. Nor could each log entry
+remove a fixed number of heap items: replicas would then expire different keys, because they hold different stale items.
+A replica that has just loaded a snapshot holds none.
 
-Items are stored in sorted blocks. The block boundaries depend on the history, which only :meth:`ExpiryIndex.key_at`
-reveals.
+Items are stored in sorted blocks. The block boundaries depend on the order of past changes, but they affect no result
+except that of :meth:`ExpiryIndex.key_at`.
 """
 
 from __future__ import annotations

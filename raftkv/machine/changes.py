@@ -53,7 +53,10 @@ class Interest(NamedTuple):
 
 
 class InterestIndex(Generic[T]):
-    """Maps keys to their subscribers. A lookup costs one dict access per distinct prefix length."""
+    """Finds the subscribers of a key, where a subscription is to one key or to a key prefix.
+
+    A lookup costs one dict access for each distinct length among the subscribed prefixes.
+    """
 
     def __init__(self) -> None:
         self._subscribers: dict[tuple[int, bytes, bool], dict[T, None]] = {}

@@ -1,8 +1,8 @@
 """Components: named pieces of replicated state outside the keyspace, which only nodes change, never clients directly.
 
-A component is changed by a *control command*: a group of kind ORDER whose single command begins with the component's
-name. Snapshots store the component under that name. An empty component is left out of snapshots and digests, so older
-nodes stay compatible with clusters that do not use it.
+A component is changed by a *control command*, whose first word is the component's name. In a log entry, a control
+command is a group of kind ORDER (:mod:`raftkv.machine.batch`). Snapshots store the component under that name. An empty
+component is left out of snapshots and digests, so older nodes stay compatible with clusters that do not use it.
 """
 
 from __future__ import annotations

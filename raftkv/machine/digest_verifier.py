@@ -1,13 +1,14 @@
 """Compares replicas' state digests through the log, as cluster versions 1 to 3 do. Kept for older nodes and their logs.
 
-In each round of ``interval`` entries, every replica digests the next window of hash slots. The leader then puts its
-digest into the log. A node of an older release halts if its own digest differs. This release only reports the mismatch,
-since the leader may be the node that is wrong; :mod:`raftkv.consensus.repair.verification` determines which node has
-diverged. The windows depend on the log index alone, and must stay exactly as those releases compute them.
+The log is divided into rounds of ``interval`` entries. In each round, every replica hashes the data in the next range
+of hash slots, called a window. The leader then puts its digest into the log. A node of an older release halts if its
+own digest differs. This release only reports the mismatch, since the leader may be the node that is wrong;
+:mod:`raftkv.consensus.repair.verification` determines which node has diverged. The windows depend on the log index
+alone, and must stay exactly as those releases compute them.
 
-A window is digested in steps, slot by slot if the interval allows. Digesting 64 slots of a million keys at once stalls
-the node for 20 ms while a forked child writes a snapshot, because reading an object updates its reference count and so
-copies its page.
+The hashing of a window is spread over the entries of the round, one slot at a time if the round is long enough. With a
+million keys, hashing 64 slots at once would stall the node for 20 ms whenever a forked child is writing a snapshot. The
+reason is that reading a Python object updates its reference count, which triggers copy-on-write of its page.
 """
 
 from __future__ import annotations

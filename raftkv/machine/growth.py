@@ -4,11 +4,12 @@ The leader compares the real size of the data with the limit once per entry (:mo
 enough for most commands, which add little more than their own bytes. But a short ``SETBIT`` or ``COPY`` can add half a
 gigabyte.
 
-Real sizes differ between replicas, so apply cannot use them. Instead every replica sums what such commands add, by the
-deterministic sizes of :mod:`raftkv.store.sizes`, in :attr:`GrowthLimit.grown`. The leader puts a *ceiling* for that sum
-into the log. The ceiling is the current sum plus the free memory. Since the sum is cumulative, the ceiling also covers
-entries in flight. Above the ceiling, keys are evicted if the policy allows. Otherwise memory counts as full until the
-leader clears that flag.
+Real sizes differ between replicas, so apply cannot use them. Instead every replica keeps a running total of the bytes
+that such commands add (:attr:`GrowthLimit.grown`), using the deterministic sizes of :mod:`raftkv.store.sizes`. The
+leader writes a *ceiling* for that total into the log: the current total plus the free memory. A new ceiling does not
+reset the total, so entries that were still in flight when the leader computed the ceiling count against it too. Above
+the ceiling, keys are evicted if the eviction policy allows. Otherwise memory is marked as full until the leader clears
+that mark.
 
 As in Redis, the check comes between commands, and never inside a script or a transaction.
 """
@@ -103,8 +104,9 @@ class GrowthLimit:
     def admit(self, context: Context, commands: Sequence[Argv]) -> None:
         """Enforce the memory limit before a command or transaction that may add a lot of data, such as ``COPY``.
 
-        If the limit is exceeded, evict keys or mark memory as full. Ordinary commands never trigger eviction here. For
-        ordinary commands the leader chooses the keys to evict, because the leader knows which keys are in use.
+        If the limit is exceeded, evict keys or mark memory as full. Commands that add little more than their arguments,
+        such as ``SET``, never trigger eviction here. The leader makes room for those by proposing evictions, because it
+        can use LRU and LFU statistics to choose the keys.
         """
         if self._is_above(context, commands):
             self._enforce(context)
@@ -129,8 +131,9 @@ class GrowthLimit:
     def _is_above(self, context: Context, commands: Sequence[Argv]) -> bool:
         """Return whether the memory limit is exceeded and must be enforced for these commands.
 
-        Only the commands in :func:`tracked_commands` trigger enforcement. Another replica may run any other command on
-        the fast path, which has no such check, and the replicas would then diverge.
+        Only the commands in :func:`tracked_commands` trigger enforcement. Other commands can run on the fast path,
+        which never checks the limit. If they were checked here, a replica that took the fast path would diverge from
+        one that did not.
         """
         if (
             self.ceiling is None
@@ -232,10 +235,10 @@ class GrowthLimit:
 
 
 class _CountingGate:
-    """Wraps a command runner, and counts the bytes that each command called by a script adds
+    """Runs the commands that a Lua script calls, and counts the bytes that each adds against ``maxmemory``
     (:meth:`GrowthLimit.measure`).
 
-    The wrapper is installed as ``context.runner`` during a script, unless the context already has a runner.
+    An instance is installed as ``context.runner`` while a script runs, unless the context already has a runner.
     """
 
     __slots__ = ("_limit", "_run")
@@ -259,12 +262,13 @@ def _written_keys(context: Context, argv: Argv) -> list[_KeyRef]:
 
 
 def _size_sample(database: Database, key: bytes) -> tuple[int, Any]:
-    """Measure a key before a command runs, so that its growth can be computed afterwards.
+    """Measure a key before or after a command runs, so that the caller can compute how much the key grew.
 
-    Return the key's size, excluding any container elements, and the value if it is a container (otherwise None). The
-    commands measured this way replace a container as a whole, so the caller measures the elements only if the key later
-    holds a different object. A string value is not returned, because ``SETBIT`` copies a string that has a second
-    reference.
+    Return the key's size without its container elements, and the value if it is a container (otherwise None). Measuring
+    elements is slow, and the commands measured this way replace a container rather than edit it. So the caller compares
+    the two returned containers, and measures their elements only if they are different objects.
+
+    A string value is not returned, because holding a second reference to it would force ``SETBIT`` to copy the string.
     """
     value = database.raw(key)
     return direct_bytes(key, value), value if is_container(value) else None

@@ -220,8 +220,8 @@ class StateMachine:
     def _locate(self) -> Position | None:
         """Find the command that raised an unexpected exception, and return its position in the log entry.
 
-        Return None if the command is unknown. Also return None if the same command occurs twice in one pipeline or
-        transaction, because the position is then ambiguous.
+        Return None if it is not known which command failed. Also return None if the same command occurs twice in one
+        pipeline or transaction, because the position is then ambiguous.
         """
         failed, group = self.runner.failed, self._group
         if failed is None or group is None or group.kind not in {PLAIN, TXN}:
@@ -429,8 +429,9 @@ class StateMachine:
     def reset_for_new_cluster(self) -> None:
         """Drop the state that is tied to the old cluster, so that a new cluster can start from this data.
 
-        Sessions and watches refer to the old log, the blocked clients are gone, and the old nodes will never clear
-        their alarms.
+        Client sessions and watches are dropped because they refer to indexes of the old log. Blocked clients are
+        dropped because their connections are gone, and alarms because the nodes that raised them will never clear them.
+        The quarantine of aborted commands is lifted too.
         """
         self.alarms = Alarms()
         self._alarms_changed()
@@ -447,8 +448,9 @@ class StateMachine:
         """Return a context for read-only commands. ``now_ms`` decides which keys have expired.
 
         ``now_ms`` may be later than :attr:`stamp_ms`, the timestamp of the newest applied entry. A read could then
-        report a key as expired although a write in flight will still find the key. So the replies are valid only if the
-        latest expiry that the read saw (:attr:`Keyspace.observed_expiry_ms`) is at most :attr:`stamp_ms`.
+        report a key as expired, although a write with an earlier timestamp is still in flight and will find the key
+        alive. So the caller must discard the replies if the read found an expired key whose deadline
+        (:attr:`Keyspace.observed_expiry_ms`) is later than :attr:`stamp_ms`.
         """
         self.keyspace.now_ms = max(self.stamp_ms, now_ms)
         self.keyspace.observed_expiry_ms = 0
@@ -504,8 +506,9 @@ class StateMachine:
     ) -> Iterator[bytes]:
         """Yield all databases as an RDB file, in chunks. With ``empty``, the file has no keys.
 
-        ``others`` maps a database number to a database to write in place of this machine's own. With ``functions``, the
-        file includes function libraries and needs Redis 7 or later.
+        ``facts`` become the file's AUX metadata fields. ``others`` maps a database number to a database to write in
+        place of this machine's own. With ``functions``, the file includes function libraries and needs Redis 7 or
+        later.
         """
         self.keyspace.now_ms = self.stamp_ms
         found = others or {}

@@ -45,7 +45,11 @@ def settings_group(values: Mapping[str, str]) -> Group:
 
 
 def evict_group(database: int, keys: Sequence[bytes], revision: int, *, expiring: bool) -> Group:
-    """Build the log record that evicts keys. Applying it returns the number of keys removed."""
+    """Build the log record that evicts keys. Applying it returns the number of keys removed.
+
+    With ``expiring``, only the keys that still have a TTL are evicted. ``revision`` identifies the memory settings
+    under which the keys were chosen. The record is ignored if those settings have changed.
+    """
     return control_group(MEMORY, b"EVICT", b"%d" % revision, EXPIRING if expiring else ANY, *keys, database=database)
 
 
@@ -55,10 +59,11 @@ def full_group(*, full: bool) -> Group:
 
 
 def ceiling_group(revision: int, ceiling: int | None, evictable: bytes = NONE) -> Group:
-    """Build the log record that sets or removes the limit on the bytes that commands may add
-    (:mod:`raftkv.machine.growth`).
+    """Build the log record that sets the limit on the total bytes that commands may add (:mod:`raftkv.machine.growth`).
+    A ``ceiling`` of None removes the limit.
 
-    ``evictable`` says which keys may be evicted above the limit: NONE, ANY or EXPIRING.
+    ``evictable`` says which keys may be evicted above the limit: NONE, ANY, or EXPIRING (keys with a TTL). ``revision``
+    identifies the memory settings that the caller saw. The record is ignored if those have changed.
     """
     words = () if ceiling is None else (b"%d" % ceiling, evictable)
     return control_group(MEMORY, b"CEILING", b"%d" % revision, *words)

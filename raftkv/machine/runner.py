@@ -31,15 +31,15 @@ _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".spl
 
 
 class Observer(ChangeListener, Protocol):
-    """A listener for key changes that is also told when each command begins and ends. If a key changes while no command
-    is running, the key has expired.
+    """A listener for key changes that is also told when each command begins and ends. A change that is reported outside
+    any command is the removal of an expired key.
     """
 
     def concerns(self, raw: Buffer) -> bool:
         """Return whether this observer needs to see the RESP-encoded commands in ``raw``. If not, the commands may run
         on the fast path.
 
-        Fast-path commands change only the keys that they name.
+        It is enough to look for key names in ``raw``, because a fast-path command changes only the keys that it names.
         """
         ...
 
@@ -194,8 +194,9 @@ class Runner:
         discards them).
 
         :meth:`Database.run` runs as many commands as it can on the fast path. The next command goes to its ordinary
-        handler, and then the fast path is tried again. Each time the fast path runs nothing, a larger batch goes to the
-        ordinary handlers. Replies beyond ``room`` bytes are counted but not kept.
+        handler, and then the fast path is tried again. While the fast path keeps running nothing, the number of
+        commands passed to the ordinary handlers at once doubles with each attempt. Replies beyond ``room`` bytes are
+        counted but not kept.
 
         Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
         """
@@ -272,7 +273,11 @@ class Runner:
         return results
 
     def run_request(self, context: Context, request: Requester, *, writes: bool) -> EncodedReplies | list[Reply]:
-        """Run one client's pipeline and return its replies. A short, already parsed pipeline bypasses the fast path."""
+        """Run one client's pipeline and return its replies.
+
+        A short pipeline that is already parsed goes straight to the ordinary command handlers, without trying the fast
+        path.
+        """
         parsed = request.parsed
         if not request.encoded:
             return self.run(context, parsed or [])
@@ -287,8 +292,9 @@ class Runner:
     ) -> EncodedReplies:
         """Encode replies in RESP.
 
-        If the replies to write commands cannot be encoded, the client gets errors instead. The log entry still counts
-        as applied, because the state is intact and only the client's node encodes the replies.
+        If encoding the replies to write commands raises an exception, the client gets an UNKNOWN error for each
+        command. The log entry still counts as applied: the commands have already run, and the other replicas do not
+        encode the replies and so see no failure.
         """
         try:
             return encode_replies(commands, replies, proto, room)

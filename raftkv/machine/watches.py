@@ -1,9 +1,10 @@
 """WATCH, as replicated state.
 
-A watch is registered through the log, so that every replica knows which keys are watched, and is checked when the
-transaction's entry is applied. While nothing is watched, a write costs one extra comparison with None. A watch carries
-the log index of its registration, and the transaction fails if a later entry changed the key. The transaction also
-fails if the registration has expired or was evicted; clients of WATCH must handle failure at any time anyway.
+A watch is registered through the log, so that every replica knows which keys are watched. The watch is checked when the
+transaction's entry is applied. While no key is watched, the only overhead for a write is one comparison with None. A
+watch carries the log index of its registration, and the transaction fails if a later entry changed the key. The
+transaction also fails if the registration has expired or was evicted; clients of WATCH must handle failure at any time
+anyway.
 """
 
 from __future__ import annotations

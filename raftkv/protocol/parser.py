@@ -6,7 +6,8 @@ error message. :class:`RequestParser`, which the server uses, adds a fast path: 
 complete commands in canonical form, and the reference parser handles the rest.
 
 As in Redis 7.0, arrays of zero or negative length and blank lines are skipped, and the two bytes after a bulk string
-are not checked (input in which they are not CRLF is never ``aligned``).
+need not be CRLF. Input with other bytes there is not in canonical form, so it is never copied into the Raft log as it
+is (:attr:`RequestParser.aligned`).
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ Python             RESP2                                    RESP3
 ``SetReply``       array                                    set
 ``Push``           array                                    push
 ``Pairs``          flat array                               array of two-element arrays
-``NamedPairs``          array of two-element arrays              map
+``NamedPairs``     array of two-element arrays              map
 ``Verbatim``       bulk string                              verbatim string
 ``BigNumber``      bulk string                              big number
 ``ByProtocol``     its ``resp2``                            its ``resp3``

@@ -5,8 +5,9 @@ and compatible with Redis:
 
 - ``CONCAT`` is charged by length, and memory is checked first: a string can double forty times between two hook calls.
 - ``LT`` and ``LE`` are charged by length once the script holds a long string.
-- ``SETTABLE`` reports a key that is an object, whose address would decide the table's order, and the assignment of a
-  literal ``nil``, which leaves a hole that ``next`` has to pass over.
+- ``SETTABLE`` notifies the runtime in two cases. One is a key that is an object, such as a table, because its memory
+  address would decide the iteration order. The other is the assignment of a literal ``nil``, because that leaves an
+  empty slot that ``next`` spends time skipping.
 - ``TAILCALL`` of a library function becomes a plain call, so that errors name the calling line. Redis' library is
   written in C, which keeps the caller's frame; ours is written in Lua. Other tail calls are unchanged.
 - ``SETGLOBAL`` is redirected to a name that does not exist, so that it always fails.
@@ -81,7 +82,8 @@ def _without_tail_calls(dump: bytes) -> bytes | None:
     """Return the bytecode with all tail calls turned into plain calls, or None if the script needs any other rewriting.
 
     This is the fast path of :func:`instrument`, for a script that needs no inserted runtime checks and defines no
-    function. Every tail call in such a script goes to a library function, so all of them can be converted.
+    function. Only tail calls of library functions may be converted. In such a script that means all of them, because
+    the script has no functions of its own.
     """
     start = len(_HEADER) + 8 + _SIZE.unpack_from(dump, len(_HEADER))[0] + 16
     end = start + 4 * _INT.unpack_from(dump, start - 4)[0]

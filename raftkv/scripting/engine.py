@@ -341,8 +341,8 @@ class Engine:
         return reply
 
     def _deliver(self, reply: Reply) -> tuple[Any, ...]:
-        """Pass a command's reply to the running Lua script: charge the script steps for the reply's size, check the
-        memory limits, and convert the reply to Lua values.
+        """Pass a command's reply to the running Lua script: count the reply's size against the script's step limit,
+        check the memory limits, and convert the reply to Lua values.
         """
         items, size = measure(reply)
         self._pending_steps += items * _ITEM_STEPS + size // _BYTES_PER_STEP

@@ -118,7 +118,9 @@ class StateDigest:
     """
 
     def __init__(self, keyspace: Keyspace) -> None:
-        """Start with an empty cache. Hashing here would stall a node that has just loaded a snapshot."""
+        """Create an empty cache of per-slot digests. Nothing is hashed yet, because that would stall a node that has
+        just loaded a snapshot.
+        """
         self._keyspace = keyspace
         self._slots: list[array[int] | None] = [None] * len(keyspace.databases)
 

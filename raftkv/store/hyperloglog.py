@@ -71,7 +71,11 @@ def corrupted() -> CommandError:
 
 # ------------------------------------------------------------------ registers, one byte each
 def _unpacked(dense: bytes | bytearray) -> bytes:
-    """Unpack 6-bit registers into bytes. Base64 does exactly this split, but in the opposite bit order."""
+    """Unpack the 6-bit registers of a dense HyperLogLog into one byte per register.
+
+    The Base64 encoder does the work, because it also splits bytes into 6-bit groups. It reads bits in the opposite
+    order, so its input and output are reversed.
+    """
     return b2a_base64(dense[::-1], newline=False)[::-1].translate(_FROM_BASE64)
 
 
@@ -223,7 +227,9 @@ class Sketch:
             self._bytes[_FORM_AT] = _DENSE
 
     def _raise(self, register: int, length: int) -> bool:
-        """Raise a register to at least ``length`` and return whether it changed."""
+        """Set a HyperLogLog register to ``length`` if its current value is lower. Return whether the register
+        changed.
+        """
         if not is_dense(self._bytes):
             changed = self._raise_sparse(register, length)
             if changed is not None:
@@ -238,8 +244,10 @@ class Sketch:
         return True
 
     def _raise_sparse(self, register: int, length: int) -> bool | None:
-        """Raise a register in the sparse encoding. Return None, changing nothing, if the sketch must become dense
-        first.
+        """Set a register of a sparse HyperLogLog to ``length`` if its current value is lower. Return whether the
+        register changed.
+
+        Return None, changing nothing, if the sketch must be converted to the dense encoding first.
         """
         if length > _RUN_VALUE_MAX:
             return None

@@ -173,8 +173,10 @@ class Database:
         return replies, misses
 
     def _fast_path_args(self, changed_keys: list[bytes], *, writes: bool) -> tuple[Any, ...]:
-        """Return the database internals that :mod:`raftkv.fast` needs. ``changed_keys`` is filled only if a watch or
-        index exists.
+        """Return the internal structures of this database that the fast path (:mod:`raftkv.fast`) takes as arguments.
+
+        The fast path appends each key that it changes to ``changed_keys``, but only if the database has a change
+        callback (:attr:`watched`) or a JSON index.
         """
         if writes and not self._buckets:
             self._allocate()
@@ -447,7 +449,9 @@ class Database:
         return False
 
     def mark_all(self) -> None:
-        """Mark every slot dirty and notify the observers of every key."""
+        """Treat the whole database as changed: mark every hash slot as dirty, so that its digest is recomputed, and
+        call the change callbacks of watched keys and of keys that clients are blocked on.
+        """
         self._dirty = bytearray(b"\x01" * SLOTS)
         if self.watched is not None:
             for key in list(self.keys()):

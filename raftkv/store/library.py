@@ -56,7 +56,9 @@ class Library:
         return bool(self.scripts or self.functions)
 
     def load(self, name: bytes, text: bytes) -> None:
-        """Cache a script until the next SCRIPT FLUSH."""
+        """Cache a script's source under its SHA-1 (``name``), as SCRIPT LOAD does. The script is never evicted, and
+        stays until the next SCRIPT FLUSH.
+        """
         if name in self._transient:
             del self._transient[name]
             self._transient_bytes -= len(text)

@@ -38,7 +38,9 @@ class IndexedSet:
         return result
 
     def containers(self) -> list[object]:
-        """Return the container objects of the set, excluding members and positions, for memory measurement."""
+        """Return the Python objects that hold the set's data (itself, its list and its dict), for memory measurement.
+        The members and position numbers inside them are not included.
+        """
         return [self, self._members, self._positions]
 
     def copy(self) -> IndexedSet:

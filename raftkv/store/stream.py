@@ -126,7 +126,12 @@ class Block(NamedTuple):
         self.rows.extend(_ROW.pack(entry_id, gone + len(self.data) + own * _OWN_FIELDS))
 
     def _redis_bytes(self, entry_id: Id, pairs: Sequence[bytes], *, own: bool, legacy: bool) -> int:
-        """Return an entry's size in a Redis listpack: flags, ID delta, fields and values, and element count."""
+        """Return the size that an entry would have in a Redis listpack: flags, ID delta, fields and values, and element
+        count.
+
+        ``own`` means that the entry's field names differ from those of the block's first entry, and so are stored too.
+        ``legacy`` is explained in :meth:`Stream.append`.
+        """
         (ms, sequence), (first_ms, first_sequence) = _ID.unpack(entry_id), _ID.unpack(self.first)
         count = len(pairs) // 2
         numbers = [0, _signed(ms - first_ms), _signed(sequence - first_sequence), 2 * count + 4 if own else count + 3]
@@ -255,7 +260,9 @@ class Stream:
             yield from block.entries(0, block.live)
 
     def containers(self) -> list[object]:
-        """Return the container objects of the stream, excluding blocks and groups, for memory measurement."""
+        """Return the top-level Python objects that hold the stream's data, such as its list of blocks, for memory
+        measurement. The blocks and consumer groups inside them are not included.
+        """
         return [self, self.blocks, self._counts, self.groups]
 
     def memory(self) -> int:

@@ -141,7 +141,9 @@ class _OrderedIndex:
         """The chunk lengths, rebuilt by the first rank query after a chunk was added or removed."""
 
     def containers(self) -> list[object]:
-        """Return the container objects of the index, excluding members, for memory measurement."""
+        """Return the Python objects that hold the index's data, such as its lists and arrays, for memory measurement.
+        The members inside them are not included.
+        """
         return [self, self._scores, self._members, self._lasts, *self._scores, *self._members, *self._lasts]
 
     # ---------------------------------------------------------------- change
@@ -301,7 +303,9 @@ class ZSet:
         self._index: _OrderedIndex | None = None
 
     def containers(self) -> list[object]:
-        """Return the container objects of the set, excluding members and scores, for memory measurement."""
+        """Return the Python objects that hold the set's data, such as its dict and the lists of its index, for memory
+        measurement. The members and score objects inside them are not included.
+        """
         return [self, self._scores, *(() if self._index is None else self._index.containers())]
 
     def copy(self) -> ZSet:

@@ -42,7 +42,11 @@ class _Block:
         return f"-----BEGIN {self.label}-----\n{headers}{lines}-----END {self.label}-----\n"
 
     def without_trust_settings(self) -> _Block:
-        """Return only the certificate, which is the first DER value of the content."""
+        """Return a plain CERTIFICATE block, without the trust settings that OpenSSL appends in a TRUSTED CERTIFICATE
+        block.
+
+        The certificate is the first DER value of the block's content.
+        """
         first = int.from_bytes(self.content[1:2])
         length_bytes = first & 0x7F if first & 0x80 else 0
         length = int.from_bytes(self.content[2 : 2 + length_bytes]) if length_bytes else first

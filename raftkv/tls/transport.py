@@ -216,8 +216,10 @@ def _in_chunks(work: Callable[[bytes], bytes], data: bytes) -> bytes:
 async def open_connection(
     host: str, port: int, context: ssl.SSLContext
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Like ``asyncio.open_connection``, but over a :class:`TlsTransport`. The caller checks names and sets
-    the timeout.
+    """Like ``asyncio.open_connection``, but over a :class:`TlsTransport`.
+
+    This function does not check the host name in the server's certificate, and has no timeout. Both are up to the
+    caller.
     """
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader()

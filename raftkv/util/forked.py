@@ -47,7 +47,9 @@ def exit_status(child: int) -> int | None:
 
 
 def failure(status: int) -> OSError | None:
-    """Return the OSError that an exit status encodes, or None."""
+    """Return the OSError whose errno a forked child reported as its exit status, or None if ``status`` is not an
+    errno.
+    """
     return OSError(status, os.strerror(status)) if 0 < status < STATUS_OTHER else None
 
 

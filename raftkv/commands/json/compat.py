@@ -1,8 +1,9 @@
 """Decides whether scripts and RESTORE may use JSON documents in log entries of cluster versions 1 to 3.
 
-Documents are allowed from version 3 on. Release 412f4ba chose each entry's version by inspecting its commands, so it
-also allowed documents in lower-version entries once a stored script had mentioned a JSON command. Logs written by that
-release replay correctly only under the same rule.
+Documents are normally allowed from version 3 on. The exception exists for logs that release 412f4ba wrote. That release
+chose each entry's version from the commands in the entry, so a call of a stored script could get version 1 or 2 even if
+the script used JSON. It therefore allowed documents in entries of any version once a stored script had mentioned a JSON
+command. Its logs replay correctly only under the same rule.
 """
 
 from __future__ import annotations

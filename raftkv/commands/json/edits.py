@@ -51,9 +51,11 @@ def _change(
     plan: Callable[[Location, WorkBudget], Planned],
     adds: Sequence[bytes] = (),
 ) -> Reply:
-    """Plan edits for each matched value whose type is in ``kinds``, then apply them all.
+    """Run a JSON command that edits values in place, and return its reply.
 
-    ``adds`` lists the JSON texts that will be inserted into each value.
+    ``plan`` is called for each value that ``path`` matches and whose type is in ``kinds``, and returns that value's
+    reply and edits. The edits are applied only after all calls have succeeded. ``adds`` lists the JSON texts that will
+    be inserted into each value.
     """
     editor, work = DocumentEditor(ctx, key), WorkBudget()
     locations = path.find(editor.box, work)

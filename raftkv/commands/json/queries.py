@@ -1,5 +1,6 @@
-"""Secondary indexes and queries over JSON documents. These commands take no keys and can return any key of the
-database.
+"""Commands for secondary indexes and queries over JSON documents.
+
+These commands have no key arguments, but can read any key of the database.
 """
 
 from __future__ import annotations

@@ -37,8 +37,9 @@ _HELP = [
 
 
 def not_busy_error() -> CommandError:
-    """Return the error for SCRIPT KILL and FUNCTION KILL. Scripts are atomic, so none is running when a command
-    executes.
+    """Return the NOTBUSY error, which is the only reply to SCRIPT KILL and FUNCTION KILL.
+
+    There is never a script to kill: a script runs to its end before the node executes another client's command.
     """
     return CommandError("No scripts in execution right now.", code="NOTBUSY")
 

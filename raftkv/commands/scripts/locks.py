@@ -2,7 +2,8 @@
 having loaded them.
 
 Before raftkv had Lua, it implemented these scripts natively, in Python. To replay logs from that time, EVALSHA falls
-back to this module when the script cache has no match. Two of the scripts have different digests since redis-py 8.2.
+back to this module when the script cache has no match. redis-py 8.2 changed two of the scripts, so those two have a
+second SHA-1.
 
 A cluster that ran a release without Lua keeps using the native functions until the cluster version rises above 1
 (``Context.native_locks``).

@@ -95,7 +95,7 @@ class ScriptRuntime:
         self, ctx: Context, program: Program, argv: Argv, count: int, flags: Collection[bytes] | None, *, reads: bool
     ) -> Reply:
         """Run a program and return its reply. ``argv`` is ``COMMAND name numkeys [key ...] [arg ...]`` with ``count``
-        keys.
+        keys. ``flags`` are the program's declared flags, such as ``allow-oom``, and ``reads`` makes it read-only.
         """
         database, full = ctx.db_index, ctx.out_of_memory
         if full and flags is not None:

@@ -148,7 +148,11 @@ def _parse_strategy(argv: Argv, at: int, word: bytes, found: TrimOptions) -> int
 
 
 def check_trim(trim: TrimOptions, *, adds: bool) -> None:
-    """Run the checks that Redis makes only after parsing all options, and set the default LIMIT."""
+    """Validate the parsed trimming options of XADD (``adds``) or XTRIM, and set LIMIT to its default if it was not
+    given.
+
+    These are the checks that Redis makes only after it has parsed all options. Raises CommandError.
+    """
     if trim.limit and not trim.strategy:
         raise CommandError("syntax error, LIMIT cannot be used without specifying a trimming strategy")
     if not adds and not trim.strategy:
@@ -161,7 +165,11 @@ def check_trim(trim: TrimOptions, *, adds: bool) -> None:
 
 # ------------------------------------------------------------------ groups
 def counter_reply(ctx: Context, count: int) -> int:
-    """Clamp a stream counter for a reply. Counters can grow past the signed 64 bits that clients can parse."""
+    """Clamp a stream counter, such as the number of entries ever added, to a signed 64-bit integer for a reply.
+
+    A counter can grow beyond that range, and clients could not parse it. Below cluster version 4, the counter is
+    returned unchanged.
+    """
     return max(INT64_MIN, min(count, INT64_MAX)) if ctx.version >= V4 else count
 
 

@@ -442,7 +442,11 @@ def xautoclaim(ctx: Context, argv: Argv) -> Reply:
 def _candidates(
     ctx: Context, stream: Stream, group: Group, start: Id, count: int, idle_ms: int
 ) -> tuple[list[tuple[PendingEntry, list[bytes] | None]], Id]:
-    """Return up to ``count`` pending entries that are claimable or deleted, and the next cursor (ID_MIN at the end)."""
+    """Find the pending entries for XAUTOCLAIM, from ID ``start`` on: up to ``count`` entries that have been idle for at
+    least ``idle_ms`` or were deleted from the stream.
+
+    Return each entry with its fields (None if deleted), and the next cursor (ID_MIN at the end).
+    """
     found: list[tuple[PendingEntry, list[bytes] | None]] = []
     for tries, entry in enumerate(group.pending(start)):
         if tries == _ATTEMPTS_FACTOR * count or len(found) == count:

@@ -1,7 +1,8 @@
 """Union, intersection and difference of sorted sets. Members of plain sets count as having score 1.
 
-All variants share one parser and one sequence: read the inputs, parse the options, then fold. Unions and intersections
-fold their inputs from smallest to largest, as Redis does, because floating-point sums depend on the order.
+All variants share one parser and the same steps: look up the input sets, parse the options, then combine the inputs.
+Unions and intersections combine their inputs from smallest to largest, as Redis does, because floating-point sums
+depend on the order.
 
 Source: https://redis.io/docs/latest/commands/zunion/, version 7.0.
 """

@@ -33,7 +33,9 @@ class RangeType(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RankRange:
-    """An inclusive range of ranks in reading direction. Negative ranks count from the end."""
+    """An inclusive range of ranks. Ranks count from the lowest score, or from the highest in a reverse query such as
+    ZREVRANGE. Negative ranks count from the opposite end.
+    """
 
     first: int
     last: int
@@ -44,7 +46,11 @@ Bounds: TypeAlias = RankRange | ScoreRange | LexRange
 
 @dataclass(slots=True)
 class _Options:
-    """The options of a range command. ``by`` and ``reverse`` are None until an option or the command name sets them."""
+    """The options of a command such as ZRANGE.
+
+    ``by`` and ``reverse`` are None until an option such as BYSCORE or REV sets them, unless the command implies them,
+    as ZREVRANGEBYSCORE does.
+    """
 
     by: RangeType | None = None
     reverse: bool | None = None
@@ -69,7 +75,10 @@ class Query:
         return zset.slice(*self._span(zset), reverse=self.reverse)
 
     def _span(self, zset: ZSet) -> tuple[int, int]:
-        """Return the span of ranks after LIMIT. Rank ranges have no LIMIT, and a negative offset skips everything."""
+        """Return the half-open range of ranks that the query selects, with its LIMIT applied.
+
+        LIMIT does not apply to a query by rank. A negative LIMIT offset selects nothing.
+        """
         if isinstance(self.bounds, RankRange):
             return span_of(zset, self.bounds, reverse=self.reverse)
         skip = self.offset if 0 <= self.offset < len(zset) else len(zset)

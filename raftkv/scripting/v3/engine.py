@@ -89,7 +89,7 @@ def _sha1(text: bytes) -> bytes:
 
 
 class _State:
-    """A Lua state with the script library."""
+    """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
     def __init__(self, call: Callable[..., Any], take: Callable[..., None], *, private: bool) -> None:
         self.lua = LuaRuntime(
@@ -155,7 +155,10 @@ class Engine:
 
     # ------------------------------------------------------------ called by Lua
     def _host_call(self, *args: Any) -> Any:
-        """Run a command for a script. No exception may escape, since the script could then access the Python object."""
+        """Run a command that a Lua script called, and return the reply as Lua values.
+
+        No exception may propagate into Lua, because the script could catch it and so gain access to a Python object.
+        """
         try:
             for word in args:
                 if type(word) is not bytes:

@@ -25,7 +25,9 @@ def version_of(payload: bytes) -> int:
 
 
 def with_own_version(payload: bytes) -> bytes:
-    """Relabel a payload with the RDB version that raftkv writes, and recompute its checksum."""
+    """Return a DUMP payload with its footer changed to the RDB version that raftkv writes, and its checksum
+    recomputed.
+    """
     body = payload[:-_FOOTER_BYTES] + VERSION.to_bytes(2, "little")
     return body + int(CRC64.calc(body)).to_bytes(_CHECKSUM_BYTES, "little")
 

@@ -419,7 +419,11 @@ class RdbReader:
 
     # ------------------------------------------------------------ skipped data
     def skip_module_fields(self) -> bool:
-        """Skip the fields of a module value. Return whether any of them was not the integer 0."""
+        """Skip the fields of a value that a Redis module wrote.
+
+        Return whether any field was something other than the integer 0. A module that is loaded but holds no data
+        writes only zeros.
+        """
         used = False
         while (form := self.length()) != 0:
             used |= form > 2

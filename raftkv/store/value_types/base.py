@@ -197,7 +197,11 @@ class ValueType(ABC, Generic[T]):
 
 
 class ContainerType(ValueType[T]):
-    """The common behaviour of lists, sets, hashes and sorted sets, which are never empty and have a CRDT."""
+    """The base class of the list, set, hash and sorted set types.
+
+    A stored value of these types is never empty. Each of them has a CRDT counterpart, so eventually consistent
+    databases support it.
+    """
 
     snapshot_version = 1
     eventual_refusal = None

@@ -39,10 +39,11 @@ def with_key(args: KeylessCommand, key: bytes) -> list[bytes]:
 
 
 def within_limits(args: KeylessCommand) -> KeylessCommand:
-    """Clamp a command's values to the range that the command accepts.
+    """Clamp the arguments of a command that recreates a stream, so that the command will be accepted.
 
-    This is needed because a stream's counters keep growing after a command sets them to the maximum, and XSETID can
-    move the last ID below the highest deleted ID.
+    A stream can reach states that XSETID and similar commands reject as arguments. A counter, such as the number of
+    entries ever added, can grow beyond the largest accepted value. The highest deleted ID can also exceed the stream's
+    last ID, if XSETID has lowered the last ID.
     """
     if args[0] == b"XSETID" and len(args) > 5:
         args = (*args[:5], min(args[1], args[5], key=lambda text: [*map(int, text.split(b"-"))]))
