@@ -2,7 +2,8 @@
 
 A control file selects the disk fault: ``EIO-write``, ``EIO-sync``, ``EROFS-write``, ``stall-sync`` (syncs block until
 the file is removed), ``slow-sync 0.5`` (each sync takes that many extra seconds), or ``quota-space 1000000`` (EDQUOT if
-the data directory would exceed that size). The patch replaces the ``os`` functions, below ``OsFiles``.
+the data directory would exceed that size). The patch replaces functions of the ``os`` module, so the node's own file
+code runs unchanged.
 """
 
 from __future__ import annotations
@@ -85,7 +86,11 @@ def bytes_below(directory: Path) -> int:
 
 
 class FailingDisk:
-    """Injects disk faults through ``control_file``. The disk works until :meth:`inject`. Quotas apply to ``data``."""
+    """Injects disk faults into a node process, which reads the active fault from ``control_file``.
+
+    The node must be started with the code in ``patch``. Its disk works normally until :meth:`inject` is called. A quota
+    fault limits the size of the directory ``data``.
+    """
 
     def __init__(self, control_file: Path, data: Path | None = None) -> None:
         self._control_file = control_file

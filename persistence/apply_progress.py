@@ -1,11 +1,14 @@
-"""The ``apply-progress`` file: what a replica remembers about applying entries when its process is killed.
+"""The ``apply-progress`` file, in which a replica records how far it has got in applying log entries.
 
-It answers three questions after a restart. Was the process killed inside an entry, and at which command? Has this
-replica ever applied an entry, so that its result may have been acknowledged? Has it reported an entry as failed, and
-so promised not to apply it?
+After a restart, the file answers three questions:
+
+* Was the process killed while applying an entry, and if so, at which command?
+* Has this replica ever applied a given entry? If so, a client may already have received the result.
+* Has this replica reported that it cannot apply an entry? Such a report is a *promise* not to try that entry again.
 
 The file is memory-mapped, because it is written twice per entry. The kernel keeps those writes when the process is
-killed. Only promises are synced, so after a power cut the other fields may be some seconds old.
+killed. A promise is synced at once, but the per-entry writes are not, so after a power cut the other fields may be some
+seconds old.
 
 Layout, little-endian: ``"RKVAPPLY" | u64 format``, then ten 64-bit fields in the order of the offsets below.
 """

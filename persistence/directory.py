@@ -328,7 +328,9 @@ class DataDirectory:
         self._lock.release()
 
     def forget_in_child(self) -> None:
-        """For a forked child that outlives its parent: drop the inherited lock without releasing the parent's."""
+        """In a forked child, drop the inherited copy of the directory's lock, so that the directory does not stay
+        locked if the child outlives its parent. The parent still holds the lock.
+        """
         self._lock.forget()
 
     def __enter__(self) -> Self:

@@ -1,7 +1,8 @@
 """Receives a snapshot from another node. The transfer is verified per chunk and resumes after a disconnect or restart.
 
-Data is written to ``incoming-INDEX-TERM-SIZE-SEAL.part``, whose name identifies the source file. Bytes received before
-a restart are not trusted: they are verified and decompressed like new data, and then rewritten.
+Data is written to ``incoming-INDEX-TERM-SIZE-SEAL.part``, whose name identifies the sender's file (SEAL stands for the
+checksums and counts at the end of that file). Bytes received before a restart are not trusted: they are verified and
+decompressed like new data, and then rewritten.
 """
 
 from __future__ import annotations

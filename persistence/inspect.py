@@ -5,9 +5,9 @@ overlay, so inspection and startup cannot disagree. This module adds how far eac
 records follow any corruption.
 
 The log may be in use, so a scan can observe a half-finished write, rollover, recycling or deletion. Two facts
-distinguish that from corruption. Only the newest segment changes under its name. And if a record proves that earlier
-data was durable, a second scan sees that data in its final state. An error is therefore reported only if a second scan
-finds the same error.
+distinguish that from corruption. First, only the newest segment is ever modified while it has a segment's name. Second,
+invalid data counts as corrupt only if a later record proves that it had been synced, and by then its write is complete,
+so a second scan sees its final content. An error is therefore reported only if a second scan finds the same error.
 """
 
 from __future__ import annotations

@@ -65,12 +65,16 @@ class Reserve:
 
     @property
     def needs_allocation(self) -> bool:
-        """Whether :meth:`allocate` should be called, as far as this process knows."""
+        """Whether :meth:`allocate` should be called: the reserve file has not been allocated yet, or has been released,
+        or an operation has run out of disk space. The disk itself is not examined.
+        """
         return bool(self.shortage) or self._spent or not self._allocated
 
     @property
     def spent(self) -> bool:
-        """Whether the reserve was released and not yet recreated. Optional writes must not use the freed space."""
+        """Whether the reserve file was deleted to free disk space and has not been recreated yet. In that case, writes
+        that the node can do without, such as preallocating a segment, must not use the freed space.
+        """
         return self._spent
 
     def allocate(self) -> bool:

@@ -254,7 +254,9 @@ def _register_tasks(history: Sequence[Operation]) -> list[_Task]:
 
 
 def _sequence_task(one: Operation) -> _Task:
-    """Build the task of a list or queue operation, for a state that is a tuple of the elements."""
+    """Return the list or queue operation ``one`` paired with its state transition for the linearizability search. The
+    model state is a tuple of the elements.
+    """
     known, argument, result = one.outcome == "ok", frozen(one.argument), frozen(one.result)
     if one.action == "read":
         return _Task(one, _expect(result), reads=True)

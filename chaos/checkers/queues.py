@@ -1,11 +1,17 @@
 """Checks that a FIFO queue is linearizable, without a search where possible.
 
-If all jobs are distinct, a history is linearizable unless a job is popped without being pushed, is popped twice, or
-overtakes a job that was pushed before it, or a pop finds the queue empty although it held a job at every moment of the
-pop. Indeterminate pops are assigned to the missing jobs, earliest to earliest, since no other assignment removes any
-job sooner.
+If all jobs (queue elements) are distinct, a history is linearizable unless one of these happens:
 
-Histories with duplicate jobs, or with reads before the end, go to the general linearizability search.
+* a job is popped without being pushed, or is popped twice;
+* a job overtakes a job that was pushed before it;
+* a pop finds the queue empty, although the queue held a job at every moment of the pop.
+
+A job that was pushed but never seen again may have been taken by an indeterminate pop. The checker assumes that the
+earliest such pop took the earliest such job, and so on. No other pairing removes any job sooner, so this assumption
+causes no false violations.
+
+Histories with duplicate jobs, or with reads of the whole queue before the end of the test, go to the general
+linearizability search.
 """
 
 from __future__ import annotations

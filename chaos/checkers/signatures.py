@@ -1,7 +1,7 @@
-"""The actions of each model, and the shapes of their arguments and replies.
+"""The actions of each checker model (register, queue and so on), and the expected forms of their arguments and replies.
 
-The readers use this table to name the line and field of a bad event. The checkers rely on it: an operation that does
-not match is never checked, and makes its key *unknown*.
+The parsers of history files use this table to report the line and field of a malformed event. The checkers use it too:
+if an operation does not match the table, it is not checked, and the result for its key is *unknown*.
 """
 
 from __future__ import annotations

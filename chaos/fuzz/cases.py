@@ -114,7 +114,9 @@ class CaseGenerator:
         return step._replace(groups=groups, forwarded=forwarded, abort=rng.random() < 0.01)
 
     def pipelines(self, commands: int, fault_share: float) -> list[Step]:
-        """Generate entries that each hold one pipeline."""
+        """Generate log entries that each hold one pipeline, with about ``commands`` commands in total. ``fault_share``
+        is the probability that a fault is injected before an entry.
+        """
         steps = [Step(1, arguments.START_MS, LATEST, [self._fixtures()])]
         while self._written < commands:
             group = group_of(batch.PLAIN, self._database(), self._calls())

@@ -20,7 +20,9 @@ _LONG_INTEGER: Final = re.compile(rb"\r\n:(-?[0-9]{19,})(?=\r\n)")
 
 
 class CheckError(Exception):
-    """A check failed. ``kind`` is the same for every instance of one defect, which is what shrinking preserves."""
+    """A check of the fuzzer failed. ``kind`` names the failure without its details, so that it is the same for every
+    input that triggers the same bug. Shrinking accepts a smaller case only if it fails with the same ``kind``.
+    """
 
     def __init__(self, kind: str, detail: str = "") -> None:
         super().__init__(f"{kind}: {detail}" if detail else kind)
@@ -60,7 +62,9 @@ def check_same_full_state(kind: str, one: StateMachine, other: StateMachine) -> 
 
 
 def check_digest_cache(machine: StateMachine) -> None:
-    """Check that the cached digest matches the data, which shows that every change marked its slot as dirty."""
+    """Check that the state machine's digest, which is cached per hash slot, equals a digest computed from scratch. A
+    mismatch means that some write did not invalidate the cached digest of its slot.
+    """
     check_equal("a change did not mark its slot", digest_of(machine.keyspace), machine.digest()[0])
 
 

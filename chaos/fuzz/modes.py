@@ -21,7 +21,7 @@ _MIX: Final = ("single", "replicated", "eventual", "replicated")
 
 
 class Failure(NamedTuple):
-    """Why a case failed. ``kind`` identifies the defect."""
+    """Why a fuzz case failed. Failures with the same ``kind`` count as the same bug."""
 
     kind: str
     report: str

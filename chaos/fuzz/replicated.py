@@ -35,7 +35,9 @@ _ABORT_REPLIES: Final = re.compile(
 
 
 class _Pipeline(NamedTuple):
-    """A client that waits for encoded replies. Implements :class:`raftkv.machine.results.Requester`."""
+    """Stands in for the client connection that sent a pipeline and wants its replies already encoded as RESP.
+    Implements :class:`raftkv.machine.results.Requester`.
+    """
 
     raw: Any
     count: int  # type: ignore[assignment]  # hides tuple.count, which is not needed
@@ -83,9 +85,9 @@ class Replicas:
 
     * ``leader`` runs pipelines through the fast path, accounts for memory and serves reads between entries.
     * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies half of
-      the entries step by step, like a node that is searching for a failing command.
-    * ``follower`` discards the replies to pipelines. At each fault it restarts from another replica's snapshot, or is
-      rolled back to that snapshot in place.
+      the entries one command at a time, as a node does to find out which command of an entry fails.
+    * ``follower`` discards the replies to pipelines. Before each entry that the fuzz case marks with a fault, its state
+      is replaced with another replica's snapshot, either as after a restart or in place.
     """
 
     def __init__(self) -> None:

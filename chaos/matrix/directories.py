@@ -144,7 +144,7 @@ class DirectoryScenario:
 
 
 def fill(disk: CellDisk) -> None:
-    """Create the directory of a killed cluster member, with a snapshot and a log."""
+    """Create a cluster member's data directory, with a snapshot and a log, as a killed process would leave it."""
     with open_as(disk, OLD) as directory:
         writer = SnapshotStore(directory.snapshot_path, disk).begin(
             SnapshotMeta(SNAPSHOT_INDEX, 3, wrap(Configuration.decode(THREE.encode(), 2), b"\x00entry 5"))

@@ -62,7 +62,9 @@ class LogScenario:
         """The position in ``states`` at which the log was opened. Its sequence numbers count from there."""
 
     def prepare(self, disk: CellDisk) -> None:
-        """Leave the remains of a crash: a torn tail, a half-preallocated file, and a spare of the wrong size."""
+        """Create the files that a crash would leave: a log with a torn tail, a segment file whose preallocation did not
+        finish, and a preallocated segment file of the wrong size.
+        """
         log = self._open(disk)
         self._append(4, 1)
         self._sync()

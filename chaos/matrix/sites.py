@@ -95,7 +95,9 @@ KINDS: Final = (
 
 
 class Site(NamedTuple):
-    """A call in the source. ``lines`` is (first, last)."""
+    """A place in the production source code that modifies a file. ``lines`` holds the call's first and last line
+    numbers.
+    """
 
     path: str
     lines: tuple[int, int]

@@ -2,8 +2,8 @@
 
 :func:`build` compiles ``shim.c``, a preloaded library that keeps a shadow copy of a directory's durable state. Its
 header comment defines what counts as durable. A process started with :meth:`Power.environment` writes normally. After
-it dies, :meth:`Power.cut` replaces its files with the shadow copy. The shim works below ``OsFiles`` and needs no
-cooperation, so it suits any CPython program on Linux.
+it dies, :meth:`Power.cut` replaces its files with the shadow copy. The shim intercepts calls to the C library, so it
+works with any unmodified CPython program on Linux.
 
 The shim always loses all unsynced data. :mod:`chaos.disk` covers the cases in which some of it survives.
 """
@@ -61,7 +61,8 @@ class Power:
     def environment(self, strike: str = "") -> dict[str, str]:
         """Return the environment variables that load the shim into a process.
 
-        ``strike`` (``"<n> <pattern>"``, see ``shim.c``) kills the process just before the n-th matching call.
+        If ``strike`` is given, as ``"<n> <pattern>"``, the process is killed just before its n-th file system call that
+        matches the pattern (see ``shim.c``).
         """
         return {
             "LD_PRELOAD": str(self._library),

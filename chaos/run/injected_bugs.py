@@ -188,7 +188,9 @@ _deferred: list[tuple[int, Sequence[Argv]]] = []
 
 
 def _run_a_slice(self: StateMachine, context: Context, group: Group, commands: Sequence[Argv]) -> Reply:
-    """Run only the first commands of a transaction, and defer the rest to the next entry."""
+    """Break atomicity on purpose: run only the first ``SLICE`` commands of a transaction, report the rest as
+    successful, and defer them to the next log entry.
+    """
     done = _run_transaction(self, context, group, commands[:SLICE])
     if isinstance(done, list) and commands[SLICE:]:
         _deferred.append((group.database, commands[SLICE:]))
@@ -218,7 +220,9 @@ def _show_largest(cell: Cell, numbers: NumberCodec) -> Payload | None:
 
 
 class _ForgetfulClock(HybridClock):
-    """A clock that restarts its counter at each start but keeps the same replica id, and so reuses timestamps."""
+    """An injected bug: a hybrid logical clock that reuses timestamps after a restart, because it resets its counter but
+    keeps the same replica id.
+    """
 
     __slots__ = ()
 

@@ -1,7 +1,7 @@
 """The interface of a cluster under test, and its implementation for local processes that the run starts.
 
-The abilities of a :class:`Target` determine which nemeses it supports. Nodes are identified by their index, starting at
-0.
+A :class:`Target` lists the classes of faults that it supports, such as network or disk faults, in ``abilities``. These
+determine which nemeses can run against it. Nodes are identified by their index, starting at 0.
 """
 
 from __future__ import annotations

@@ -19,12 +19,14 @@ Other lines show a node's new state, a reply to a client, or ``VIOLATION`` with 
 (:mod:`chaos.sim.checkers.invariants`). ``5/1`` means log entry 5, of term 1.
 
 Nothing happens on its own. A message stays in flight until the script delivers or drops it, and clocks stand still
-until ``advance`` or another verb moves them. Syncs complete immediately unless the disk is stalled. The first entry of
-every log is the engine's own, 1/0. There is no leader after ``cluster``.
+until ``advance`` or another verb moves them. Syncs complete immediately unless the disk is stalled. Every log begins
+with the entry 1/0, which the Raft library (pysyncobj) creates. The verb ``cluster`` starts the nodes but elects no
+leader.
 
 Verbs that select messages (``deliver``, ``drop``, ``hold``, ``duplicate``) take, in any order, a direction (``n1->n2``,
 ``n1,n3->*``), a kind (``append-entries``, ``vote``), and ``nth=2`` for the second match or ``last``. Without a filter
-they select all messages. Held messages are selected only with the word ``held``. An empty selection is an error.
+they select all messages. Messages that ``hold`` has delayed are selected only with the word ``held``. An empty
+selection is an error.
 """
 
 from __future__ import annotations

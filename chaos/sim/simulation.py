@@ -1,4 +1,8 @@
-"""One simulation run, in phases: warm-up, faults (the "storm"), calm, and finally draining and the final checks."""
+"""One simulation run, in four phases.
+
+In the warm-up, the nodes elect a leader. In the "storm", faults are injected. In the calm, all faults are healed and
+writes must succeed again. In the drain, the clients stop, the nodes must converge, and the final checks run.
+"""
 
 from __future__ import annotations
 
@@ -321,7 +325,9 @@ def pinned(chunk_bytes: int = CHUNK_BYTES, log_slice: int = LOG_SLICES[0]) -> It
 
 
 def _stable_hash(node: Any) -> int:
-    """Hash a node deterministically. The engine iterates over sets of nodes, whose order must not vary by process."""
+    """Hash a pysyncobj node deterministically. pysyncobj iterates over sets of nodes, and that order must be the same
+    in every process.
+    """
     return _hash_of(node._id)
 
 

@@ -1,7 +1,8 @@
 """Starts Python child processes so that they import the same raftkv as their parent.
 
 A bare ``python -m raftkv`` searches the working directory first. It would pick up a user's ``persistence.py``, or the
-uncompiled sources of a checkout in place of the installed package. Use the command and the environment together.
+uncompiled sources of a checkout in place of the installed package. To avoid that, start a child with :data:`PYTHON` or
+:data:`RAFTKV`, and add the result of :func:`search_path` to its environment.
 """
 
 from __future__ import annotations

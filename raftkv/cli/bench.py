@@ -453,7 +453,9 @@ def _preload(plan: Plan, processes: int, written: set[str]) -> None:
 
 
 def _remove(plan: Plan, keys: list[str]) -> None:
-    """Delete the keys, retrying during an election. A further signal aborts the cleanup."""
+    """Delete the keys that the benchmark created, retrying during an election. A stop signal such as Ctrl-C aborts the
+    cleanup if it arrives after the cleanup has begun.
+    """
     _SIGNALS[0] = 0
     timeout_s = plan.endpoint.timeout_s
     deadline = time.monotonic() + timeout_s

@@ -257,7 +257,9 @@ class Cluster:
     # ---------------------------------------------------------------- signals
     @contextmanager
     def _signals(self) -> Iterator[int]:
-        """Count requests to stop; yield a file descriptor that becomes readable at every signal."""
+        """Install signal handlers for the ``with`` block. SIGINT, SIGTERM and SIGHUP increment ``stop_requests``. Yield
+        a file descriptor that becomes readable on any of these signals, and when a child process exits.
+        """
         reader, writer = os.pipe()
         os.set_blocking(reader, False)
         os.set_blocking(writer, False)

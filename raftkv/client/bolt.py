@@ -1,7 +1,9 @@
-"""Compatibility clients for programs written against Bolt's client: ``from raftkv.client import BoltClient``.
+"""Compatibility clients for programs written against the client of the Bolt key-value store:
+``from raftkv.client import BoltClient``.
 
-This module overrides only the methods that differ from :class:`~raftkv.client.RaftKV`. The main one is ``setex``, whose
-argument order cannot be inferred from a call: ``setex(key, "1", 60)`` is valid in both.
+This module overrides only the methods that differ from :class:`~raftkv.client.RaftKV`. The main one is ``setex``, which
+takes ``(key, value, seconds)`` in Bolt but ``(key, seconds, value)`` in RaftKV. One method cannot accept both orders,
+because a call such as ``setex(key, "1", 60)`` is valid in either.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ STATS: Final = ("INFO", "server", "clients", "stats", "commandstats", "keyspace"
 
 
 def stats_of(reply: Any) -> dict[str, int]:
-    """Convert an INFO reply to counters with Bolt's names."""
+    """Convert an INFO reply to the counters that the Bolt key-value store's ``stats()`` returns, such as
+    ``total_puts``.
+    """
     fields = info(reply)
 
     def total(names: str) -> int:  # sums the first number of values such as calls=3,usec=... and keys=2,expires=...

@@ -1,4 +1,5 @@
-"""A compatibility client for programs written against DiskDB's client: ``from raftkv.client import DiskDB``.
+"""A compatibility client for programs written against the client of the DiskDB key-value store:
+``from raftkv.client import DiskDB``.
 
 This module overrides only the behaviour that differs from :class:`~raftkv.client.RaftKV`. Most importantly, a DiskDB
 pipeline is sent at the end of its ``with`` block, whereas a RaftKV pipeline discards unexecuted commands there.

@@ -96,7 +96,9 @@ def _parameters(function: Any) -> str:
 
 
 def _returns(function: Any) -> str:
-    """Return the return annotation, with ``or`` for ``|``, which would end the table cell."""
+    """Format the function's return annotation for a Markdown table. ``|`` becomes ``or``, because it would end the
+    table cell.
+    """
     return f"`{function.__annotations__['return'].replace('|', 'or')}`"
 
 

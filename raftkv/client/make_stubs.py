@@ -74,7 +74,9 @@ def _methods() -> Iterator[tuple[bool, str, str, str]]:
 
 
 def _plain(text: str) -> str:
-    """Use double quotes, and qualify the type ``set``, which the method of the same name would shadow."""
+    """Adapt source text for the stub file: use double quotes, and write the type ``set`` as ``builtins.set``, because
+    the client's ``set`` method would shadow it.
+    """
     return re.sub(r"\bset\[", "builtins.set[", text.replace("'", '"'))
 
 

@@ -16,7 +16,11 @@ C = TypeVar("C")
 
 @dataclass(frozen=True, slots=True)
 class Grant(Generic[C]):
-    """Permission to use a connection: the ``idle`` one or, if that is None, a new one after closing ``evict``."""
+    """Permission from the pool to use one connection.
+
+    If ``idle`` is set, the caller uses that connection. Otherwise the caller opens a new one. If ``evict`` is set, the
+    caller must first close that connection, which is idle and leads to another node, to stay within the pool's limit.
+    """
 
     idle: C | None = None
     evict: C | None = None
@@ -34,7 +38,8 @@ class Waiter(Generic[C]):
 class Slots(Generic[C]):
     """Limits the connections to all nodes together to ``limit``, counting busy ones and those being opened.
 
-    Every grant must end in one :meth:`release` or :meth:`drop`. Not thread-safe: the caller must hold a lock.
+    A caller that obtains a :class:`Grant` must later call either :meth:`release` or :meth:`drop`, exactly once. Not
+    thread-safe: the caller must hold a lock.
     """
 
     def __init__(self, limit: int) -> None:
@@ -56,7 +61,9 @@ class Slots(Generic[C]):
         return waiter
 
     def leave(self, waiter: Waiter[C]) -> C | None:
-        """Cancel a wait, passing any grant on to the next waiter. Return a connection that the caller must close."""
+        """Cancel a request for a connection. If the request had already been granted, the next waiter gets its slot.
+        Return the connection that was evicted to make room for the request, if any; the caller must close it.
+        """
         grant = waiter.grant
         if grant is None:
             if waiter in self._queue:
@@ -97,7 +104,9 @@ class Slots(Generic[C]):
             waiter.wake()
 
     def _take(self, address: str) -> Grant[C] | None:
-        """Grant the most recently used idle connection, a free slot, or the slot of another node's idle connection."""
+        """Find a slot for a connection to ``address``, or return None if all are in use. Prefer the most recently used
+        idle connection to that node, then a free slot, and finally evict an idle connection to another node.
+        """
         if self._idle[address]:
             return Grant(idle=self._idle[address].pop())
         if self.open < self.limit:

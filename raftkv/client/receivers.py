@@ -17,7 +17,9 @@ class BlockingReceiver(Subscription[Event]):
     _connection: sockets.Connection | None
 
     def _step(self, limit_s: float = math.inf) -> None:
-        """Wait for the node for up to ``limit_s`` seconds. Connecting and sending may take longer."""
+        """Connect if necessary, send any pending commands, and read once from the node. ``limit_s`` bounds only the
+        wait for incoming data, so connecting and sending may make the call take longer.
+        """
         if (backoff_s := self._backoff_left_s()) > 0:
             time.sleep(min(backoff_s, limit_s))
             return

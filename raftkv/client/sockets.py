@@ -30,7 +30,12 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def excuse_short_timeout(outcome: Outcome, given_s: float, timeout_s: float) -> Outcome:
-    """Downgrade a timeout if the deadline left the node under half its time, so that it is not marked as failed."""
+    """Turn a timeout into a plain connection error if the node had too little time to reply, so that the node is not
+    marked as failed.
+
+    ``timeout_s`` is the time that a node normally gets, and ``given_s`` is what the caller's deadline left of it. Less
+    than half counts as too little.
+    """
     if isinstance(outcome.error, NoAnswerError) and given_s < timeout_s / 2:
         return replace(outcome, error=ConnectionLostError(outcome.error.message))
     return outcome
@@ -46,7 +51,9 @@ def connection_error(address: str, error: Exception) -> ConnectionLostError:
 
 
 def completed_outcome(replies: list[Any], count: int, address: str) -> Outcome:
-    """Return the outcome of a completed exchange. More than ``count`` replies is a protocol error."""
+    """Return the outcome of a request that expected ``count`` replies and received ``replies``. Receiving more than
+    ``count`` is a protocol error.
+    """
     if len(replies) > count:
         return Outcome(replies[:count], connection_error(address, ProtocolError("more replies than requests")))
     return Outcome(replies)
@@ -114,7 +121,9 @@ class Connection:
 
 
 class Pool:
-    """Performs exchanges for any number of threads over a bounded number of connections."""
+    """A bounded pool of connections that any number of threads can share. Each :meth:`perform` borrows a connection to
+    send commands and read their replies.
+    """
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -124,7 +133,9 @@ class Pool:
         self._closed = False
 
     def perform(self, effect: Exchange) -> Outcome:
-        """Perform one exchange. Network errors are returned in the outcome. Raises ClosedError."""
+        """Send the commands of ``effect`` to its node and read the replies. Network errors are returned in the outcome.
+        Raises ClosedError.
+        """
         deadline = time.monotonic() + effect.wait_s
         if effect.connection is not None:
             return self._exchange(effect.connection, effect, min(deadline, time.monotonic() + effect.timeout_s))

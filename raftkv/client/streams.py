@@ -79,7 +79,9 @@ class Connection:
 
 
 class Pool:
-    """Performs exchanges for any number of tasks on one event loop over a bounded number of connections."""
+    """A bounded pool of connections that any number of tasks on one event loop can share. Each :meth:`perform` borrows
+    a connection to send commands and read their replies.
+    """
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
@@ -88,7 +90,9 @@ class Pool:
         self._closed = False
 
     async def perform(self, effect: Exchange) -> Outcome:
-        """Perform one exchange. Network errors are returned in the outcome. Raises ClosedError."""
+        """Send the commands of ``effect`` to its node and read the replies. Network errors are returned in the outcome.
+        Raises ClosedError.
+        """
         now = asyncio.get_running_loop().time
         deadline = now() + effect.wait_s
         if effect.connection is not None:

@@ -1,4 +1,5 @@
-"""A compatibility client for programs written against Volt's client: ``from raftkv.client import VoltClient``.
+"""A compatibility client for programs written against the client of the Volt key-value store:
+``from raftkv.client import VoltClient``.
 
 Unlike Volt's own client, it connects to the client port instead of the HTTP API, fails over between nodes, and raises
 errors instead of reporting them as missing keys.

@@ -172,7 +172,9 @@ def _restore(argv: Argv, _: Database) -> _Translation:
 
 
 def _function(argv: Argv, _: Database) -> _Translation:
-    """Rewrite the RDB version of a FUNCTION RESTORE payload. The library format itself has not changed."""
+    """Change the RDB version number in a FUNCTION RESTORE payload to raftkv's own. That is safe because the format of
+    function libraries is the same in the newer RDB versions.
+    """
     if argv[1].upper() == b"RESTORE":
         argv = [*argv[:2], payloads.with_own_version(argv[2]), *argv[3:]]
     yield argv

@@ -1,9 +1,9 @@
 """An in-memory mirror of a Redis server, fed by its replication stream, that emits commands to keep a cluster in sync.
 
 The stream cannot simply be forwarded. It assumes a replica that has no other data and never expires keys itself, and
-neither is true of a cluster: FLUSHDB would delete keys that did not come from Redis, and a late PERSIST would find its
-key expired. So each command first runs on the mirror, where nothing expires, and its effect is forwarded in one of two
-forms:
+neither is true of a cluster: FLUSHDB would delete keys that did not come from Redis, and a PERSIST that reaches the
+cluster late could find that its key has already expired there. So each command first runs on the mirror, where nothing
+expires, and its effect is forwarded in one of two forms:
 
 * the command itself, if it touches only the keys that it names and none of them is about to expire;
 * otherwise, a full rewrite of the changed keys as they are at the end of the batch.

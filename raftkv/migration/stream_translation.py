@@ -117,7 +117,9 @@ def xackdel(argv: Argv, database: Database) -> Iterator[Argv]:
 
 
 def xnack(argv: Argv, database: Database) -> Iterator[Argv]:
-    """Translate XNACK: make the entries pending without a consumer, and idle long enough for any claim."""
+    """Translate XNACK, which releases stream entries so that another consumer can claim them. The entries stay pending
+    but belong to no consumer, and count as idle for long enough to satisfy any XCLAIM.
+    """
     key, name, (ids, options) = argv[1], argv[2], _parse_ids(argv[3:])
     stream: Stream | None = database.typed(key, Stream)
     if stream is None or name not in stream.groups:

@@ -1,8 +1,9 @@
-"""Checkers for TTLs, lists and hashes in eventual databases. They also detect lost writes on which all replicas agree.
+"""Checkers for TTLs, lists and hashes in eventual databases. Besides divergence between replicas, they detect writes
+that every replica has lost.
 
-A history does not show which writes a node had received. So a write that replaces or removes a value reads that value
-in the same transaction, and the reply proves what was overwritten. An indeterminate operation may have replaced
-anything.
+To call a write lost, a checker must know that no other write overwrote it, but a history does not show which writes a
+node had received. So whenever a test client replaces or removes a value, it also reads the old value in the same
+transaction. The reply proves what was overwritten. An indeterminate operation may have replaced anything.
 """
 
 from __future__ import annotations

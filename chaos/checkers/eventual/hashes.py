@@ -1,7 +1,8 @@
 """Checks a hash of an eventual database.
 
 Actions: ``write([field, value])`` and ``remove(field)`` return the field's previous value, ``clear`` returns the hash
-that it deleted, and ``add([field, amount])`` adds a positive amount to a field that is never written.
+that it deleted, and ``add([field, amount])`` adds a positive amount to a counter field. ``write`` and ``remove`` are
+never used on a counter field.
 """
 
 from __future__ import annotations
@@ -91,8 +92,9 @@ def _check_counter(
 ) -> Iterator[Violation]:
     """Yield a violation if the final value of a counter field is outside the bounds that its increments allow.
 
-    Each DEL of the hash (``clears``) subtracts the increments that it saw, and two DELs may have seen the same
-    increments.
+    Each DEL of the hash (``clears``) cancels the increments that its node had received, and two DELs may cancel the
+    same increments. The total cancelled therefore lies between the largest value that one DEL removed and the sum over
+    all DELs.
     """
     deleted = [int(operation.result.get(field, 0)) for operation in clears if operation.outcome == "ok"]
     acknowledged = sum(operation.argument[1] for operation in increments if operation.outcome == "ok")

@@ -61,8 +61,9 @@ class Register:
     def survivors(self, hides: Callable[[Any, Any], bool]) -> Iterator[Write]:
         """Yield the acknowledged writes that no other write can have overwritten.
 
-        A replica may hold several concurrent values but returns only one. ``hides(shown, value)`` tells whether a
-        replica that returned ``shown`` might also have held ``value``.
+        A replica may hold several concurrent values but returns only one. A write that reported overwriting ``shown``
+        may therefore have overwritten other values too. ``hides(shown, value)`` tells whether a replica that returned
+        ``shown`` might also have held ``value``.
         """
         for write in self.writes:
             if write.operation.outcome != "ok" or write.value is None or write.value in self.replaced:

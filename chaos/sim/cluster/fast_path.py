@@ -1,4 +1,7 @@
-"""Runs the fast command path on half of the simulated nodes, so that digests compare it with the general path."""
+"""Makes half of the simulated nodes run commands through the optimized fast path (:mod:`raftkv.fast`), and the others
+through the general path. Any difference in the resulting state then shows up when the nodes' state digests are
+compared.
+"""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ class SimReplica(Replica):
 
 
 class SimMember:
-    """One simulated node, across all its incarnations."""
+    """One simulated node. The same object represents the node across crashes and restarts."""
 
     running: ClassVar[SimMember | None] = None
     """The node whose code is being run."""
@@ -169,7 +169,9 @@ class SimMember:
 
     # -- lifecycle
     def replace_disk(self, *, joins: bool) -> None:
-        """Replace the node's disk with an empty one, while the node is down."""
+        """Replace the node's disk with an empty one, while the node is down. With ``joins``, the node waits after its
+        next start to be added to the cluster.
+        """
         self.generation += 1
         self.joins = joins
         self.wiped = self.corrupted = False
@@ -218,7 +220,7 @@ class SimMember:
         return peer in known or peer in self.replica.replication.leaving or (bool(self.former) and not known)
 
     def start(self) -> None:
-        """Recover from the disk and join."""
+        """Start the node: recover its state from its disk, connect to its peers and start its timer."""
         self.incarnation += 1
         self.up = True
         self.disk_faulted = False

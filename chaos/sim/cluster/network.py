@@ -5,8 +5,9 @@ If a profile limits bandwidth, bulk messages queue and take time to send, and ur
 their fragments (:mod:`raftkv.consensus.transport.lanes`). Without a limit nothing queues, and messages arrive in order.
 
 A cut direction holds messages, as TCP retransmission would, until it is healed or the connection times out. Messages in
-flight on a broken connection are lost, or arrive after those of the next connection. ``loss``, ``duplicates`` and
-``reorder`` go beyond TCP, because the protocol claims not to rely on its guarantees.
+flight on a broken connection are lost, or arrive after those of the next connection. A profile's ``loss``,
+``duplicates`` and ``reorder`` settings inject faults that TCP would hide. They test that the consensus protocol does
+not rely on TCP's guarantees.
 """
 
 from __future__ import annotations
@@ -275,7 +276,9 @@ class Network:
             self.break_link(link, epoch)
 
     def heal(self, source: str, target: str) -> None:
-        """Heal one direction and deliver its held messages, unless the connection has timed out."""
+        """Undo a :meth:`cut` of the traffic from ``source`` to ``target``. Deliver the messages that were held back
+        during the cut, unless the connection has timed out.
+        """
         if self.cuts.pop((source, target), 0) == 0:
             return
         link = self.links[source, target]

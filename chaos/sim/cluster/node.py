@@ -20,7 +20,7 @@ Done = Callable[[Any, RaftKVError | None], None]
 
 
 class Node(Protocol):
-    """One simulated node, across all its incarnations."""
+    """One simulated node. The same object represents the node across crashes and restarts."""
 
     id: str
     up: bool

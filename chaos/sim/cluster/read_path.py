@@ -1,4 +1,6 @@
-"""Runs the production read path and leader timekeeping on a simulated node."""
+"""Runs the production code for client reads, and for the clock with which a leader timestamps log entries, on a
+simulated node.
+"""
 
 from __future__ import annotations
 

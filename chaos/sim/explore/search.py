@@ -97,7 +97,7 @@ def runner(jobs: int) -> Iterator[Runner]:
 
 
 def _silence_engine() -> None:
-    """Silence the engine's critical log messages, which the simulation provokes on purpose."""
+    """Silence pysyncobj's critical log messages, which the simulation provokes on purpose."""
     logging.getLogger("pysyncobj").addHandler(logging.NullHandler())
 
 

@@ -1,7 +1,9 @@
 """A deliberately buggy command, and the fault that sends it.
 
-``SIM.BUG key when how attempts member ...`` sets two keys. On the named members it fails before, between or after the
-two writes (``when``), in the first ``attempts`` attempts (0: always). The command exists only during a simulation.
+``SIM.BUG key when how attempts member ...`` sets two keys, but fails on the named members. ``when`` says whether it
+fails before, between or after the two writes. ``how`` selects an exception, running out of memory or a process kill.
+Each named member fails its first ``attempts`` attempts to apply the command, or all of them if that is 0. The command
+exists only during a simulation.
 """
 
 from __future__ import annotations

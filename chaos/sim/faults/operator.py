@@ -154,7 +154,9 @@ class Operator:
 
     @property
     def settled(self) -> bool:
-        """Whether all tasks are done and the committed configuration matches every node's address and disk."""
+        """Whether no membership change is pending, and the leader's applied configuration lists exactly the nodes in
+        use, each with its current address and disk id.
+        """
         leader = self._world.leader()
         if self.tasks or leader is None:
             return False

@@ -74,8 +74,8 @@ class ManualClock:
         heapq.heappush(self._queue, (self.now + delay_s, self._order, work, args))
 
     def settle(self) -> None:
-        """Run the timers that are due within ``INSTANT_S``, including new ones that they schedule, without advancing
-        the clock. At most ``INSTANT_CALLS_MAX`` timers run.
+        """Run the timers that are due now or almost now (within ``INSTANT_S``), without advancing the clock. This
+        includes timers that are scheduled during the call. At most ``INSTANT_CALLS_MAX`` timers run.
         """
         for _ in range(INSTANT_CALLS_MAX):
             if not self._queue or self._queue[0][0] > self.now + INSTANT_S:
@@ -133,7 +133,8 @@ class ManualNetwork:
         return True
 
     def partition(self, sides: list[list[str]]) -> None:
-        """Partition the nodes into ``sides``. Messages in flight between sides are lost unless they are held.
+        """Partition the nodes into ``sides``. Messages in flight between sides are lost unless the script has delayed
+        them with ``hold``.
 
         A node on two sides is connected to both. This replaces any earlier partition, and healed connections are
         reopened.

@@ -48,7 +48,9 @@ VERBS: Final[dict[str, Verb]] = {}
 
 
 def verb(function: Verb) -> Verb:
-    """Register a verb under its function's name. Lines that the verb returns replace the cluster's default report."""
+    """Register ``function`` as a script command of the same name. If the function returns lines, they are printed
+    instead of the usual report of what changed in the cluster.
+    """
     VERBS[function.__name__.rstrip("_")] = function
     return function
 
@@ -65,7 +67,9 @@ class Script:
     # -- what verbs use
     @property
     def stage(self) -> ScriptedCluster:
-        """The scripted cluster. Raises ScriptError before ``cluster``."""
+        """The cluster that the script drives. Raises ScriptError if the script has not created it yet with the
+        ``cluster`` command.
+        """
         if self._stage is None:
             raise ScriptError("a script must begin with 'cluster'")
         return self._stage

@@ -1,8 +1,9 @@
-"""Random walks over script commands, so that any violation found is reproducible as a golden script.
+"""Tests a simulated cluster with random sequences of script commands. A sequence that finds a violation can be saved
+and replayed as a golden script (:mod:`chaos.sim.script`).
 
-Unlike the profile-driven simulation, a walk allows anything at any time: messages arrive in any order, twice, late or
-never, one clock runs while another stands still, and syncs complete at arbitrary times. A failing walk is minimized by
-hand.
+Unlike ``raftkv sim``, which models realistic timing, such a random walk allows anything at any time: messages arrive in
+any order, twice, late or never, one clock runs while another stands still, and syncs complete at arbitrary times. A
+failing walk is minimized by hand.
 """
 
 from __future__ import annotations

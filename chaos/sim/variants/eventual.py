@@ -70,7 +70,9 @@ class Node:
         self.commands = 0
 
     def next_incarnation(self) -> int:
-        """Return a new incarnation number."""
+        """Return a number that no earlier start of any node has used. It is part of the CRDT replica id, which must be
+        new after each restart.
+        """
         Node.incarnations += 1
         return Node.incarnations
 
@@ -83,8 +85,8 @@ class Node:
         return self.transaction([args])[0]
 
     def transaction(self, commands: Iterable[Sequence[Any]]) -> list[Reply]:
-        """Run the commands and return their replies. Their changes are captured for replication together, after the
-        last command.
+        """Run the commands and return their replies. Their changes become CRDT operations for replication only after
+        the last command, all together.
         """
         keyspace = self.store.keyspace
         keyspace.now_ms = self.store.clock.now_ms
@@ -104,7 +106,7 @@ class Node:
         return {key: (plain(view.get(key)), view.expire_at(key)) for key in list(view.keys())}
 
     def digests(self) -> list[bytes | None]:
-        """Return the digests of all shards that have ever held data."""
+        """Return the digest of each shard (a range of hash slots) that has ever held data."""
         return [self.store.digest(shard) for shard in range(SHARDS) if self.store.seen[shard]]
 
 
@@ -119,7 +121,9 @@ def plain(value: Any) -> tuple[str, Any]:
 
 
 class Member(Node):
-    """A node that replicates with its peers, restored from the log entries of its previous incarnation."""
+    """A simulated node that also replicates with its peers. After a restart, it restores its state from ``entries``,
+    the log that it wrote before.
+    """
 
     def __init__(self, world: EventualSimulation, name: str, entries: Sequence[bytes] = ()) -> None:
         super().__init__(world.wall, world.names.index(name), form=world.form)
@@ -309,7 +313,9 @@ class _Run:
         self.result.acknowledged += 3
 
     def _inject_fault(self, number: int) -> None:
-        """Inject one fault. A skipped fault still draws its random numbers, so that the later faults stay the same."""
+        """Inject fault ``number``, unless the run is restricted to other faults, as it is during shrinking. A skipped
+        fault still draws its random numbers, so that the later faults stay the same.
+        """
         world, faults = self.world, self.profile.faults
         kind = self.fault_rng.choices(list(faults), list(faults.values()))[0]
         a, b = self.fault_rng.sample(world.names, 2)

@@ -93,11 +93,11 @@ class StockTransport(Transport):  # type: ignore[misc]  # as above
         return self._member.world.network.send(self._member.id, node.id, cast("Message", message))
 
     def arrived(self, peer: str, message: dict[str, Any]) -> None:
-        """Deliver a message from ``peer`` to the engine."""
+        """Deliver a message from ``peer`` to pysyncobj."""
         self._onMessageReceived(self._member.nodes[peer], message)
 
     def reaches(self, peer: str, *, up: bool) -> None:
-        """Notify the engine that the connection to ``peer`` opened or closed."""
+        """Notify pysyncobj that the connection to ``peer`` opened or closed."""
         (self._onNodeConnected if up else self._onNodeDisconnected)(self._member.nodes[peer])
 
     def destroy(self) -> None:
@@ -162,7 +162,7 @@ class ReplicaView:
         return ("follower", "candidate", "leader")[int(self.engine_.getStatus()["state"])]
 
     def receive(self, peer: str, message: Message) -> None:
-        """Deliver a message from ``peer``. Like the engine's own thread, log any exception and continue."""
+        """Deliver a message from ``peer``. Like pysyncobj's own thread, log any exception and continue."""
         self._ignoring_errors(self.member.wire.arrived, peer, message)
 
     def tick(self) -> None:
@@ -348,6 +348,6 @@ def _short(value: object) -> str:
 def simulate_stock(
     seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None = None, *, lines: int = 0
 ) -> Result:
-    """Run one simulation of the stock engine, like :func:`chaos.sim.simulation.simulate`."""
+    """Run one simulation of unmodified pysyncobj, like :func:`chaos.sim.simulation.simulate`."""
     with TemporaryDirectory() as directory:
         return run_checked(lambda: StockSimulation(seed, profile, nodes, only_faults, Path(directory)), lines)

@@ -3,11 +3,12 @@
 Producers push numbered elements to a list, and consumers wait for them with BLPOP and BRPOP on any node. A consumer
 sometimes disconnects, and reconnects elsewhere when its node crashes. At the end, each acknowledged element must have
 been delivered once or still be in the list, and the list must be empty if any client is blocked. No timeout may fire
-early, or later than the request timeout allows. Some pushes are scripts that push a decoy element and then overwrite
-it. No consumer may see a decoy.
+early, or later than the request timeout allows. Some pushes are Lua scripts that push a placeholder and then overwrite
+it with the real element. A script is atomic, so no consumer may ever receive the placeholder.
 
-Caveats. A node notifies its peers when it delivers an element. If the node is partitioned and crashes before the peers
-are notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
+The check allows two exceptions. A node notifies its peers when it delivers an element to a consumer, so that they can
+requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before the peers are
+notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
 elements the node delivered. Those elements are not requeued.
 """
 
@@ -209,7 +210,9 @@ class Consumer(SequentialClient):
         return True
 
     def _poll(self, request: BlockedRequest) -> None:
-        """Check for a crashed node or an overdue timeout, and sometimes disconnect."""
+        """Check periodically on the blocked ``request``. Give it up if its node has crashed, and sometimes at random to
+        simulate a disconnect. Raise Violation if it is still blocked too long after its timeout.
+        """
         world, now = self.world, self.world.scheduler.now
         if request is not self._request or self._connection is None:
             return
@@ -240,7 +243,9 @@ def _nothing() -> None:
 
 
 def blocking_workload(world: SimCluster, producers: int) -> tuple[JobQueueChecker, list[SequentialClient]]:
-    """Return the tracker and the clients: the given number of producers, and several consumers for each."""
+    """Return the checker that tracks pushes and deliveries, and the clients: the given number of producers, and several
+    consumers for each.
+    """
     jobs = JobQueueChecker(CONSUMERS_PER_PRODUCER * producers)
     found: list[SequentialClient] = [Producer(world, f"pusher-{number}", jobs) for number in range(producers)]
     return jobs, found + [Consumer(world, f"taker-{number}", jobs) for number in range(jobs.consumers)]

@@ -5,9 +5,11 @@ Each client runs one operation at a time. A *session* client retries a write of 
 linearizability is a simple comparison. There are three kinds of keys: a register that one client sets to 1, 2, 3...; a
 list that one client appends to (observed by length); and a counter that all session clients increment.
 
-Weaker reads are checked just as precisely: a bounded read against what was known that long before, a token read against
-what was known when the token was requested, and a local read against earlier reads from the same incarnation of the
-node.
+Reads at weaker consistency levels are checked against their own lower bounds:
+
+* A read with a staleness bound of N ms must see everything that was acknowledged or read at least N ms earlier.
+* A read with a token (RAFT.TOKEN) must see everything that was acknowledged or read before the token was requested.
+* A local read must not return less than earlier reads on the same node since that node last started.
 """
 
 from __future__ import annotations

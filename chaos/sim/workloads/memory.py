@@ -1,7 +1,7 @@
 """The cache workload: eviction, refused writes and mass expiry under ``maxmemory``, during a profile's faults.
 
-The leader's eviction orders come from the production :class:`~raftkv.server.memory.MemoryBudget`, one per node incarnation.
-The workload reports these violations:
+The leader chooses the keys to evict with the production :class:`~raftkv.server.memory.MemoryBudget`, which is created
+anew at each start of a node. The workload reports these violations:
 
 * ``above maxmemory``: an entry left memory use far above the limit.
 * ``expiry behind``: the number of keys with a TTL grew while expired keys awaited removal, or some remain at the end.

@@ -1,8 +1,9 @@
 """The pipelining workload: clients stay on one node and never retry, and must not notice a failover.
 
 Each client appends to its own list, so the final check finds lost, duplicated or reordered writes
-(:func:`chaos.sim.checkers.history.check_list`). Each reply must be the list's length at that write. An unknown outcome is allowed
-only if the request timed out, or the client's node crashed or lost track of its own entries.
+(:func:`chaos.sim.checkers.history.check_list`). Each reply must be the list's length at that write. An unknown outcome
+is allowed only if the request timed out, or if the client's node crashed, or if that node was deposed as leader and
+cannot learn whether the entries that it proposed were committed.
 """
 
 from __future__ import annotations

@@ -116,7 +116,9 @@ class PubSubWorkload:
 
 
 class Publisher(SequentialClient):
-    """Publishes through random nodes. Its connection to each node counts as a separate sender."""
+    """Publishes messages through random nodes. Message order is checked separately for each node that it publishes
+    through, because order is guaranteed only within one connection.
+    """
 
     def __init__(self, world: SimCluster, name: str, channels: PubSubWorkload) -> None:
         super().__init__(world, name)

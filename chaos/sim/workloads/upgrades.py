@@ -1,10 +1,11 @@
 """The upgrade workload: members start with ``max_cluster_version`` 1 and restart with higher limits, one at a time.
 
-Writes go through the production proposer, which picks each entry's version and refuses commands that need a higher one.
-The workload checks that:
+The cluster version determines which commands and log formats may be used, and ``max_cluster_version`` is the highest
+version that a member accepts. Writes go through the production proposer, which picks each entry's version and refuses
+commands that need a higher one. The workload checks that:
 
 * no member applies an entry above its own limit, and versions in the log never decrease;
-* no leader refuses a command for its version once an entry of that version has been applied anywhere;
+* once any node has applied an entry of some version, no leader refuses a command as needing that version;
 * the cluster reaches the latest version once every member allows it.
 """
 
@@ -38,7 +39,9 @@ BYTES_MAX: Final = 1 << 30
 
 
 class MixedMember(SimMember):
-    """A member with a ``max_cluster_version``, which takes effect at its next start."""
+    """A simulated node in a rolling upgrade. Its ``max_cluster_version`` setting can be raised through ``next_limit``,
+    which takes effect at the node's next start.
+    """
 
     def __init__(self, world: Environment, node_id: str, peers: list[str]) -> None:
         super().__init__(world, node_id, peers)

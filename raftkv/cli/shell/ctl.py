@@ -1,4 +1,6 @@
-"""``raftkv ctl``: execute one of the bolt-ctl style verbs defined in :mod:`raftkv.cli.shell.verbs`."""
+"""``raftkv ctl``: run a command written in the syntax of ``bolt-ctl``, the command-line tool of the Bolt key-value
+store. The commands are defined in :mod:`raftkv.cli.shell.verbs`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The syntax and parser of the ``raftkv ctl`` verbs, which match those of ``bolt-ctl``.
+"""The syntax and parser of the ``raftkv ctl`` verbs, which match those of ``bolt-ctl``, the command-line tool of the
+Bolt key-value store.
 
 They are separate from ``raftkv cli`` because the same arguments mean something else there. In ``cli``, ``del k 2``
 deletes two keys and ``lpop k 2`` pops two elements; in ``ctl`` both operate on database 2.

@@ -1,6 +1,8 @@
 # mypy: disable-error-code="no-any-return"
 # Reason: the protocol decides the type of a reply. Integration tests check each method's declared type.
-"""JSON document commands: redis-py's ``json()`` interface, and the simpler methods of DiskDB and Volt."""
+"""JSON document commands: redis-py's ``json()`` interface, and simpler methods that match the clients of the DiskDB and
+Volt key-value stores.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +162,9 @@ class Json:
 
     # ------------------------------------------------------------ indexes and queries
     def index_add(self, collection: Word, path: str, *, prefix: Word | None = None) -> Any:
-        """Index ``path`` in the documents at ``collection:...`` or ``prefix...``. Return whether the index is new."""
+        """Index the values at ``path`` in a collection, and return whether the index is new. A collection is the
+        documents whose keys start with ``<collection>:``, or with ``prefix`` if given.
+        """
         return self._call("INDEX", "ADD", collection, path, *option("PREFIX", prefix), shape=bool)
 
     def index_del(self, collection: Word, path: str | None = None) -> Any:

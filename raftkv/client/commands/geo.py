@@ -47,7 +47,9 @@ class GeoCommands(Caller[T]):
         withdist: bool = False,
         withhash: bool = False,
     ) -> list[Any]:
-        """Return the members within a radius or a box around a member or location; as lists with a ``with...`` flag."""
+        """Return the members within a radius or a box around a member or location. With ``withcoord``, ``withdist`` or
+        ``withhash``, each result is a list of the member and the requested values.
+        """
         area = _area(member, longitude, latitude, unit, radius, width, height, sort, count, any=any)
         return self._call("GEOSEARCH", key, *area, *flags(withdist=withdist, withcoord=withcoord, withhash=withhash))
 

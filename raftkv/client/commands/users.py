@@ -120,7 +120,9 @@ def _key_rule(pattern: bytes) -> bytes:
 
 
 def _signed_rules(argument: str, items: Words | None, prefixes: Mapping[bytes, bytes]) -> list[bytes]:
-    """Convert items to ACL rules by replacing the first of ``prefixes`` that matches."""
+    """Convert items such as ``+get`` to ACL rules. ``prefixes`` maps an item's leading sign to the text that replaces
+    it in the rule, and the first match is used. Raises CommandError, naming ``argument``, if no sign matches.
+    """
     rules = []
     for item in _encoded(items):
         sign = next((sign for sign in prefixes if item.startswith(sign)), None)

@@ -148,7 +148,9 @@ class Follower:
         return {"keys": self._union.size, "changes": self._changes, "copies": self._copies}
 
     def _follow(self) -> bool:
-        """Replicate until stopped, reconnecting after link failures. Return whether Redis was idle at the end."""
+        """Replicate until stopped, reconnecting after link failures. Return whether it looks safe to switch clients to
+        raftkv: Redis has had no recent writes, and the import has caught up.
+        """
         self._show("connecting", f"waiting for a copy from Redis at {self._remote.name}")
         while True:
             try:

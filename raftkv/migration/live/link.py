@@ -3,9 +3,10 @@
 Redis disconnects a replica that is silent or whose output buffer grows too large. After the full sync, a background
 thread therefore keeps receiving and acknowledging, however long the main thread waits for the cluster.
 
-The acknowledged offset is deliberately not the true one. FAILOVER promotes the first replica whose offset equals the
-master's, and WAIT counts replicas as copies that could be promoted; an import is neither. The link also announces no
-listening port, so Sentinel cannot reach it and never selects it.
+The link deliberately acknowledges a lower offset than it has received, because an import cannot take over from the
+master. With the true offset, FAILOVER could choose the import for promotion, since it picks the first replica that has
+caught up. WAIT would also count the import as a replica that holds the write. The link also announces no listening
+port, so Sentinel cannot reach it and never selects it.
 """
 
 from __future__ import annotations

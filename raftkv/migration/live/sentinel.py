@@ -1,7 +1,8 @@
 """Detects that Sentinel may have replaced the master that an import follows.
 
-Sentinel promotes a replica first and demotes the old master some ten to twenty seconds later. In between, the old master
-takes no writes and looks like one whose writers have stopped. Its only symptom is that the promoted replica has left.
+Sentinel promotes a replica first and demotes the old master some ten to twenty seconds later. In between, the old
+master takes no writes and looks like one whose writers have stopped. The only sign of the failover is that the promoted
+replica has disconnected from the old master.
 """
 
 from __future__ import annotations

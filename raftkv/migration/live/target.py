@@ -1,10 +1,10 @@
 """Writes the changes of a mirror (an in-memory copy of a Redis) to the cluster, so that each change takes effect
 exactly once.
 
-Each batch is a transaction that watches and writes the *owner* key, which acts as a fence. A batch with an unknown
-outcome cannot take effect after a later batch, and of two imports of the same Redis only the newer can write. A batch
-is not retried if its outcome is unknown, or if one of its keys had expired before the batch ran. Instead, the batch's
-keys are rewritten in full.
+Each batch is a transaction that watches and writes the *owner* key, a key in the cluster that holds the import's
+fencing token. As a result, a batch with an unknown outcome cannot take effect after a later batch, and of two imports
+of the same Redis only the newer can write. A batch is not retried if its outcome is unknown, or if one of its keys had
+expired before the batch ran. Instead, the batch's keys are rewritten in full.
 
 The *manifest* is a set of every key that the import has written, updated in the same transactions. A full sync, in this
 run or a later one, deletes exactly the keys that are in the manifest but no longer in Redis.
