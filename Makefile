@@ -16,6 +16,7 @@ NODES ?= 3
 PORT ?= 7379
 DATA ?= ./data
 WORKERS ?= 2
+SCALE ?= 1
 
 .DEFAULT_GOAL := help
 .SUFFIXES:
@@ -58,8 +59,8 @@ docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor 
 bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
-soak: setup ## run the long tests, then the regular suite with the fast path in Python
-	@$(BIN)/python -m pytest -m soak
+soak: setup ## run the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
+	@RAFTKV_SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak --numprocesses $(WORKERS)
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD)
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some

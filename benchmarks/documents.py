@@ -52,7 +52,7 @@ def prepared(context: Context, line: str) -> Callable[[], object]:
 
 
 def main() -> None:
-    """Print the tables of docs/guides/json.md."""
+    """Print the tables of docs/benchmarks.md."""
     context = Context(Keyspace())
     rows: dict[str, list[str]] = {}
     for count in SIZES.values():

@@ -1,6 +1,6 @@
 """Compares eviction with that of Redis: ``python -m benchmarks.eviction hits | cost | resident [--eventual]``.
 
-docs/operations/capacity.md describes the method.
+docs/benchmarks.md describes the method.
 """
 
 from __future__ import annotations

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
 from hypothesis import given, settings
 from hypothesis.strategies import SearchStrategy
+
+SOAK_SCALE = float(os.environ.get("RAFTKV_SOAK_SCALE", "1"))
+
+
+def scaled(count: int) -> int:
+    """Return the number of seeds or rounds for a soak test. ``make soak SCALE=50`` multiplies it for a longer search."""
+    return max(1, round(count * SOAK_SCALE))
 
 
 def in_soak(value: object) -> Any:

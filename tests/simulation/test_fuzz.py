@@ -5,9 +5,7 @@ from __future__ import annotations
 import shlex
 import subprocess
 import sys
-import tarfile
 from dataclasses import replace
-from io import BytesIO
 from pathlib import Path
 from random import Random
 
@@ -48,8 +46,7 @@ def release(tmp_path_factory):
     if archive.returncode:
         pytest.skip(f"this checkout has no commit {LAST_RELEASE}")
     tree = tmp_path_factory.mktemp("release")
-    with tarfile.open(fileobj=BytesIO(archive.stdout)) as files:
-        files.extractall(tree, filter="data")
+    subprocess.run(["tar", "-x"], cwd=tree, input=archive.stdout, check=True)
     return tree
 
 
