@@ -60,6 +60,11 @@ class ElectionGuard:
         self._deadline = self._core.monotonic() + timing.election_min_s + span * self._core.rng.random()
 
     @property
+    def deadline(self) -> float:
+        """The monotonic time at which the election timer expires."""
+        return self._deadline or 0.0
+
+    @property
     def has_leader_contact(self) -> bool:
         """Whether the leader sent a message within the minimum election timeout. If so, other candidates get
         no vote.

@@ -1,7 +1,7 @@
 """pysyncobj's Raft state machine, with its I/O and timers replaced.
 
-The engine keeps terms and votes, roles, the commit rule, check-quorum and the follower's side of AppendEntries. This
-package supplies the log, replication (:mod:`raftkv.consensus.replication`), election timing, snapshots and apply.
+The engine keeps terms and votes, roles, match and commit indexes, check-quorum and the follower's side of AppendEntries.
+This package supplies the log, replication (:mod:`raftkv.consensus.replication`), election timing, snapshots and apply.
 """
 
 from __future__ import annotations

@@ -39,6 +39,9 @@ from raftkv.replicator import (
 from raftkv.util.clock import Clock
 
 TICKS_PER_HEARTBEAT: Final = 5
+"""How often a member ticks while it has work in progress. An idle member ticks once per heartbeat interval."""
+TIMER_SLACK_S: Final = 0.001
+"""The event loop rounds delays to milliseconds, and a tick that comes early would find nothing due."""
 COMMIT_NOTICE_S: Final = 0.002
 """The delay before the leader announces a new commit index that no append has carried to the followers."""
 UNKNOWN_PEER: Final = PeerInfo()
@@ -205,8 +208,11 @@ class RaftNode:
     def _on_timer(self) -> None:
         if self._stopped or self._loop is None:
             return
-        self._timer = self._loop.call_later(self._timing.heartbeat_s / TICKS_PER_HEARTBEAT, self._on_timer)
-        self._tick()
+        try:
+            self._tick()
+        finally:
+            delay_s = max(self._timing.heartbeat_s / TICKS_PER_HEARTBEAT, self.replica.idle_s() + TIMER_SLACK_S)
+            self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _schedule_tick(self) -> None:
         if not self._tick_scheduled and self._loop is not None:

@@ -169,7 +169,7 @@ class Replica:
         self._make_engine(journal, snapshot_file if newest else None)
         self._pending: deque[_Pending] = deque()
         self._finished: list[tuple[Applied, object, RaftKVError | None]] = []
-        self._compact_due, self._sync_requested = 0.0, 0
+        self._compact_due, self._sync_requested, self._idle_index = 0.0, 0, 0
         self._leader = self._reported_leader = ""
         self._was_leader = False
         self._started = False
@@ -319,6 +319,18 @@ class Replica:
         if core.committed > core.applied and not core.apply_paused:
             return True
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
+
+    def idle_s(self) -> float:
+        """Return how long the next periodic :meth:`tick` can wait: until a heartbeat or an election is due if the group
+        is idle, and otherwise 0. Work that begins meanwhile is polled at most one heartbeat interval late.
+        """
+        core = self.core
+        has_grown, self._idle_index = core.log.last_index != self._idle_index, core.log.last_index
+        is_busy = has_grown or core.applied < core.log.last_index or self.snapshots.is_pending or self.transfer.target
+        if is_busy or not self.leader_id:
+            return 0.0
+        due = self.replication.next_heartbeat() if core.is_leader else self.election.deadline
+        return min(due - core.monotonic(), core.timing.heartbeat_s)
 
     def on_durable(self) -> None:
         """Continue the work that was waiting for log entries to become durable on this node's disk. Called after the

@@ -15,6 +15,7 @@ This module works around these pysyncobj defects (consensus.md 1, 12):
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -202,6 +203,11 @@ class Replication:
             self._heartbeat(peer, progress, now)
         elif due:
             self._append(peer, progress, [], now)
+
+    def next_heartbeat(self) -> float:
+        """Return the monotonic time at which the next follower is due a heartbeat."""
+        last_sent = min((progress.last_sent for progress in self.progress.values()), default=math.inf)
+        return last_sent + self._core.timing.heartbeat_s
 
     def retransmit_timeout_s(self, size: int) -> float:
         """Return how long ``size`` bytes may stay unacknowledged before they are resent."""
