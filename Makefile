@@ -23,7 +23,7 @@ SCALE ?= 1
 .NOTPARALLEL:
 # Without bytecode caches, every test worker and subprocess compiles its imports again.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages
+.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages docker-dependencies
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -33,7 +33,7 @@ run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DAT
 
 test: setup static-and-docker all-tests ## install dependencies, then run lint, type checks, the docs build and all tests on WORKERS=2 cores
 
-# The image build uses one core and waits for downloads, so the static checks run beside it.
+# The Docker tests mostly wait, so the static checks run beside them.
 static-and-docker:
 	@$(MAKE) --no-print-directory lint types docs collect & static=$$!; \
 	$(MAKE) --no-print-directory test-docker; docker=$$?; wait $$static && exit $$docker
@@ -42,12 +42,10 @@ static-and-docker:
 collect: $(INSTALLED)
 	@$(BIN)/python -m pytest --collect-only >$(VENV)/collected.txt || { cat $(VENV)/collected.txt; exit 1; }
 
-# Unless BASE names a base image, this target builds one, which requires root.
-test-docker: $(INSTALLED) ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
+test-docker: $(INSTALLED) docker-dependencies ## test the image and docker/compose.yaml if Docker is available; BASE=IMAGE sets the base image
 	@if ! docker version >/dev/null 2>&1; then \
 	  echo 'NO DOCKER ENGINE ANSWERS: the image and docker/compose.yaml are NOT TESTED' >&2; \
 	else \
-	  { [ -n "$(BASE)" ] || docker/base-image.sh; } && \
 	  BASE="$(or $(BASE),raftkv-base:12)" $(BIN)/python -m pytest tests/docker/compose.py; \
 	fi
 
@@ -115,8 +113,14 @@ SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient --timeout 600
 all-tests: $(INSTALLED)
 	@$(BIN)/python -m pytest $(SPREAD)
 
-setup: system-packages $(INSTALLED)
-	@tests/setup/helm.sh
+# The two installations each use one core and wait for downloads, so they run side by side.
+setup: system-packages ## install everything that the tests need
+	@$(MAKE) --no-print-directory docker-dependencies & docker=$$!; \
+	$(MAKE) --no-print-directory $(INSTALLED) && tests/setup/helm.sh; python=$$?; wait $$docker && exit $$python
+
+# Unless BASE names a base image, this target builds one, which requires root.
+docker-dependencies:
+	@BASE="$(BASE)" tests/setup/docker.sh
 
 # An installation made without a compiler lacks the C extension, so reinstall once a compiler is available.
 system-packages:

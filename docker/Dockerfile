@@ -7,7 +7,7 @@
 ARG BASE
 ARG IMAGE=${BASE:-python:3.11-slim-bookworm}
 
-FROM ${IMAGE} AS build
+FROM ${IMAGE} AS dependencies
 # The first line selects a custom package index. None of these arguments reach the final image.
 ARG PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT \
     PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
@@ -19,7 +19,7 @@ RUN packages="gcc libc6-dev"; \
     apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
       -o Dpkg::Options::=--force-unsafe-io $packages >/dev/null
 
-# Dependencies go in their own layer, which stays cached when raftkv changes.
+# These layers stay cached when raftkv changes.
 COPY pyproject.toml requirements/locked.txt ./
 RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools && \
     python3 -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
@@ -29,6 +29,8 @@ RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /wheels/* && \
     find /opt/raftkv -name '*.so*' -exec strip --strip-debug {} +
 
+FROM dependencies AS build
+ARG PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 # The import fails the build if the compiled fast path is missing. Otherwise raftkv would silently fall back to Python.
 COPY . .
 RUN /tools/bin/pip wheel -q --no-build-isolation --no-deps --wheel-dir /own . && \

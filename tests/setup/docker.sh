@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Installs what the image needs into Docker's build cache: the base image, a compiler and raftkv's dependencies. The
+# Docker tests then build only raftkv itself. Does nothing without a Docker engine.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+docker version >/dev/null 2>&1 || exit 0
+if [ -z "${BASE:-}" ]; then
+  docker/base-image.sh
+  export BASE=raftkv-base:12
+fi
+
+# The cache belongs to the builder, so choose the same one as tests/docker/compose.py: BuildKit, if any client has it.
+client=docker
+for candidate in $(type -ap docker); do
+  if DOCKER_BUILDKIT=1 "$candidate" build --help >/dev/null 2>&1; then
+    client=$candidate
+    export DOCKER_BUILDKIT=1
+    break
+  fi
+done
+arguments=()
+for name in BASE PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT; do
+  [ -z "${!name:-}" ] || arguments+=(--build-arg "$name")
+done
+"$client" build --quiet --target dependencies "${arguments[@]}" --file docker/Dockerfile . >/dev/null
