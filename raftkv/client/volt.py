@@ -24,7 +24,9 @@ if ARGV[2] then redis.call('EXPIRE', KEYS[1], ARGV[2]) else redis.call('PERSIST'
 
 
 class VoltClient(RaftKV[str]):
-    """A :class:`~raftkv.client.RaftKV` that returns ``str`` and has Volt's method signatures."""
+    """A :class:`~raftkv.client.RaftKV` that returns ``str``, with the method signatures of the client of Volt, a
+    key-value store that raftkv replaces.
+    """
 
     def __init__(
         self, host: str | Sequence[str] = "localhost", port: int = 7379, **options: Unpack[ConnectionOptions]
