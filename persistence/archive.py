@@ -246,9 +246,8 @@ class ArchiveWriter:
             self._resume_entries(newest)
         except CorruptionError as error:
             self.unusable = str(error)
-            self._set_position(
-                LogPosition(newest.last, 0), 0
-            )  # position taken from the file names; the run cannot continue
+            # The run cannot be continued. Take its last position from the file names.
+            self._set_position(LogPosition(newest.last, 0), 0)
         if not newest.bases and not newest.entries:
             self.unusable = f"run {newest.number} has no file"
 

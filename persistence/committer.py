@@ -47,7 +47,8 @@ class Committer:
         self._sync_requested = False
         self._written = False
         self._stopping = False
-        self._wake = threading.Lock()  # a binary semaphore: far cheaper for the owner than a Condition
+        # A binary semaphore. Signalling it costs the appending thread far less than a Condition would.
+        self._wake = threading.Lock()
         self._wake.acquire()
         self._thread = threading.Thread(target=self._run, name="wal-committer", daemon=True)
         self._preallocator = Preallocator(spares)
@@ -95,11 +96,12 @@ class Committer:
             timeout_s = max(0.0, synced_at + EVERYSEC_S - time.monotonic()) if unsynced else -1
             requested = self._wake.acquire(timeout=timeout_s)
             self._requested = self._requested and not requested
-            forced, self._sync_requested = self._sync_requested, False  # before the round takes what is buffered
+            # Clear the request before the group commit takes the buffered records, so that no later request is lost.
+            forced, self._sync_requested = self._sync_requested, False
             overdue = unsynced and time.monotonic() >= synced_at + EVERYSEC_S
             sync = self._fsync == "always" or forced or overdue
             if sync:
-                self._written = False  # cleared before the round, so that later writes request another sync
+                self._written = False  # cleared before the group commit, so that later writes request another sync
             self._log.run_round(sync=sync)
             if sync:
                 synced_at = time.monotonic()

@@ -161,8 +161,8 @@ class Tail:
         if self.last_round:
             file.pwrite([self.last_round], end - len(self.last_round))
         if self.marker_offsets:
-            # Otherwise a record that survived the torn write would become live again if a new record ended exactly
-            # where it starts.
+            # Erase the torn data. Otherwise a record that survived the torn write would become live again if a new
+            # record ended exactly where it starts.
             self._wipe(file, end)
         file.fdatasync()
         return self.cut_bytes(end)

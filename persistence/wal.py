@@ -319,7 +319,8 @@ class Log:
         self.sequence += 1
 
     def _buffer_rewind(self, control: ControlRecord, kept_through: int) -> None:
-        # Until the rewind is synced, the disk's end says nothing about entries that came after it.
+        # Until this record is synced, the last index on disk may belong to a removed entry, so it does not show that
+        # the entry now at that index is durable.
         rewinding = self._synced[0] < self._rewind_sequence
         self._pending.append(control)
         self.sequence += 1
@@ -504,7 +505,7 @@ class Log:
                     self._guarded(self._writer.retire_segments)
 
     def _take(self) -> list[LogItem]:
-        # The owner may append meanwhile: both statements are single operations on one list object.
+        # Another thread may append meanwhile. That is safe, because the slice and the deletion are each atomic.
         count = len(self._pending)
         items = self._pending[:count]
         del self._pending[:count]

@@ -254,7 +254,7 @@ class LogWriter:
     def _flush(self, *, sync: bool) -> None:
         if self._buffers:
             segment = self.segments[-1]
-            # A synced write covers its own bytes only; with others outstanding the file must be synced as a whole.
+            # A synchronous write makes only its own bytes durable. If earlier writes are unsynced, sync the whole file.
             covers_all = sync and not self._unsynced
             self._write_out(segment, sync=covers_all)
             segment.end = self._offset

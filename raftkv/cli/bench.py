@@ -447,7 +447,8 @@ def _preload(plan: Plan, processes: int, written: set[str]) -> None:
             connection.send(b"".join(encode(writer.command(key, n, value)) for key, n in zip(keys, batch, strict=True)))
             errors = [ReplyError(reply) for _ in batch if isinstance(reply := connection.read(), ErrorText)]
             if sum(error.code in NOT_EXECUTED for error in errors) == len(batch):
-                written -= new  # a user who may not write may not delete either
+                # Nothing was written, so skip the cleanup: a user who may not write may not delete either.
+                written -= new
             if errors:
                 raise errors[0]
 

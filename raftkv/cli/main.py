@@ -48,9 +48,8 @@ def main() -> None:
     except OSError as error:  # `raftkv snapshot dump ... > FILE` on a full disk
         if error.filename is not None or error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EIO):
             raise
-        os.dup2(
-            os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno()
-        )  # what is still buffered cannot be written either
+        # Discard the output that is still buffered, because it cannot be written either.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         print(f"raftkv: the output cannot be written and is incomplete: {error.strerror}", file=sys.stderr)
         sys.exit(EXIT_OUTPUT)
 

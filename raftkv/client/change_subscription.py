@@ -75,9 +75,8 @@ class ChangeSubscription(Subscription[Change[T]]):
                     self._received_index, self._budget, self._too_old = index, None, {}
                 if kind == b"unwatched":
                     raise ResponseError(content.decode())
-                if (
-                    self._budget is not None and self._budget.left_s() <= 0
-                ):  # no changes, but the connection has proved stable
+                # Once the connection has outlasted the retry budget, it counts as stable even if no changes arrived.
+                if self._budget is not None and self._budget.left_s() <= 0:
                     self._budget = None
                 self._arrived.extend((index, row) for row in content)
             elif len(self._handshake_replies) < self._policy.hello()[1]:

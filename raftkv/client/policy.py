@@ -325,9 +325,8 @@ class Policy:
             hello += [b"AUTH", to_bytes(options.username or "default"), to_bytes(options.password)]
         if options.client_name:
             hello += [b"SETNAME", options.client_name.encode()]
-        commands = (
-            [hello, [b"SELECT", str(options.db).encode()]] if options.db else [hello]
-        )  # not every user may SELECT
+        # Send SELECT only if it is needed, because not every user may run it.
+        commands = [hello, [b"SELECT", str(options.db).encode()]] if options.db else [hello]
         if options.reads not in {"linearizable", "token"}:
             commands.append([b"READ", *options.reads.encode().split()])
         commands.append(STATUS)
@@ -411,14 +410,15 @@ class Policy:
         check = self.nodes.check_is_due
         blocking, began = [request for request in chunk if request.block_s], self.monotonic()
         is_retried_pop = bool(blocking) and len(chunk) == 1 and chunk[0].in_doubt
-        if blocking:  # the timeouts of the others start only when this one has its reply
+        # Only the first blocking command's timeout starts now. Each later one starts after the previous reply.
+        if blocking:
             blocking[0].update_timeout(began, self.options.attempt_timeout_s if is_retried_pop else math.inf)
         argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
         first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
         argvs = [*first, *argvs]
         block_s = sum(request.block_s for request in blocking) if blocking else 0.0
-        # Closing the connection makes the cluster forget a retried pop, so that a late copy cannot undo it below
-        # cluster version 5.
+        # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
+        # version 5, a delayed copy of the request could undo it.
         reuse = not (blocking and blocking[0].in_doubt)
         outcome = yield Exchange(
             address,
@@ -488,7 +488,7 @@ class Policy:
         words = reply.message.split()
         if reply.code == "MOVED" and len(words) == 2 and words[1].rpartition(":")[2].isdigit():
             host, _, port = words[1].rpartition(":")
-            host = host or address.rpartition(":")[0]  # an empty host means the same
+            host = host or address.rpartition(":")[0]  # an empty host means the host that replied
             self.nodes.set_leader(
                 f"[{host}]:{port}" if ":" in host.strip("[]") and host[0] != "[" else f"{host}:{port}"
             )

@@ -117,7 +117,8 @@ def restore(ctx: Context, argv: Argv) -> Reply:
     if isinstance(value, Replay):
         value = _build(ctx, value)
     value_type = value_type_of(value)
-    # Old logs may use a type in entries of a lower version once it is in use (see raftkv.commands.json.compat).
+    # Logs of older releases may restore a type in an entry below its ``restore_version``, if the keyspace may already
+    # hold that type (see raftkv.commands.json.compat).
     if ctx.version < value_type.restore_version and not ctx.keyspace.may_hold(value_type):
         raise CommandError("Bad data format")
     if ctx.db.eventual and value_type.eventual_refusal is not None:

@@ -252,7 +252,8 @@ def _matches_in_cells(ctx: Context, zset: ZSet, cells: Iterable[Cell], measure: 
     for cell in cells:
         low, high = cell.scores
         members = zset.slice(*zset.span_of_scores(ScoreRange(low, high, high_open=True)))
-        ctx.examined += len(members) // 64  # with ANY, most of them are only copied
+        # A small charge for copying the members. With ANY, the search stops before it examines most of them.
+        ctx.examined += len(members) // 64
         for member, score in members:
             ctx.examined += 1
             location = geohash.decode_score(score)

@@ -104,7 +104,8 @@ class AppendGuard:
             entries = entries[committed - prev :]
             prev, prev_term = committed, log.term_at(committed) or 0
         if log.term_at(prev) != prev_term:
-            # The engine answers with a reset; send() below turns it into "skip my whole conflicting term".
+            # The logs conflict. pysyncobj replies with a rejection, which send() below rewrites so that the leader
+            # skips the whole conflicting term.
             self._to_engine(peer, message, prev, prev_term, [], committed)
             return
         while entries and log.term_at(entries[0][1]) == entries[0][2]:

@@ -113,7 +113,9 @@ class DurabilityGuard:
             core.awaits_disk = True
             counted = min(acked, core.log.durable_index)  # a sync may have finished before the flag was set
         if counted < core.engine.noop_index:
-            return  # commits nothing yet, and the engine would scan every entry up to it to find that out
+            # No entry of this term is covered, so nothing can commit. pysyncobj would scan every entry up to
+            # ``counted`` to find that out.
+            return
         if counted > core.engine.raftCommitIndex:
             core.may_commit = True
         core.engine.advance_match_index(peer, counted)

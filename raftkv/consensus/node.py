@@ -254,9 +254,8 @@ class RaftNode:
             if core.halted != self._reported_halt:
                 self._reported_halt = core.halted
                 self._report.error("node stopped serving", reason=core.halted)
-            self._notify_snapshot_waiters(
-                0, NodeStoppedError(core.halted)
-            )  # no further tick will see the snapshot finish
+            # Fail the waiters now, because no further tick will see the snapshot finish.
+            self._notify_snapshot_waiters(0, NodeStoppedError(core.halted))
             failure = core.log.failed or self._log_failure
             if failure is not None and self.on_log_failed is not None:
                 notify, self.on_log_failed = self.on_log_failed, None
@@ -338,9 +337,8 @@ class RaftNode:
         for peer in self.replica.replication.leaving:
             members.setdefault(peer, "")
         if self.me.former and not members:
-            members = (
-                self._known
-            )  # the member list was lost with the log, and the peers may not know this node's address
+            # The member list was lost with the log, and the peers may not know this node's address.
+            members = self._known
         self.links.set_members(members)
 
     def _on_leader_change(self, leader: str) -> None:
@@ -350,9 +348,8 @@ class RaftNode:
 
     def _on_snapshot(self, index: int, success: bool) -> None:
         snapshots = self.replica.snapshots
-        if (
-            snapshots.started != self._reported_attempt
-        ):  # otherwise nothing was applied since the last snapshot, so none was written
+        # If no new attempt was started, nothing was applied since the last snapshot and there is nothing to report.
+        if snapshots.started != self._reported_attempt:
             self._reported_attempt = snapshots.started
             size = snapshots.newest.size_bytes if success and snapshots.newest is not None else 0
             for listener in self.on_snapshot:

@@ -424,7 +424,7 @@ class Replica:
         if (
             self.appends.accept_leader(peer, message.term)
             and message.term == self.core.term
-            and not self.core.engine.is_about_to_campaign  # the ack may grant a lease, which promises no campaign
+            and not self.core.engine.is_about_to_campaign  # an ack may grant a lease, which forbids campaigning
         ):
             self.reads.on_probe(peer, message)
 

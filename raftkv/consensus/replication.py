@@ -180,9 +180,8 @@ class Replication:
         if peer in self._down and not due:
             return
         if progress.in_flight and now - progress.last_progress > self.retransmit_timeout_s(progress.in_flight_bytes):
-            progress.restart(
-                progress.match_index + 1
-            )  # an append or reply was lost: go back to the match index, which may have been compacted
+            # An append or reply was lost: go back to the match index, which may have been compacted.
+            progress.restart(progress.match_index + 1)
             core.count("flight_restarts")
         if progress.next_index <= log.first_index or progress.needs_snapshot:
             progress.needs_snapshot = True

@@ -206,7 +206,7 @@ class PathEvaluator:
             return (len(values),)
         if operand.name == "length":
             return [len(value) for value in values if type(value) in (str, list, dict)]
-        return values if len(values) == 1 else ()  # value()
+        return values if len(values) == 1 else ()  # the JSONPath function value()
 
 
 def outermost(locations: list[Location], work: WorkBudget) -> list[Location]:

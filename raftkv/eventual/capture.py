@@ -160,7 +160,7 @@ class Capture:
         at_ms = self.view.expiries.get(self.key, 0)
         if not at_ms and not entry.deadlines:
             return None
-        at_ms += at_ms == FOREVER  # a client chose this very millisecond
+        at_ms += at_ms == FOREVER  # FOREVER means PERSIST, so move a real deadline with that value by 1 ms
         gone = list(entry.deadlines)
         if self.value is None:
             # An element that another node adds to an emptied container still expires with it.
@@ -204,7 +204,8 @@ class Capture:
             )
         if found:
             return found
-        # Only increments that survived a concurrent delete are left. They cannot be anchors, but a new sum of 0 can.
+        # Only increments that survived a concurrent delete are left. A deadline cannot be attached to them, so add an
+        # increment of 0 and attach it to that.
         element = next(mark for mark in content.marks if content.shown(mark) is not None)
         part = Part(content.kind, [Change(element, total=(operation.stamp, exact_numbers.packed(0)))])
         operation.parts.append(part)

@@ -167,7 +167,7 @@ class Cell(msgspec.Struct, gc=False, eq=False):
             epoch, total = change.total
             if epoch == stamp:
                 self.sums[epoch] = Sum(stamp, exact_numbers.unpacked(total))
-            elif epoch in self.sums:  # otherwise the sum was cut and its tombstone was collected
+            elif epoch in self.sums:  # otherwise the total was cancelled, and its tombstone was garbage-collected
                 one = self.sums[epoch]
                 self.sums[epoch] = Sum(stamp, exact_numbers.unpacked(total), one.cut_stamp, one.cut_total)
 

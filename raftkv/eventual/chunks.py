@@ -171,7 +171,7 @@ class ShardTransfer:
         if entry.births:
             row.parts.append((BIRTH, [entry.birth_cell().row(b"")]))
         count = size = 0
-        # Read a string before the first yield: afterwards it may be stored without an entry.
+        # A string sorts first and so is read before the first yield. Afterwards it may no longer have an Entry.
         for kind in sorted(entry.contents):
             cells: list[CellRow] = []
             for element, cell in scan(lambda: view.entries[self.shard].get(key), kind):

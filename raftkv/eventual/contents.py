@@ -438,7 +438,7 @@ class CrdtList(deque[bytes], CrdtValue):
         """Copy the elements of a plain list that a command created."""
         self.extend(plain)
 
-    def copy(self) -> Any:  # a plain list
+    def copy(self) -> Any:  # returns a plain deque, without CRDT metadata
         return deque(self)
 
     def drained(self) -> Iterator[None]:
@@ -460,7 +460,8 @@ class CrdtList(deque[bytes], CrdtValue):
         if not places or position > places[-1]:
             return len(places)
         size, reach = len(places), 1
-        while reach < size:  # indexing a deque costs the distance from the nearer end
+        # Search inwards from both ends, because indexing a deque costs the distance from the nearer end.
+        while reach < size:
             if position <= places[reach - 1]:
                 return bisect_left(places, position, 0, reach)
             if position > places[size - reach - 1]:

@@ -81,7 +81,7 @@ class Entry:
         if text is not None and text.alive:
             known = {stamp for _, anchors in self.deadlines.values() for _, stamp in anchors}
             if not text.cell(b"").writes.keys() <= known:
-                return 0  # a write is concurrent with every deadline
+                return 0  # a write that no deadline is attached to is concurrent with them all, and clears the TTL
         if not any(self._applies(anchors) for _, anchors in self.deadlines.values()):
             return 0
         times = [at_ms for at_ms, _ in self.deadlines.values()]

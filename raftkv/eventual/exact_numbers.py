@@ -46,7 +46,8 @@ def to_text(number: ExactNumber) -> bytes:
     """
     if number.denominator == 1:
         return b"%d" % number.numerator if can_pack(number) else str(Decimal(number.numerator)).encode()
-    places = number.denominator.bit_length()  # at least as many as it has twos or fives
+    # Enough decimal places: the denominator has no more factors of 2, or of 5, than it has bits.
+    places = number.denominator.bit_length()
     # Decimal converts integers of any length; str() refuses long ones.
     digits = str(Decimal(abs(number.numerator) * 10**places // number.denominator)).rjust(places + 1, "0")
     return f"{'-' * (number < 0)}{digits[:-places]}.{digits[-places:].rstrip('0')}".encode()

@@ -149,7 +149,7 @@ class ShardMerge:
         cost = sum(len(cells) for row in first for _, cells in row.parts) + cell_count(
             view.entries[self.shard].get(key)
         )
-        # The peer's state replaces a quarantined key if it has every operation on it.
+        # The peer's state replaces a quarantined key only if the peer has every operation on that key.
         if held is None or dominates(self._remote_vector, held.vector):
             local_vector = self._local_vector if held is None else {}
             missing = [operation for operation in sent if not covers(local_vector, operation.stamp)]

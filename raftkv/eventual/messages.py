@@ -39,7 +39,9 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     operations: list[bytes] = []
     states: list[ShardState] = []
     clock_ms: int = 0
-    """A time on the sender's clock: it has now sent everything that it had at that time. 0 if more is to come."""
+    """A time on the sender's clock. The sender has now sent every operation that it had at that time. 0 if more
+    operations are to come.
+    """
     passed: int = 0
     """With ``clock_ms``: the position in the receiver's backlog that the sender had reached by that time."""
     head: int = 0

@@ -70,7 +70,7 @@ class Quarantined:
             if isinstance(cell, Cell):
                 for epoch, item in cell.sums.items():
                     if covers(self.vector, epoch):
-                        # The interrupted change may have left a stamp that no operation has.
+                        # The interrupted change may have left a timestamp that belongs to no operation, so cap it.
                         stamp = min(item.stamp, self.vector[replica_of(epoch)])
                         self._track_sum(kind, element, Cut(epoch, stamp, exact_numbers.packed(item.total)))
 

@@ -104,7 +104,8 @@ class EventualReplicator:
         """Log operations that were produced on this node, and queue them for replication."""
         if self._merge is not None:
             self._merge.record_local(records)
-        self._credit += 2 * len(self.peers) * len(records)  # each peer may write as much; most operations arrive twice
+        # Each peer may write as much as this node, and most operations arrive twice.
+        self._credit += 2 * len(self.peers) * len(records)
         if self._written is not None:
             self._written += len(records)
         self.backlog.add(records)
@@ -222,7 +223,7 @@ class EventualReplicator:
         try:
             self._apply_message(peer, message, now, raws)
         except Exception:
-            self._restart_session(peer, now)  # later messages build on the rest of this one
+            self._restart_session(peer, now)  # later messages depend on the unapplied rest of this one
             raise
         finally:
             if raws:
@@ -295,7 +296,8 @@ class EventualReplicator:
     def _process_inbox(self, now: float) -> None:
         """Run one step of merging a full sync. If no merge is left running, handle the messages queued meanwhile."""
         for peer in self.peers.values():
-            peer.last_progress_s = now  # its acknowledgements may be in the inbox
+            # Do not time the peer out: its acknowledgements may be waiting in the inbox.
+            peer.last_progress_s = now
         self._continue_merge()
         while self._merge is None and self._inbox:
             name, peer, message = self._inbox.popleft()
@@ -313,7 +315,8 @@ class EventualReplicator:
         """
         for other in self.peers.values():
             if other.transfer is not None and other.transfer.shard == shard:
-                other.transfer = None  # its operations would not account for the change
+                # Restart the transfer. It sends later changes as operations, and this change has none.
+                other.transfer = None
             if other is source:
                 continue
             if other.known is not None and not dominates(other.known[shard], self.backlog.floor[shard]):
@@ -453,7 +456,8 @@ class EventualReplicator:
         if (peer.held_back or peer.vectors_to_send) and now >= peer.vectors_sent_s + RETRY_S:
             self._exchange_vectors(name, peer, peer.known, now)
         if peer.full_sync and self._send_shard(name, peer, peer.known, now):
-            # Operations wait, unless the backlog might drop them: then the shards that are done would be sent again.
+            # Operations wait for the full sync, unless the backlog might drop them. If it did, the shards that were
+            # already sent would have to be sent again.
             piling_up = self.pending(peer) > self.limits.drain_threshold or self.backlog.half_full
             if now < peer.not_before or not piling_up:
                 return
@@ -571,7 +575,9 @@ class EventualReplicator:
             for number, (shard, stamp, _) in enumerate(self.backlog.records, self.backlog.first)
             if number >= peer.next_position and not covers(peer.known[shard], stamp)
         }
-        begin = self.store.clock.replica[-1]  # two members that do the same begin at different shards
+        # Start at a shard that depends on the replica ID, so that two members syncing the same peer start at different
+        # shards.
+        begin = self.store.clock.replica[-1]
         order = sorted(
             {*waiting, *peer.full_sync, *self._shards_below_floor(peer.known)},
             key=lambda shard: (shard - begin) % SHARDS,
@@ -638,8 +644,8 @@ class EventualReplicator:
         """Remove expired keys and tombstones that no other member still needs. Return True if more work remains."""
         if self._merge is not None:
             return False
-        # While behind, also remove one key for each local write since the last step, or writes could outrun expiry.
-        # Each other member may write as much, and its keys are looked at twice before they are gone.
+        # While expiry is behind, remove one extra key for each local write since the last step, or writes could outrun
+        # it. Each peer may write as much, and each of a peer's keys is examined twice before it is removed.
         written = self._written or 0
         extra = written + min(2 * len(self.peers) * written, CREDIT_MAX)
         removed, more = self.retention.expire(self.peers, now, extra)

@@ -76,8 +76,8 @@ class Retention:
         self._budget_bytes, self._grace_s, self._away_s = budget_bytes, grace_s, away_s
         self._started_ms = self._peek_ms()
         self._generations: deque[tuple[int, int]] = deque()
-        """Numbered batches of tombstones, as (backlog position that peers must reach before it is collected, batch
-        number).
+        """The batches of tombstones that await garbage collection, as (backlog position that peers must reach before
+        the batch is collected, batch number).
         """
         self._collectable = 0
         """The number of the newest batch of tombstones whose deletes have reached every member that is still waited
@@ -92,7 +92,7 @@ class Retention:
         """
         self._excused_ms = self._baseline_bytes = 0
         """The result of :meth:`_horizon_ms` when a member last entered the ``excused`` stage, and the memory of the
-        tombstones and expired keys that are kept for that time.
+        items pinned as a result, from which their later growth is measured.
         """
 
     @property

@@ -185,7 +185,7 @@ class EventualRunner(Runner):
         """
         database = context.db_index
         self._operations += self._store.capture_changes(database)
-        if argv[1] in self._store.views[database].quarantined:  # by that capture
+        if argv[1] in self._store.views[database].quarantined:  # the capture above may have quarantined it
             return CommandError(QUARANTINED)
         value = context.db.get(argv[1])
         try:

@@ -97,9 +97,8 @@ class EventualDatabase(Database):
 
     def set(self, key: bytes, value: Any) -> None:
         self.changed_keys[key] = True  # first, so that the change is captured even if an exception interrupts it
-        super().set(
-            key, value.copy() if type(value) in PLAIN_TYPES else value
-        )  # RENAME: a CRDT value is bound to its key
+        # Copy a CRDT value, such as one that RENAME moves, into a plain value, because it is bound to its old key.
+        super().set(key, value.copy() if type(value) in PLAIN_TYPES else value)
         if self.ledger is not None:
             self.ledger.changed.add(key)  # it may become a counter
 

@@ -101,7 +101,7 @@ static inline Outcome find(const Run *run, int slot, PyObject *key, PyObject **v
 {
     Outcome outcome = peek(run, slot, key, value);
     if (run->ledger && *value)
-        ledger_use(run->ledger, key, !run->changed || run->eventual); /* its reads may run among writes */
+        ledger_use(run->ledger, key, !run->changed || run->eventual); /* eventual: local reads run among writes */
     return outcome;
 }
 

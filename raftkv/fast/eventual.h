@@ -11,7 +11,7 @@ enum {
     SLOTS_PER_SHARD = SLOTS / SHARDS,
     TIME_BYTES = 8,
     STAMP_BYTES = 14,
-    RECORD_BYTES = 96, /* at most, besides key and value */
+    RECORD_BYTES = 96, /* the maximum size of a record, excluding its key and value */
     RECORD_SMALL = 1024,
 };
 
@@ -24,8 +24,8 @@ typedef struct {
     PyObject *replica;
     Py_buffer digests;           /* SHARDS uint64_t, as in EventualDatabase.digests */
     Ledger *ledger;
-    long long number; /* of the database */
-    uint64_t time;    /* of the newest timestamp */
+    long long number; /* the database number */
+    uint64_t time;    /* the time part of the newest timestamp */
 } Store;
 
 /* ---------------------------------------------------------------- MessagePack */
@@ -82,7 +82,7 @@ static PyObject *record_of(const Store *store, PyObject *key, PyObject *value, P
         to = pack_object(to, stamp);
     } else
         *to++ = (char)0xc0;
-    to = pack_text(to, "\x90\xff", 2); /* no context, no shard of its own */
+    to = pack_text(to, "\x90\xff", 2); /* Operation.context is empty and Operation.shard is -1 */
     record = PyBytes_FromStringAndSize(begin, to - begin);
     if (begin != small)
         PyMem_Free(begin);
@@ -122,7 +122,8 @@ static PyObject *operation_tuple(int shard, PyObject *stamp, PyObject *record)
     return operation;
 }
 
-/* Timestamp a key's value and append (shard, timestamp, record) to `found`. FALLBACK unless it is and was a plain string. */
+/* Timestamp a key's value and append (shard, timestamp, record) to `found`.
+ * Return FALLBACK unless the key holds a plain string and was missing or a plain string before. */
 static Outcome capture_string(Store *store, PyObject *key, PyObject *found)
 {
     const Arg word = {PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)};

@@ -16,7 +16,7 @@ typedef struct {
 typedef struct {
     Expiry *items; /* room for BLOCK_ITEMS; never empty */
     Py_ssize_t count;
-    Expiry last; /* a borrowed copy, so that finding a block does not touch the others */
+    Expiry last; /* a borrowed copy of the last item, so that the search for a block reads no block's items */
 } ExpiryBlock;
 
 typedef struct {
@@ -115,7 +115,7 @@ static void expiry_block_merge(ExpiryIndex *self, Py_ssize_t number)
 }
 
 /* ---------------------------------------------------------------- change */
-/* False, with an exception set, when there is no memory. */
+/* Add a key. Return false, with an exception set, if memory runs out. */
 static int expiry_add(ExpiryIndex *self, long long at_ms, PyObject *key)
 {
     const Expiry item = {at_ms, key};
@@ -219,7 +219,7 @@ static PyObject *ExpiryIndex_due(ExpiryIndex *self, PyObject *args)
     int beyond;
     if (!PyArg_ParseTuple(args, "O!n", &PyLong_Type, &now, &limit) || !(keys = PyList_New(0)))
         return NULL;
-    now_ms = PyLong_AsLongLongAndOverflow(now, &beyond); /* the timestamp of an entry is unsigned */
+    now_ms = PyLong_AsLongLongAndOverflow(now, &beyond); /* a log entry's unsigned timestamp may overflow */
     if (beyond)
         now_ms = beyond > 0 ? LLONG_MAX : LLONG_MIN;
     for (Py_ssize_t number = 0; number < self->count; number++) {

@@ -57,7 +57,7 @@ static Outcome type(Run *run, const Call *call)
 }
 
 /* ---------------------------------------------------------------- time to live */
-enum { TTL_DIGITS_MAX = 12 }; /* of seconds: far from any overflow */
+enum { TTL_DIGITS_MAX = 12 }; /* a TTL in seconds with this many digits cannot overflow */
 
 /* Return the value of an EX or PX option in milliseconds, or 0 for anything else. */
 static inline long long parse_ttl(const Arg *name, const Arg *number)

@@ -19,7 +19,7 @@ enum {
     COUNT_MAX = 255,
     READS_MAX = 2048,
     READ_KEY_BYTES_MAX = 1024,
-    AT_ONCE_MAX = 32, /* the largest container that is measured here */
+    AT_ONCE_MAX = 32, /* the most elements of a container that is measured here, not in Python */
     GC_BYTES = 16,
     NEIGHBOURS = 8, /* adjacent rows are sampled together, as they share cache lines */
 };
@@ -232,7 +232,7 @@ static inline void ledger_stored(Ledger *ledger, PyObject *key, PyObject *value)
     row->container = container;
 }
 
-/* Measure a small hash or list now, while it is in the CPU cache, as store/weights.py would do later. */
+/* Measure a small hash or list now, while it is in the CPU cache, as raftkv/store/usage.py would do later. */
 static void ledger_changed(Ledger *ledger, PyObject *key, PyObject *value)
 {
     KeyStats *row = value ? stats_of(ledger, key) : NULL;
@@ -265,7 +265,7 @@ static inline void ledger_forget(Ledger *ledger, PyObject *key)
     remove_stats(ledger, row);
 }
 
-/* ---------------------------------------------------------------- the coldest */
+/* ---------------------------------------------------------------- eviction candidates */
 typedef struct {
     uint64_t cold;
     const KeyStats *row;

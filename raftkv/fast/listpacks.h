@@ -1,4 +1,5 @@
-/* Encodes stream nodes as Redis listpacks. raftkv/store/listpack.py and rdb_streams.py do the same in Python. */
+/* Encodes stream nodes as Redis listpacks. raftkv/store/listpack.py and
+ * raftkv/store/value_types/streams/rdb_writer.py do the same in Python. */
 #ifndef RAFTKV_LISTPACKS_H
 #define RAFTKV_LISTPACKS_H
 
@@ -98,7 +99,7 @@ static int put_node(Packing *packing, const Block *block, Py_ssize_t live)
     const char *rows = PyByteArray_AS_STRING(block->rows) + HEAD_BYTES, *at = PyByteArray_AS_STRING(block->data);
     const char *end = at + PyByteArray_GET_SIZE(block->data);
     put_integer(packing, live);
-    put_integer(packing, 0); /* deleted */
+    put_integer(packing, 0); /* the number of deleted entries */
     put_integer(packing, PyTuple_GET_SIZE(block->fields));
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(block->fields); i++) {
         PyObject *field = PyTuple_GET_ITEM(block->fields, i);

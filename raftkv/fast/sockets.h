@@ -159,7 +159,7 @@ static Py_ssize_t receive(Arrival *arrivals, Py_ssize_t at, Py_ssize_t count, ch
     return at;
 }
 
-/* Clients of one lane that have each sent one command. Reads and writes go into separate batches. */
+/* Clients that share a batching key (`lane`) and have each sent one command. Reads and writes are batched apart. */
 typedef struct {
     PyObject *lane, *clients, *rows;
     int writes, counts[COUNT];

@@ -129,7 +129,7 @@ static int has_own_fields(const Entry *entry, PyObject *fields)
     return 0;
 }
 
-/* Return whether Redis would add the entry to this node too. */
+/* Return whether Redis would add the entry to this block (a stream node, in Redis) rather than start a new one. */
 static int has_room(const Entry *entry, const Block *block)
 {
     const char *head = PyByteArray_AS_STRING(block->rows);
@@ -191,7 +191,7 @@ static PyObject *own_fields(const Entry *entry)
 static PyObject *begin_block(PyObject *last, const Block *before, const Entry *entry, Id id)
 {
     char head[HEAD_BYTES] = {0};
-    Py_ssize_t size = 7 + 3 * 2 + integer_bytes(entry->count / 2); /* frame, three numbers, how many fields */
+    Py_ssize_t size = 7 + 3 * 2 + integer_bytes(entry->count / 2); /* listpack frame, three integers, field count */
     for (int i = 0; i < entry->count; i += 2)
         size += element_bytes(&entry->argv[i]);
     write_id(head, id);

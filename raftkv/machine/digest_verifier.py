@@ -22,8 +22,8 @@ from raftkv.store.slots import SLOTS
 WINDOW_SLOTS: Final = 64
 """The minimum number of slots digested per interval."""
 DIGEST_BITS: Final = 48
-"""The width of the digest. The remaining bits of 64 hold the interval, because nodes that temporarily have different
-intervals digest different slots.
+"""The width of the digest. The other bits of the 64-bit value hold the digest interval, because nodes that temporarily
+have different intervals digest different slots.
 """
 KEPT: Final = 64
 """The number of local digests remembered until the leader's digest arrives in the log."""

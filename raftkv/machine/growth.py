@@ -152,7 +152,7 @@ class GrowthLimit:
     def _enforce(self, context: Context) -> None:
         self._refund(context)
         if self._excess > 0 and self._evict is not None:
-            self._charges.clear()  # or a victim would be refunded twice
+            self._charges.clear()  # otherwise an evicted key's bytes would be subtracted twice
             self.grown -= self._evict(context, self._excess)
         if self._excess > 0:
             context.out_of_memory = True

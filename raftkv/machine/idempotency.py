@@ -32,7 +32,7 @@ from raftkv.protocol.sizes import exceeds
 from raftkv.store.keyspace import Keyspace
 
 RECEIPTS: Final = b"receipts"
-"""The name of this component."""
+"""The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
 AGE_MS_MAX: Final = 24 * 3600 * 1000
 COLLECT_PER_ENTRY: Final = 64
 """The maximum number of records older than AGE_MS_MAX that one entry removes."""

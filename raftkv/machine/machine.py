@@ -240,7 +240,8 @@ class StateMachine:
             self._expire_state()
         prepared = self._prepared.get(id(entry))
         known = prepared[1] if prepared is not None and prepared[0] is entry else None
-        # Another copy of an entry that was prepared here may need replies too.
+        # An entry that this node proposed may be applied from a different bytes object, which the lookup above misses.
+        # Its replies are still needed.
         needs_replies = self._collect_replies or bool(self._prepared)
         gate = None if self.refusal is None and not runner.observers else runner
         context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
@@ -274,7 +275,8 @@ class StateMachine:
         self._group = group
         self._ordinal += 1
         skipped = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
-        if group.kind == FORWARDED:  # never skipped as a whole: a later copy of the batch would be applied
+        # A forwarded batch is never skipped as a whole, because a resent copy of it would then be applied.
+        if group.kind == FORWARDED:
             return self.origins.run(context, group, requests, needs_replies)
         if skipped is not None:
             return skipped
@@ -312,7 +314,7 @@ class StateMachine:
         InvariantError if applying the group would halt every replica.
         """
         databases = (group.database, *(watched.database for watched in group.watches))
-        if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader wraps groups
+        if max(databases) >= DATABASES or group.kind == FORWARDED:  # only the leader creates FORWARDED groups
             msg = f"a group of kind {group.kind} for database {max(databases)}"
             raise InvariantError(msg)
         if group.kind == PLAIN and group.run is None:

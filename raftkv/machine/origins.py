@@ -27,7 +27,7 @@ from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 
 ORIGINS: Final = b"origins"
-"""The name of this component."""
+"""The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
 ORIGINS_MAX: Final = 256
 """The number of forwarding nodes whose sessions are kept, with LRU eviction.
 

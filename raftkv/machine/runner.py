@@ -153,7 +153,8 @@ class Runner:
                     observer.end(context, argv)
             return replies
         finally:
-            self.serve_blocked, self.stepper = serve, stepper  # the node survives a read that raises
+            # Restore these even after an exception, because the node keeps running after a read that raises.
+            self.serve_blocked, self.stepper = serve, stepper
 
     def _run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         replies: list[Reply] = []

@@ -20,7 +20,7 @@ HOUSEKEEPING_COMMAND: Final[Argv] = [b"(EXPIRY)"]
 _REQUESTS: Final = frozenset({WAITING, ORDER})
 """The kinds of internal log record that a client can trigger repeatedly. The quarantine checks their last command."""
 
-# Sessions store these replies, so the texts are part of what the log means.
+# Sessions store these replies in the replicated state, so changing a text changes the result of replaying a log.
 ABORTED: Final = "the command failed on every replica and was aborted; it had no effect. The server log has the cause"
 QUARANTINED: Final = (
     f"the command was not executed, because one like it was aborted in the last {DURATION_MS // 60_000} minutes. "

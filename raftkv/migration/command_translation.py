@@ -130,9 +130,8 @@ def _zstore(argv: Argv, database: Database) -> _Translation:
     weights = map(float, options[after[b"WEIGHTS"] :][: len(keys)] if b"WEIGHTS" in after else [b"1"] * len(keys))
     sets = [_members(database, key) for key in keys]
     scores: dict[bytes, float] = {}
-    for members, weight in sorted(
-        zip(sets, weights, strict=True), key=lambda item: len(item[0])
-    ):  # Redis's summation order
+    # Sum the smallest set first, as Redis does, so that the scores round the same way.
+    for members, weight in sorted(zip(sets, weights, strict=True), key=lambda item: len(item[0])):
         for member in members:
             score = scores.get(member, 0) + weight
             scores[member] = 0 if math.isnan(score) else score

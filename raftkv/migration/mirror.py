@@ -156,8 +156,8 @@ class Mirror:
         if _may_touch_other_keys(command) or until_ms <= batch.soon_ms or not self._can_forward(named, absent, batch):
             batch.rewrites |= changed
             return wrote
-        # Delete keys that are new to Redis first, in case the cluster has its own. Add absolute expiries, because Redis
-        # before 7 sends relative ones.
+        # If a key did not exist in Redis, delete it first, in case the raftkv cluster has a key of that name. Add
+        # absolute expiries, because Redis before 7 sends relative ones.
         steps = [[b"DEL", *absent], argv] if absent else [argv]
         for key, old, new in zip(keys, deadlines, after, strict=True):
             if new not in (old, INT64_MAX) and b"%d" % new != argv[-1]:

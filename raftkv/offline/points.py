@@ -298,7 +298,8 @@ def _replay_run(
 ) -> RestoredState:
     aborts, position = aborts or Aborts(), LogPosition(start.index, start.term)
     with translate_errors(path):
-        # An abort record may lie beyond the target. Damage matters only before it, where the second pass reports it.
+        # Collect abort records first, including those beyond the target entry. Ignore corruption here: it matters only
+        # before the target, where the second pass reports it.
         with suppress(PersistenceError):
             for entry in entries_after(files, run, position, start.cluster_id):
                 aborts.add(entry.index, entry.payload)

@@ -42,7 +42,9 @@ _GUARDED: Final = _NEED_OPERAND_TYPES | {_TAILCALL, _SETGLOBAL}
 _NOT_SIMPLE: Final = (_GUARDED | {_CLOSURE}) - {_TAILCALL}
 _OPCODES: Final = bytes(byte & 63 for byte in range(256))
 _PLAIN_CALLS: Final = bytes(byte - _TAILCALL + _CALL if byte & 63 == _TAILCALL else byte for byte in range(256))
-"""``bytes.translate`` tables for the first byte of an instruction."""
+"""``bytes.translate`` tables for the first byte of an instruction. ``_OPCODES`` extracts the opcode, and
+``_PLAIN_CALLS`` turns a tail call into an ordinary call.
+"""
 _NO_DATA_WORDS: Final = 500
 """In a function with at most this many instructions, no ``SETLIST`` is followed by an operand word, so every word is an
 instruction.

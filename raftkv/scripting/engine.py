@@ -351,7 +351,8 @@ class Engine:
         memory = size + items * _ITEM_BYTES
         self._recorded_bytes += memory
         if self._private is None and self._recorded_bytes > LIMITS.shared_kib * 1024:
-            return b"restart", ENDED  # a private state records nothing
+            # Too many replies are recorded. Restart the script in a private Lua state, where none need to be.
+            return b"restart", ENDED
         if memory > LIMITS.private_kib * 1024:
             return b"memory", ENDED
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)

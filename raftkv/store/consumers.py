@@ -130,7 +130,7 @@ class Group:
             return
         for entry_id in consumer.pending.rows(start):
             found = self.find(entry_id)
-            assert found is not None  # both sides are changed together
+            assert found is not None  # the group's and the consumer's pending entries are changed together
             yield found
 
     def deliver(self, entry_id: bytes, consumer: Consumer, delivered_ms: int, delivery_count: int) -> None:

@@ -121,7 +121,8 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 def _bodies(keyspace: Keyspace) -> Iterator[bytes]:
     yield _HEADER.pack(b"H", _MAGIC, keyspace.snapshot_version, keyspace.now_ms)
     for index, database in enumerate(keyspace.databases):
-        for definition in definitions_of(database.collections):  # before the keys, which fill them as they are loaded
+        # Index definitions precede the keys, so that loading the keys fills the indexes.
+        for definition in definitions_of(database.collections):
             yield b"I%c%b" % (index, pack_parts(definition))
         if database.size:
             yield from _key_bodies(index, database)
@@ -225,7 +226,7 @@ def copy_without_refcounts(bucket: dict[bytes, Any]) -> dict[bytes, Any]:
     """
     try:
         raw = marshal.dumps(bucket, _MARSHAL_VERSION)
-    except ValueError:  # a list, a set, a sorted set
+    except ValueError:  # marshal cannot serialize a list, set or sorted set value
         return bucket
     copied: dict[bytes, Any] = bucket
     if len(raw) <= _COPY_BYTES_MAX:

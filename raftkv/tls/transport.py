@@ -70,9 +70,8 @@ class TlsTransport(asyncio.Transport):
                 if not incoming.pending:
                     return plain
         except ssl.SSLWantReadError:
-            if (
-                self._outgoing.pending > RECORD_BYTES
-            ):  # TLS's own responses are sent only with the next reply, so bound them
+            # TLS's own responses are sent only with the next reply, so limit how much of them may pile up.
+            if self._outgoing.pending > RECORD_BYTES:
                 self.abort()
             return plain
         except ssl.SSLError as error:

@@ -68,7 +68,7 @@ def _survey(node: Endpoint) -> list[Report]:
             thread.join(max(0.0, deadline - time.monotonic()))
         reports = list(({first.node: first} | found.copy()).values())
     view = best_view(reports)
-    # The view predates the probes: only a fresh one shows that a member has been silent in the meantime.
+    # ``view`` was read before the probes finished. Read it again to see which members have been silent since.
     with suppress(*_FAILURES), _at(probe, view.address).connect(probe.timeout_s) as connection:
         fresh = replace(_read(connection, view.address), node=view.node, confirmed=view.confirmed)
         return [fresh if report is view else report for report in reports]
@@ -96,7 +96,7 @@ def _probe(node: Endpoint, name: str, address: str, first: Report, found: dict[s
         if own.membership["leader_id"] and not (own.status.get("halted") or own.status.get("apply_paused")):
             confirmed = _confirm(connection, own, time.monotonic() + node.timeout_s)
             found[name] = replace(own, confirmed=confirmed)
-            # The barrier may have waited for an election, and then it confirms a leader that ``own`` does not name.
+            # Read the status again: if the barrier waited for an election, ``own`` does not name the new leader.
             found[name] = replace(_read(connection, address), node=name, confirmed=confirmed)
 
 

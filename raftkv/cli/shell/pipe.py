@@ -50,7 +50,7 @@ class _Pump:
     pending: memoryview = field(default_factory=lambda: memoryview(b""))
     text: Utf8Stream = field(default_factory=Utf8Stream)
     ended: bool = False
-    """Whether the input is exhausted and the marker is queued."""
+    """Whether the input is exhausted and the final ECHO, whose reply marks the end of the replies, is queued."""
     done: bool = False
     last: bytes = b"\n"
     reader: hiredis.Reader = field(default_factory=hiredis.Reader)
@@ -77,7 +77,7 @@ class _Pump:
         data = self.text.feed(data)
         self.last = data[-1:] or self.last
         if self.ended:
-            # A last inline command without a line end would swallow the marker.
+            # End the last line, or an unterminated inline command would swallow the final ECHO.
             data += (b"" if self.last == b"\n" else b"\r\n") + encode(["ECHO", self.marker])
         self.pending = memoryview(data)
 

@@ -96,7 +96,7 @@ def _line(found: Difference, *, keys_only: bool) -> str:
     old, new = found.before, found.after
     if old is None or new is None:
         side = old or new
-        assert side is not None  # it is in one of them
+        assert side is not None  # the key exists on at least one side
         return f"{head}  {_type_and_size(side)} {side.value}{_expiry(side)}"
     what = f"{_type_and_size(old)} {old.value} -> {_type_and_size(new) + ' ' if _type_and_size(old) != _type_and_size(new) else ''}{new.value}"
     if (old.kind, old.elements, old.bytes, old.value) == (new.kind, new.elements, new.bytes, new.value):

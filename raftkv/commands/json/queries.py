@@ -22,7 +22,7 @@ from raftkv.store.value_types.json import JSON
 
 
 def _collections(ctx: Context) -> Collections:
-    ctx.db.get(b"")  # raises if this is only a placeholder for an eventual database
+    ctx.db.get(b"")  # raises for an eventual database, whose keys are stored elsewhere
     return ctx.db.collections or Collections()
 
 

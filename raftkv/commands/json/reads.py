@@ -63,9 +63,9 @@ def text_at(document: Document, path: Path, work: WorkBudget) -> bytes | None:
     if not path.segments:
         work.spend(1)
         whole = document.text()
-        work.left -= (
-            len(whole) // BYTES_PER_STEP
-        )  # checked by the next charge, so a single document of any size can be read
+        # Charge without checking the budget, so that a single document of any size can be read. The next charge checks
+        # it.
+        work.left -= len(whole) // BYTES_PER_STEP
         return whole if path.legacy else b"[%b]" % whole
     work.spend(document.parsed_bytes // BYTES_PER_STEP)
     locations = path.find(document.open(), work)

@@ -92,7 +92,7 @@ class ApplyRecovery:
         self.on_failure: Callable[[ApplyFailedError], None] = _ignore
         """Called for each exception in apply."""
         self.on_event: Callable[[str, int], object] = _ignore
-        """Called with a step of the recovery and the index of the entry."""
+        """Called with the name of a recovery step and the index of the entry."""
         self.understands: Callable[[str], bool] = lambda _peer: True
         """Whether a peer knows :class:`ApplyStatus`. An older node would drop the link."""
         self.aborts = Aborts()
@@ -209,7 +209,7 @@ class ApplyRecovery:
         failing command.
         """
         aborted = self.aborts.positions(index)
-        # If skipping the command did not help, the fault is in the code around it.
+        # If skipping the command did not help, skip its whole group, and then the entry's housekeeping, such as expiry.
         wider = (position, Position(position.group, WHOLE_GROUP), HOUSEKEEPING)
         found = next((position for position in wider if position not in aborted), None)
         if found is None:
@@ -274,7 +274,8 @@ class ApplyRecovery:
         may_abort = is_committed and not self._repair_if_possible() and core.is_leader
         if may_abort and not self._holdouts() and not self._applied_before:
             self._abort(_ignore)
-        # A valid state can be backed up, and can repair a replica that failed at an earlier entry.
+        # Restore a valid state while paused: it can be backed up, and can repair a replica that failed at an earlier
+        # entry.
         if not self._repair.active:
             self._restore()
 
@@ -329,7 +330,8 @@ class ApplyRecovery:
         return [peer for peer in (*core.peers, *asked) if peer not in agreeing or agreeing[peer].applied_before]
 
     def _abort(self, done: Applied) -> None:
-        # No replica has applied the entry, so any position is safe. They differ when memory runs out.
+        # No replica has applied the entry, so it is safe to skip any of its commands. Replicas may fail at different
+        # commands when memory runs out, so take the position that most of them report.
         assert self._failure is not None
         positions = [
             Position(*self._failure[3:]),

@@ -98,14 +98,16 @@ class DigestVerifier:
         """Recent rounds by (leader's term, round number)."""
         self._opened = 0
         self._own: tuple[int, int] | None = None
-        """The round for which the digester is running."""
+        """The round for which this replica is computing its digest."""
         self._is_unfinished = False
         """Whether the last digest was started but has not produced a result."""
         self._due: tuple[int, int] | None = None
         self.due_index = 0
         """:meth:`take_digest` must be called right after this entry is applied; 0: none."""
         self._last_began = self.verified_at = core.monotonic()
-        """When this replica last agreed with a majority; initially its start time."""
+        """``_last_began`` is when the last comparison began, and ``verified_at`` is when this replica last agreed with
+        a majority. Both are initially its start time.
+        """
         self._repairing = False
         self.unresolved = ""
         """A description of the mismatch if the replicas' digests differ and no digest has a majority;
@@ -169,7 +171,8 @@ class DigestVerifier:
         """
         core = self._core
         self._opened += 1
-        # No member can have applied more than the leader's log holds, and the request travels ahead of what follows.
+        # Ask for the digest at the leader's last index. No member can have applied beyond it, and the request reaches
+        # each member before any later entry does.
         request = DigestRequest(core.term, self._opened, core.log.last_index)
         for peer in self._peers():
             core.wire.send(peer, request)
@@ -245,8 +248,8 @@ class DigestVerifier:
                 self.verified_at = core.monotonic()
             self._conclude(one, "agreed" if len(set(one.digests.values())) == 1 else "other_diverged")
             return
-        # Later rounds update the sources of a running repair, since members may leave. Other pause reasons take
-        # precedence.
+        # Later rounds update the members that a running repair may copy from, since members may leave. No repair starts
+        # while apply is paused for another reason.
         if self._repairing or (own is not None and not core.apply_paused):
             self._repairing = True
             sources = sorted(member for member, digest in one.digests.items() if digest == majority_digest)

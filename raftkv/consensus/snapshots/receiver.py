@@ -242,7 +242,7 @@ class SnapshotReceiver:
             if transfer.matches(message):
                 return transfer
             if transfer.syncing is not None:
-                return None  # its file is in use
+                return None  # the current transfer's file is still being synced
             self._drop()
         if self._core.monotonic() < self._not_before:
             return None

@@ -118,9 +118,8 @@ class SnapshotSender:
             if not sending.repairs:
                 if peer not in needed:
                     self._end(peer)
-            elif (
-                peer in needed or self._core.state_invalid
-            ):  # the peer must catch up first, or the local state is invalid
+            elif peer in needed or self._core.state_invalid:
+                # End the repair transfer: the peer must catch up first, or the local state is invalid.
                 self._end(peer)
             else:
                 self._send_to(peer)
@@ -229,9 +228,8 @@ class SnapshotSender:
             core.count("snapshots_doubted")
             self._discard_suspect(peer, info)
             return
-        if (
-            offset > sending.acked or offset == info.size_bytes
-        ):  # the follower is loading the complete file, which can be slow
+        # An ack of the complete file also counts as progress: the follower is loading it, which can be slow.
+        if offset > sending.acked or offset == info.size_bytes:
             sending.last_progress = sending.last_ack
         # A lower offset means that the follower lost or discarded part of the file.
         sending.sent = offset if offset < sending.acked else max(sending.sent, offset)

@@ -158,7 +158,9 @@ class Links:
         self.cluster_version: Callable[[], int] = lambda: V1
         """Returns the current cluster version. Peers that do not support it are refused."""
         self.from_version_1 = False
-        """Passed on to peers: this cluster has had a member of the release that supports only version 1."""
+        """Whether this cluster has ever had a member that supports only cluster version 1. The handshake passes the
+        flag on to peers (:mod:`raftkv.server.writes.lineage`).
+        """
         self._known = known
         self._members: dict[str, str] = {}
         self._secret = secret

@@ -248,7 +248,8 @@ class Follower:
                 idle = not sum(self._apply(shard, wait_s) for shard in self._shards)
                 if (now := time.monotonic()) - asked_at >= OFFSET_POLL_S:
                     asked_at, obstacle = now, self._measure()
-                    # Check only after measuring, which shows that no slot migration began in the applied changes.
+                    # Check only right after _measure(), which confirms that no slot migration began during the changes
+                    # applied so far.
                     if not obstacle and self._has_caught_up():
                         return self._is_safe()
                 if obstacle:

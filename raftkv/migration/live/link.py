@@ -230,7 +230,8 @@ def open_link(remote: Remote, position: Position, *, copy_only: bool = False) ->
         if copy_only:
             with suppress(redis.ResponseError):  # before Redis 6.2
                 send_request(connection, "REPLCONF", "rdb-only", "1")
-        # Redis starts a replica at offset 0. That would be in sync with a master that has never replicated anything.
+        # Redis starts a replica at offset 0, which would look in sync with a master that has never replicated anything.
+        # For such a master, acknowledge offset 1 instead.
         offset = None
         with suppress(redis.ResponseError):
             offset = fetch_info(connection).get("master_repl_offset")

@@ -186,11 +186,8 @@ class Engine:
             return to_lua(self._replay.popleft(), self._resp, self._table)
         try:
             return self._pseudo_command(args)
-        except (
-            ValueError,
-            IndexError,
-            OverflowError,
-        ):  # a script can pass these names to redis.call, with any arguments
+        except (ValueError, IndexError, OverflowError):
+            # A script can pass a pseudo-command's name to redis.call, with any arguments.
             return b"ERR Unknown Redis command called from script", ERROR
 
     def _pseudo_command(self, args: Sequence[bytes]) -> Any:

@@ -47,9 +47,8 @@ class PasswordVerifier:
         """Check the password against the slow hashes on the worker thread, and cache any match."""
         lock = self._host_locks.setdefault(host, asyncio.Lock())
         async with lock:
-            if self.matches_fast(
-                password, stored
-            ):  # a pool opens many connections at once; an earlier one may have cached it
+            # Check the cache again: a pool opens many connections at once, and an earlier one may have filled it.
+            if self.matches_fast(password, stored):
                 return
             slow = [item for item in stored if is_slow(item)] or [_DECOY]
             for item in await asyncio.get_running_loop().run_in_executor(self._thread, matching_hashes, password, slow):

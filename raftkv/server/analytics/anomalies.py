@@ -71,9 +71,8 @@ def _rises(window: Window, earlier: Sequence[Window], database: int) -> Iterator
     yield "read-spike", None, total.reads, max(estimate.reads for estimate in totals)
     yield "write-spike", None, total.writes, max(estimate.writes for estimate in totals)
     for db_key, count in window.keys.items():
-        if (
-            db_key[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight
-        ):  # a lower count cannot be significant
+        # A count below this threshold cannot be significant.
+        if db_key[0] == database and count.uses >= DEVIATIONS_MIN**2 * window.weight:
             usual = max(window.keys.get(db_key, _NONE).uses or window.forgotten.get(database, 0) for window in earlier)
             yield "key-burst", db_key[1], count.uses, usual
 

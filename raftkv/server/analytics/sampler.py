@@ -117,7 +117,7 @@ class Sampler:
         self._credit -= 1
         try:
             command = lookup(argv)
-            if argv[0] == AS:  # a restricted user's script follows the rules and the caller
+            if argv[0] == AS:  # RAFT.AS wraps a restricted user's script: skip the ACL rules and the caller
                 command = lookup(argv := argv[3:])
             keys = command.keys_of(argv)
         except CommandError:

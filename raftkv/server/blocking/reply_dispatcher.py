@@ -293,7 +293,8 @@ class ReplyDispatcher:
             return
         for origin in [origin for origin in origins if origin not in self._cleaning_up]:
             state = self._leadership.origin_state(origin)
-            if state == "ended" and self._leadership.has_caught_up:  # otherwise delivered replies would look new
+            # Wait until this leader has caught up. Before that, replies that were delivered would look undelivered.
+            if state == "ended" and self._leadership.has_caught_up:
                 since = self._known_since.get(
                     origin, self._machine.index if self._term_start is None else self._term_start
                 )
@@ -305,7 +306,8 @@ class ReplyDispatcher:
                     for sequence in sorted(self._unsent.get(origin, ()))
                     if self._holds_reply(origin, *sequence)
                 ]
-                if unsent:  # otherwise its clients keep their queue positions, as it may return in time
+                # Without unsent replies, the origin's clients keep their queue positions, as it may return in time.
+                if unsent:
                     self._clean_up(origin, origin_unreachable_group(origin, unsent))
 
     def _clean_up(self, origin: bytes, group: Group) -> None:

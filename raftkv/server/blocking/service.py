@@ -83,9 +83,9 @@ class BlockingService(Component):
         """
         info = self._raft.links.info.get(peer)
         if up and info is not None:
-            if self._raft.links.both_ways(
-                peer
-            ):  # otherwise its silence would be taken to mean that it delivered nothing
+            # Track the peer only once both links are up. Otherwise its silence would be taken to mean that it delivered
+            # nothing.
+            if self._raft.links.both_ways(peer):
                 self.dispatcher.track_origin(origin_name(peer, info.boot_id))
             self.dispatcher.resend_deliveries(peer)
         if peer == self._raft.leader_id:

@@ -70,7 +70,8 @@ def _has_script(commands: Sequence[Argv]) -> bool:
 
 
 def _is_hidden(argv: Argv) -> bool:
-    if argv[0].upper() in SCRIPTS:  # their skip_monitor flag only says that Redis shows them itself
+    # Scripts are shown. They have the skip_monitor flag only because Redis feeds them to MONITOR separately.
+    if argv[0].upper() in SCRIPTS:
         return False
     try:
         command = lookup(argv)

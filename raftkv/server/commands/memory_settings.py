@@ -64,9 +64,8 @@ async def replicate_settings(node: Node, values: dict[str, str]) -> None:
         node.forwarder.submit(PendingGroup(settings_group(values), [], 2, done))
 
     def await_applied(index: int, done: Applied) -> None:
-        node.replicator.await_applied(
-            index, lambda _: done(None, None)
-        )  # the entry is committed, even if this node lags
+        # Report success even if the wait fails: the entry is committed, although this node may lag.
+        node.replicator.await_applied(index, lambda _: done(None, None))
 
     await completed(node.replicator.read_barrier)
     if not changes_nothing(node, values):

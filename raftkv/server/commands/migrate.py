@@ -157,9 +157,8 @@ async def _send_to_target(
             raise TargetError(f"TLS handshake with the target failed (see tls_migrate): {explain(error)}") from None
         raise TargetError("error or timeout connecting to the client") from None
     try:
-        _check(
-            await _exchange(reader, writer, setup, timeout_s)
-        )  # checked first, or the keys could land in the wrong database
+        # Check the setup replies before sending any key, or the keys could land in the wrong database.
+        _check(await _exchange(reader, writer, setup, timeout_s))
         return await _exchange(reader, writer, restores, timeout_s)
     except (OSError, ProtocolError):
         raise TargetError("error or timeout reading to target instance") from None

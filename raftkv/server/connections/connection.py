@@ -138,7 +138,7 @@ class Connection(Dispatcher):
         parser = self._parser
         if parser.error is None and not self._half_closed:
             self.state = FAST if self.fast_path and not parser.buffered else READY
-        elif self._requests:  # their replies are sent before the connection ends
+        elif self._requests:  # send the pending replies before closing
             self.state = WAITING
         else:
             if parser.error is not None:

@@ -250,7 +250,7 @@ class Dispatcher(ReplySequencer):
             node.access.record_denial(self.client, error)
             result = error
         except Exception as error:
-            if self._requests:  # its reply would overtake theirs
+            if self._requests:  # the error reply would overtake the replies to earlier requests
                 raise
             result = self.command_failed(error)
         if isinstance(result, Awaitable):

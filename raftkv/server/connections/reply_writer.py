@@ -83,7 +83,7 @@ class ReplyWriter(asyncio.Protocol):
             self._write_to_transport(data)
         else:
             buffer += data
-            self.client.socket_state.drained = False  # no reply may overtake it
+            self.client.socket_state.drained = False  # no reply may overtake the buffered data
             if len(buffer) > MAX_COALESCED_BYTES:
                 self._flush()
 

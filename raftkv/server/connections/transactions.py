@@ -75,7 +75,7 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         return []
     commands = [item.command for item in queue]
     access = connection.node.access
-    if client.rights is not None:  # they may have changed since the commands were queued
+    if client.rights is not None:  # the permissions may have changed since the commands were queued
         for item in queue:
             access.check(client, item.command, item.argv)
     refusal = connection.node.routing.refusal(*commands)

@@ -269,7 +269,7 @@ class Archiver(Component):
                 return snapshot
             snapshot.file.close()
             if snapshot.index > view.added.index:
-                return None  # archive the entries up to it first
+                return None  # archive the entries up to the snapshot first
         if view.base_taken_ms or snapshot is not None:
             self._request_snapshot()
         return None

@@ -109,7 +109,6 @@ class Backups(Component):
 
     @staticmethod
     def _close_if_done(held: _HeldSnapshot) -> None:
-        if (
-            held.ended and not held.readers
-        ):  # never close during a read: the descriptor could be reused for another file
+        # Never close during a read: the descriptor could be reused for another file.
+        if held.ended and not held.readers:
             held.close()

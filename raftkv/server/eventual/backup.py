@@ -69,8 +69,8 @@ async def write_snapshot(store: Store, data_dir: Path, level: int) -> OpenSnapsh
         snapshots = SnapshotStore(str(directory))
 
         def write() -> None:
-            # This affects only the child. Peers would treat an omitted key as deleted, but a restored cluster never
-            # meets them.
+            # Allow a dump that omits quarantined keys. This affects only the forked child. Peers would treat an omitted
+            # key as deleted, but a restored cluster never meets those peers.
             store.withheld.clear()
             writer = snapshots.begin(META, level)
             for chunk in dump(store):

@@ -129,7 +129,9 @@ class Evictor:
         Evictions replicate, so one member is enough to free the excess. The connected member with the lowest name
         evicts first. The others take over, in name order, only if usage does not fall. Called ten times a second.
         """
-        self._growth()  # large values are measured late on every node; that is not a local write
+        # Discard the growth since the last call. It comes from large values, which every node measures late, and must
+        # not count as a local write.
+        self._growth()
         now, excess = self._monotonic(), self._budget.eventual_excess
         if not (excess and self._current()):
             self._barrier, self._rest = None, 0
@@ -166,7 +168,8 @@ class Evictor:
         max_keys = KEYS_PER_STEP + 2 * (self._exchange.backlog.head - self._head)
         if self.pending:
             budget, excess = self._budget, self._budget.eventual_excess
-            # Without a leader, linearizable databases cannot give up what they hold above their share.
+            # Also cover the total excess: without a leader, linearizable databases cannot evict, even if they use more
+            # than their share.
             overshoot = budget.used - budget.limit - budget.slack if budget.eventual_can_evict else 0
             self._own = min(self._own, max(excess, overshoot))
             self._received = min(self._received, max(excess - budget.slack, 0))

@@ -307,7 +307,8 @@ class EventualDatabases:
             return refusal.message
         if not self.store.views:
             return "no database is eventual yet: that needs a leader once"
-        if not self._was_ready:  # only after a start: when a partition heals, all nodes would drop out together
+        # Wait to catch up only after startup. Otherwise all nodes would become unready at once when a partition heals.
+        if not self._was_ready:
             connected = [name for name, peer in self.replicator.peers.items() if peer.up]
             if self._fence.undecided or (
                 connected and not any(self.replicator.is_caught_up_with(item, 0) for item in connected)
@@ -358,7 +359,7 @@ class EventualDatabases:
     def _process_requests(self) -> None:
         """Run the requests of one event loop iteration. Their writes form one log entry and are replicated together."""
         self._scheduled = True  # the writes of this call need no further callback
-        held = self._fence.undecided  # step() tries again
+        held = self._fence.undecided  # if so, the requests stay queued and step() tries again
         try:
             self._allow_eviction()
             if not (held or self._evictor.behind):

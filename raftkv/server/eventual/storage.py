@@ -50,7 +50,9 @@ class EventualStorage:
         """
         if self.unchecked:
             self.unchecked -= 1
-            rows_of(self.store, self.unchecked)  # quarantines and reports such a key, which the child process cannot do
+            # Encoding the shard quarantines and reports any key that cannot be encoded. The forked child that writes
+            # snapshots cannot do that.
+            rows_of(self.store, self.unchecked)
         if self.writer.running:
             written = self.writer.poll()
             if written is False and not self.unchecked:

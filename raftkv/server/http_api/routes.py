@@ -45,7 +45,9 @@ class Plan(Generic[T]):
     needs_consensus: str = ""
     """Names the feature that needs a linearizable database, if any. An eventual database might run it only partly."""
     failure: str = "ERR"
-    """The code that replaces ERR, for plans where only the key's current value can cause that error."""
+    """The error code that replaces ERR in the response. Set only if an ERR can be caused by nothing but the key's
+    current value.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,7 +80,7 @@ class MemoryBudget:
         self.eventual_used = 0
         """The part of :attr:`used` that is in eventual databases."""
         self.eventual_evicts = False
-        """Whether this node may delete keys of eventual databases now. Their service sets it."""
+        """Whether this node may evict keys of eventual databases now. :mod:`raftkv.server.eventual.service` sets it."""
         self.complete = True
         """Whether :attr:`used` includes all keys."""
         self._peer_limit = 0

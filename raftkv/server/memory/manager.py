@@ -39,7 +39,7 @@ class _Report(msgspec.Struct, array_like=True):
     revision: int
     """The sender's revision of the cluster settings. Its limit is ignored unless the revision matches ours."""
     reads: dict[int, tuple[list[bytes], bytes]]
-    """By database: keys, and their counters."""
+    """The keys that the sender's clients have read recently, and their LFU counters, by database."""
 
 
 _decode = msgspec.msgpack.Decoder(_Report).decode
@@ -119,7 +119,7 @@ class MemoryManager(Component):
             self._loop.call_soon(self._continue, None, None)
         elif self._leads and budget.is_due:
             self._busy = True
-            self._ticker.tick(self._continue)  # an empty entry to carry the directives
+            self._ticker.tick(self._continue)  # an empty log entry, to which the evictions are added
 
     def _continue(self, _result: object, error: RaftKVError | None) -> None:
         self._busy = False

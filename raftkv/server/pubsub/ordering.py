@@ -68,7 +68,8 @@ class HeldMessages:
 
     def _time_out(self, index: int) -> None:
         self._has_timer = False
-        # A node that catches up by snapshot skips the entries; one that is stuck must not wait once for each.
+        # Release the messages whose entries are applied, since a node that catches up by snapshot skips those entries.
+        # If the node is stuck, release all messages rather than wait HOLD_S for each.
         is_stuck = self._applied() < index
         self._release(max((item[0] for item in self._heap), default=0) if is_stuck else self._applied())
         self._start_timer()

@@ -140,9 +140,8 @@ class PeerSubscriptions:
         outbox, self._outbox = self._outbox, {}
         for peer, items in outbox.items():
             if not self._links.send_application(peer, CHANNELS_MARK + _encode(items)):
-                self.call_later(
-                    ACK_TIMEOUT_S, partial(self.on_link, peer, True)
-                )  # the link was full: resend the full state
+                # The link was full, so resend the full state later.
+                self.call_later(ACK_TIMEOUT_S, partial(self.on_link, peer, True))
 
     # ------------------------------------------------------------ in
     def on_link(self, peer: str, up: bool) -> None:

@@ -188,7 +188,8 @@ class RedisReplicas(Component):
         """Relay the RDB file from the child to the client and return its size. Raises ConnectionError if either side
         fails.
         """
-        # No transport: if its set-up is cancelled, uvloop closes the descriptor, and its file object closes it again.
+        # Read the socket directly, without an asyncio transport. If a transport's set-up is cancelled, uvloop closes
+        # the descriptor, and the socket object then closes it again.
         source.setblocking(False)
         receive = partial(asyncio.get_running_loop().sock_recv, source)
         mark = secrets.token_hex(MARK_BYTES).encode()
@@ -201,7 +202,7 @@ class RedisReplicas(Component):
         while chunk := await receive(CHUNK_BYTES):
             await stream.send(chunk)
             sent += len(chunk)
-            await asyncio.sleep(0)  # neither call above may block, so yield to other clients
+            await asyncio.sleep(0)  # both awaits above can finish without suspending, so yield to other clients
         while (status := forked.exit_status(child)) is None:  # noqa: ASYNC110 -- the child closed its socket and is exiting, and no event signals that
             await asyncio.sleep(0.001)
         if status:

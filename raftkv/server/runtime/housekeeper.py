@@ -26,7 +26,6 @@ class Housekeeper:
             self._timer.cancel()
 
     def _run(self) -> None:
-        self._timer = self._loop.call_later(
-            HOUSEKEEPING_S, self._run
-        )  # first, so that an exception cannot end the cycle
+        # Schedule the next run first, so that an exception cannot end the cycle.
+        self._timer = self._loop.call_later(HOUSEKEEPING_S, self._run)
         self._step()

@@ -61,9 +61,8 @@ def make_contexts(settings: Settings, files: Files) -> Contexts:
         chain, key, authorities = (files.get(peer) or files[own] for peer, own in zip(_PEER, _OWN, strict=True))
         contexts.by_use["peers"] = _context(chain, key, authorities, verify_mode=ssl.CERT_REQUIRED)
         contexts.by_use["dialling"] = _context(chain, key, authorities)
-        contexts.by_use[
-            "dialling"
-        ].check_hostname = False  # a member is verified by its node id, not by the address dialled
+        # A member is verified by its node id, not by the address dialled.
+        contexts.by_use["dialling"].check_hostname = False
         if why := _self_handshake_error(settings, contexts):
             raise ConfigError(f"no member with {authorities.origin} would accept a node with {chain.origin}: {why}")
     return contexts
@@ -78,9 +77,8 @@ def _context(
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT if verify_mode is None else ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
-    context.verify_flags |= (
-        ssl.VERIFY_X509_PARTIAL_CHAIN
-    )  # allows trusting an intermediate CA without trusting its root
+    # Allow trusting an intermediate CA without trusting its root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if verify_mode is not None:
         context.verify_mode = verify_mode
         context.num_tickets = 0  # a resumed session would skip certificate verification

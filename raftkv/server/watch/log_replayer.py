@@ -215,9 +215,8 @@ def _load_base(base: ReplayBase, first: int, aborts: Aborts) -> tuple[StateMachi
     start of this node's log.
     """
     if base.archive:
-        point = from_archive(
-            base.archive, RestoreTarget(index=max(1, first - 1)), aborts=aborts
-        )  # entry 1 changes nothing
+        # Entry 1 changes nothing, so the state after it also serves as the state before it.
+        point = from_archive(base.archive, RestoreTarget(index=max(1, first - 1)), aborts=aborts)
         return point.machine, _archived_entries(base, LogPosition(point.index, point.term))
     machine = StateMachine.for_replay()
     if base.snapshot:

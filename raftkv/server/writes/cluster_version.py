@@ -27,7 +27,7 @@ from raftkv.server.writes.screening import screen
 from raftkv.versions import LATEST, V1, V3, V4
 
 UNKNOWN: Final = 0
-"""In place of the version of a member that has not connected since this process started."""
+"""The placeholder for the version of a member that has not connected since this process started."""
 Held: TypeAlias = deque[tuple[PendingRequest, float]]
 """Requests waiting to be sent to the leader, each with its deadline."""
 
@@ -38,7 +38,7 @@ class MemberVersion(NamedTuple):
     node_id: str
     supported: int
     limit: int
-    """The highest cluster version that it agrees to: ``supported``, or less by its ``max_cluster_version``."""
+    """The highest cluster version that the member allows: ``supported``, or its ``max_cluster_version`` if lower."""
     connected: bool
 
     @property

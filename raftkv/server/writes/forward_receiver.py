@@ -213,7 +213,8 @@ class _RemoteBatch(PendingRequest):
         results = replies[0]
         if results is Skipped.OUT_OF_ORDER:
             self.fail(NoLeaderError("earlier writes of this node have not reached the leader; nothing was done"))
-        elif results is not Skipped.DUPLICATE:  # the origin gets those replies by applying the first copy
+        elif results is not Skipped.DUPLICATE:
+            # A duplicate needs no replies: the origin node gets them when it applies the first copy.
             for requests, result in zip(self.owners, results, strict=True):
                 complete_group(requests, result)
 

@@ -135,7 +135,8 @@ class Forwarder(Component):
         A request that another node forwarded here fails instead, so that the sender retries it.
         """
         was_scheduled = bool(self._outbox or self._returned)
-        for request in (*requests, *self._proposer.take_back()):  # those still queued there must not overtake them
+        # Also take the requests still queued in the proposer, so that they cannot overtake ``requests``.
+        for request in (*requests, *self._proposer.take_back()):
             if is_remote(request):
                 request.fail(NoLeaderError("this node is not the leader; nothing was done"))  # its origin node retries
             else:
@@ -178,7 +179,8 @@ class Forwarder(Component):
             else:
                 error = NoLeaderError("the leader changed, and later commands of this connection came first")
                 failed.append((request, error))
-        # Rejections arrive in any order. On each connection, the earlier request is the one with more successors.
+        # Rejections arrive in any order, so restore each connection's order: an earlier request has more requests
+        # waiting behind it.
         self._held = deque(sorted((*kept, *self._held), key=lambda item: -sum(1 for _ in item[0].successors())))
         for request, failure in failed:
             request.fail(failure)
@@ -206,7 +208,8 @@ class Forwarder(Component):
                 for request, _ in held:
                     self._proposer.add(request)
         elif self._raft.replica.pending:
-            # Entries from this node's time as leader are undecided. Their requests may be returned, and must go first.
+            # Entries from this node's time as leader are still undecided. Their requests may come back for a retry and
+            # must then go first, so forward only requests that follow no other on their connection.
             behind = [item for item in self._held if not item[0].is_first]
             self._held = deque(item for item in self._held if item[0].is_first)
             self._forward(leader)

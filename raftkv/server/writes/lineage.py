@@ -24,7 +24,7 @@ from raftkv.server.telemetry import Logger
 from raftkv.versions import V1
 
 MARKER: Final = "from-version-1"
-"""An empty file in the data directory."""
+"""The name of the empty file in the data directory whose presence records that the flag is set."""
 
 
 class Lineage(Component):
@@ -54,7 +54,8 @@ class Lineage(Component):
         info = links.info.get(peer)
         if not up or info is None or links.from_version_1:
             return
-        # A node that is joining knows no voters yet. An old learner says nothing about who wrote the log.
+        # Only an old voter counts, because a learner cannot have written the log. A joining node knows no voters yet,
+        # so it counts any old peer.
         if info.from_version_1 or (info.version == V1 and (peer in voters or not voters)):
             self._machine.native_locks = links.from_version_1 = True
             try:

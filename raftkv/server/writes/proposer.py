@@ -176,7 +176,9 @@ class Proposer:
             size += raw_size
             commands += request.count
             if request.group is not None and request.group.kind == ALARM:
-                break  # a later script in this entry would see the alarm only on nodes that have a change observer
+                # End the entry here. Otherwise a later script in it would see the alarm only on nodes that have a
+                # change observer, and the replicas would diverge.
+                break
         self._waiting_bytes -= size
         self._waiting_commands -= commands
         return taken

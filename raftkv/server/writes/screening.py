@@ -70,7 +70,9 @@ def _names_suffice(request: PendingRequest, version: int) -> bool:
 
 def _refuse_group(request: PendingRequest, group: Group, error: RaftKVError) -> None:
     if group.kind == WAITING and commands_in(group)[0][0] != ASK:
-        request.complete([0])  # no client can be blocked yet, and the cleanup after one is retried until it succeeds
+        # Report that no clients were affected. None can be blocked at this cluster version, and a failed cleanup of
+        # blocked clients would be retried until it succeeds.
+        request.complete([0])
     elif group.kind == MODES:
         request.fail(BusyError(error.message))  # the node retries, and succeeds after the upgrade
     else:

@@ -340,7 +340,7 @@ class RdbReader:
             )
         if annotated := code == _KEY_METADATA:
             for _ in range(self.length()):
-                self.take(4)  # its class
+                self.take(4)  # the metadata class
                 self.skip_module_fields()
             code = self.take(1)[0]
         key = self.string() if key is None else key

@@ -103,7 +103,7 @@ def read(reader: Reader, code: int) -> Iterator[KeylessCommand]:
     if length != entries:
         raise PackedError(f"a stream declares {length} entries and has {entries}")
     if code != BEFORE_7:
-        _id(reader)  # of the first entry
+        _id(reader)  # skip the ID of the first entry
         deleted_id, added = _id(reader), reader.length()
     if not entries:
         yield _create_empty(last_id)
