@@ -6,10 +6,11 @@ Half of the clients use redis-py on any node, and the other half use raftkv's ow
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -32,6 +33,8 @@ from chaos.workloads import EVENTUAL_DATABASE, FINAL_READS, Mixed, Session, Work
 
 PAUSE_S: Final = 0.004
 """The pause between two operations of a client, which leaves the machine enough CPU to elect leaders."""
+LINGER_S: Final = 0.03
+"""How long a paced load stays at full speed after a wait, so that a fault injected next finds operations in flight."""
 RETRY_WITHIN_S: Final = 60.0
 """How long a step before or after the load is retried, so that one election or slow reply does not decide the verdict."""
 RETRY_S: Final = 0.1
@@ -60,6 +63,10 @@ class Load:
     user: str = ""
     plain: bool = False
     """Use redis-py for every workload that allows it, and wait for the node's answer however long a failover takes."""
+    idle_pause_s: float = 0.0
+    """Paces the load: an additional pause between operations, except in :meth:`full_speed` and
+    :meth:`wait_acknowledged`.
+    """
     recorder: Recorder = field(init=False)
     indeterminate: list[tuple[float, IndeterminateResult]] = field(init=False, default_factory=list)
     """The indeterminate results of the redis-py clients, with their times."""
@@ -68,6 +75,8 @@ class Load:
     acknowledged: int = field(init=False, default=0)
     """The number of acknowledged writes. It is a lower bound while the load runs."""
     _stopped: threading.Event = field(init=False, default_factory=threading.Event)
+    _pace: threading.Condition = field(init=False, default_factory=threading.Condition)
+    _full_speed_until: float = field(init=False, default=0.0)
     _threads: list[threading.Thread] = field(init=False, default_factory=list)
 
     def __post_init__(self) -> None:
@@ -126,6 +135,7 @@ class Load:
     def stop(self) -> None:
         """Stop every client after its current operation. Raise TimeoutError if a client does not stop."""
         self._stopped.set()
+        self._set_full_speed(math.inf)  # wakes the idle clients
         for thread in self._threads:
             thread.join(DEADLINE_S + REDIS_TIMEOUT_S)
             if thread.is_alive():
@@ -145,16 +155,32 @@ class Load:
     def wait_acknowledged(self, more: int, within_s: float = 30.0) -> None:
         """Wait until ``more`` additional writes are acknowledged. Raise TimeoutError after ``within_s`` seconds."""
         target, deadline = self.acknowledged + more, time.monotonic() + within_s
-        while self.acknowledged < target:
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"{more} more writes were not acknowledged within {within_s:g} s")
-            time.sleep(0.005)
+        with self.full_speed():
+            while self.acknowledged < target:
+                if time.monotonic() > deadline:
+                    raise TimeoutError(f"{more} more writes were not acknowledged within {within_s:g} s")
+                time.sleep(0.005)
+
+    @contextmanager
+    def full_speed(self) -> Iterator[None]:
+        """Suspend ``idle_pause_s`` during the block, and for :data:`LINGER_S` after it."""
+        outer = self._full_speed_until
+        self._set_full_speed(math.inf)
+        try:
+            yield
+        finally:
+            self._set_full_speed(max(outer, time.monotonic() + LINGER_S))
+
+    def _set_full_speed(self, until: float) -> None:
+        with self._pace:
+            self._full_speed_until = until
+            self._pace.notify_all()
 
     # ------------------------------------------------------------ work
     def _work(self, workload: Workload) -> None:
         session = workload.session
         try:
-            while not self._stopped.wait(self.pause_s * session.rng.uniform(0.5, 1.5)):
+            while self._pause(session.rng.uniform(0.5, 1.5)):
                 try:
                     session.client.connect()  # before the invocation, so that connection failures stay out of the history
                 except RefusedError:
@@ -162,6 +188,13 @@ class Load:
                 workload.step()
         finally:
             session.client.close()
+
+    def _pause(self, jitter: float) -> bool:
+        """Wait until a client's next operation is due. Return False if the load was stopped."""
+        if self.idle_pause_s:
+            with self._pace:
+                self._pace.wait_for(lambda: time.monotonic() < self._full_speed_until, self.idle_pause_s * jitter)
+        return not self._stopped.wait(self.pause_s * jitter)
 
     # ------------------------------------------------------------ afterwards
     def read_all(self, address: str, *, eventual: bool = False, process: int | None = None) -> list[Operation]:

@@ -117,16 +117,25 @@ def releases(tmp_path_factory: pytest.TempPathFactory) -> Releases:
     return Releases(tmp_path_factory.mktemp("releases"))
 
 
+IDLE_OPERATIONS_PER_S: Final = 40
+
+
 @pytest.fixture
-def load_on(tmp_path: Path) -> Iterator[Callable[..., Load]]:
-    """Start loads that stop with the test. Their histories are kept next to the nodes' data."""
+def load_on(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., Load]]:
+    """Start loads that stop with the test. Their histories are kept next to the nodes' data.
+
+    Outside the soak tests a load is paced: it runs at full speed only in ``load.wait_acknowledged`` and
+    ``load.full_speed``. For a fault to hit many operations in flight, inject it in or right after one of them.
+    """
     loads: list[Load] = []
 
-    def start(cluster: Cluster, **options: Any) -> Load:
-        load = Load(cluster.addresses, path=tmp_path / f"history{len(loads) + 1}.jsonl", **options)
+    def start(cluster: Cluster, clients: int = 20, **options: Any) -> Load:
+        if not request.node.get_closest_marker("soak"):
+            options.setdefault("idle_pause_s", clients / IDLE_OPERATIONS_PER_S)
+        load = Load(cluster.addresses, clients, path=tmp_path / f"history{len(loads) + 1}.jsonl", **options)
         loads.append(load)
         load.start()
-        load.wait_acknowledged(200)
+        load.wait_acknowledged(100)
         return load
 
     yield start
