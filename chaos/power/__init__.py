@@ -87,7 +87,8 @@ class Power:
         """
         note = self.shadow / "struck"
         text = note.read_text() if note.exists() else ""
-        note.unlink(missing_ok=True)
+        if text:  # an empty note is still being written
+            note.unlink()
         return text
 
     def cut(self) -> None:

@@ -82,7 +82,8 @@ static void unlock(void) {
     errno = error;
 }
 
-__attribute__((constructor)) static void begin(void) {
+/* Read the settings. A process that was forked from one without them may set them and call this itself, once. */
+__attribute__((constructor)) void power_begin(void) {
     const char *where = getenv("POWER_ROOT"), *beside = getenv("POWER_SHADOW"), *strike = getenv("POWER_STRIKE");
     if (!where || !beside) return;
     snprintf(parent, sizeof parent, "%s", where);

@@ -20,8 +20,10 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from chaos.load import Load
 from chaos.power import Power, build
+from raftkv.admin.topology import Member
 from raftkv.versions import LATEST
 from tests.forks import FORKS
+from tests.integration.dedicated_forks import ACTIVATE_SHIM, DedicatedForkServer
 from tests.integration.releases import Releases
 from tests.ports import free_layout
 
@@ -112,9 +114,11 @@ def cluster(make_cluster: Callable[..., Cluster]) -> Cluster:
 
 
 @pytest.fixture(scope="session")
-def releases(tmp_path_factory: pytest.TempPathFactory) -> Releases:
+def releases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Releases]:
     """Earlier releases, from the git history."""
-    return Releases(tmp_path_factory.mktemp("releases"))
+    found = Releases(tmp_path_factory.mktemp("releases"))
+    yield found
+    found.close()
 
 
 IDLE_OPERATIONS_PER_S: Final = 40
@@ -161,9 +165,30 @@ def power_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(tmp_path_factory.mktemp("power"))
 
 
+@pytest.fixture(scope="session")
+def power_forks(power_library: Path) -> Iterator[DedicatedForkServer]:
+    server = DedicatedForkServer(env={"LD_PRELOAD": str(power_library)})
+    yield server
+    server.close()
+
+
 @pytest.fixture
-def powered(make_cluster: Callable[..., Cluster], power_library: Path) -> Callable[..., tuple[Cluster, list[Power]]]:
-    """``powered(nodes, fsync="no")`` returns an unstarted cluster and each node's simulated power supply."""
+def powered(
+    make_cluster: Callable[..., Cluster],
+    power_library: Path,
+    power_forks: DedicatedForkServer,
+    monkeypatch: pytest.MonkeyPatch,
+) -> Callable[..., tuple[Cluster, list[Power]]]:
+    """``powered(nodes, fsync="no")`` returns an unstarted cluster and each node's simulated power supply.
+
+    The test's nodes are forked, so a patch must work after the server's imports.
+    """
+
+    def spawn(member: Member, members: list[Member], args: list[str], env: dict[str, str], patch: str = "") -> Any:
+        return power_forks.spawn(member, members, args, env, ACTIVATE_SHIM + patch)
+
+    monkeypatch.setattr("chaos.cluster.spawn", spawn)
+    monkeypatch.setattr("chaos.cluster.spawn_patched", spawn)
 
     def make(nodes: int, **settings: object) -> tuple[Cluster, list[Power]]:
         cluster = make_cluster(nodes, start=False, **SMALL | settings)

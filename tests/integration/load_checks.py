@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from chaos.checkers.availability import WriteCounts
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
 from chaos.load import Load
+from tests.repetition import in_soak
+
+both_paces = pytest.mark.parametrize("load_on", ["paced", in_soak("full speed")], indirect=True)
+"""Repeats a test in the soak run, where ``load_on`` does not pace its load."""
 
 
 def check_load(cluster: Any, load: Load, *, expect_known: bool = True) -> list[Operation]:

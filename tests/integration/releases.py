@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import compileall
-import os
 import subprocess
 from pathlib import Path
 from typing import Final
@@ -12,7 +10,7 @@ import pytest
 
 from chaos.cluster import Cluster
 from raftkv.admin.children import search_path
-from raftkv.admin.topology import server_command
+from tests.integration.dedicated_forks import DedicatedForkServer, release_fork_server
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
@@ -28,6 +26,11 @@ class Releases:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._forks: dict[str, DedicatedForkServer] = {}
+
+    def close(self) -> None:
+        for server in self._forks.values():
+            server.close()
 
     def tree(self, release: str) -> Path:
         """Return the source tree of a release. Skip the test if the git history is absent."""
@@ -40,7 +43,6 @@ class Releases:
                 pytest.skip(f"commit {release} is not in the git history here (a shallow clone or a source archive)")
             tree.mkdir()
             subprocess.run(["tar", "-x"], cwd=tree, input=archive, check=True)
-            compileall.compile_dir(tree, quiet=1)  # with PYTHONDONTWRITEBYTECODE, every start would compile it
         return tree
 
     def start(self, cluster: Cluster, place: int, release: str, *args: str) -> None:
@@ -49,31 +51,18 @@ class Releases:
             cluster.extra_args[place] = list(args)
             cluster.start(place)
             return
-        member, tree = cluster.members[place], self.tree(release)
-        member.directory.mkdir(parents=True, exist_ok=True)
-        command = server_command(member, [] if "--join" in args else cluster.founders, args)
-        with member.log.open("ab") as log:
-            cluster.processes[place] = subprocess.Popen(
-                command,
-                stdout=log,
-                stderr=log,
-                env=os.environ | cluster.environment(place) | search_path(tree),
-                process_group=0,
-            )
+        tree = self.tree(release)
+        if release not in self._forks:
+            self._forks[release] = release_fork_server(tree)
+        founders, env = [] if "--join" in args else cluster.founders, cluster.environment(place) | search_path(tree)
+        cluster.processes[place] = self._forks[release].spawn(cluster.members[place], founders, args, env)
 
     def found(self, cluster: Cluster, release: str) -> Cluster:
         """Start all initial members of a new cluster, and wait until each is registered with its disk."""
         for place in range(len(cluster.founders)):
             self.start(cluster, place, release)
         cluster.wait_ready()
-
-        def registered() -> bool:
-            with cluster.connect(cluster.leader()) as connection:
-                words = connection.call("RAFT.MEMBERS")
-            members = _fields(words)[b"members"]
-            return all(_fields(member)[b"disk"] for member in members) and not _fields(words)[b"changing"]
-
-        cluster.wait_until(registered, "all members are registered")
+        wait_registered(cluster)
         return cluster
 
     def restart(self, cluster: Cluster, place: int, release: str, *args: str) -> None:
@@ -81,6 +70,18 @@ class Releases:
         assert cluster.stop(place) == 0
         self.start(cluster, place, release, *args)
         cluster.wait_ready()
+
+
+def wait_registered(cluster: Cluster) -> None:
+    """Wait until the leader has registered every member's disk id and address."""
+
+    def registered() -> bool:
+        with cluster.connect(cluster.leader()) as connection:
+            words = connection.call("RAFT.MEMBERS")
+        members = _fields(words)[b"members"]
+        return all(_fields(member)[b"disk"] for member in members) and not _fields(words)[b"changing"]
+
+    cluster.wait_until(registered, "all members are registered")
 
 
 def _fields(reply):

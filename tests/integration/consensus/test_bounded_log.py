@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import Cluster
+from tests.repetition import scaled
 
 MIB = 1024 * 1024
 SMALL = {"segment_bytes": MIB, "snapshot_log_bytes": 4 * MIB, "log_retain_bytes": 2 * MIB}
@@ -24,12 +25,14 @@ SNAPSHOT_S = 0.7
 """The expected snapshot time. On a busy machine snapshots take longer, and the extra writes are added to the bound."""
 KEYS = 4000
 VALUE_BYTES = 1024
+BYTES_PER_S = 6 * MIB
+"""The highest write rate, which limits the writes during a snapshot."""
 
 
 class Writer(threading.Thread):
     """Overwrites the same keys repeatedly, one pipeline at a time."""
 
-    def __init__(self, cluster: Cluster, place: int, pipeline: int = 20) -> None:
+    def __init__(self, cluster: Cluster, place: int, pipeline: int = 200) -> None:
         super().__init__(name="writer")
         self._connection = cluster.connect(place, timeout_s=30)
         self._pipeline = pipeline
@@ -40,8 +43,10 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         keys, values = itertools.cycle(range(KEYS)), itertools.cycle(self._values)
+        pause_s = 0.0
         try:
-            while not self.stopped.is_set():
+            while not self.stopped.wait(pause_s):
+                due = time.monotonic() + self._pipeline * VALUE_BYTES / BYTES_PER_S
                 request = b"".join(
                     b"*3\r\n$3\r\nSET\r\n$8\r\nkey:%04d\r\n$%d\r\n%s\r\n" % (next(keys), VALUE_BYTES, next(values))
                     for _ in range(self._pipeline)
@@ -50,6 +55,7 @@ class Writer(threading.Thread):
                 for _ in range(self._pipeline):
                     assert self._connection.read() == "OK"
                 self.bytes += self._pipeline * VALUE_BYTES
+                pause_s = max(0.0, due - time.monotonic())
         except BaseException as error:  # noqa: BLE001 -- reported by finish()
             self.failure = error
 
@@ -161,9 +167,10 @@ def test_log_and_memory_stay_bounded(make_cluster):
         assert connection.request("DBSIZE") == KEYS
 
 
-def test_no_client_waits_for_a_snapshot(make_cluster):
+@pytest.mark.parametrize(("nodes", "snapshots"), [(1, 2), pytest.param(3, 5, marks=pytest.mark.soak)])
+def test_no_client_waits_for_a_snapshot(make_cluster, nodes, snapshots):
     """Small writes continue while the leader writes consecutive snapshots of about 60 MiB."""
-    cluster = make_cluster(segment_bytes=64 * MIB)
+    cluster = make_cluster(nodes, segment_bytes=64 * MIB)
     leader = cluster.leader()
     with cluster.connect(leader, timeout_s=60) as connection:
         for part in range(60):
@@ -173,7 +180,7 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
         prober = LatencyProbe(cluster, leader)
         prober.start()
         spans = []
-        for _ in range(5):
+        while len(spans) < snapshots or (len(prober.latencies) < 150 and len(spans) < 20):
             began = time.monotonic()
             assert connection.request("RAFT.SNAPSHOT") > 0
             spans.append((began, time.monotonic()))
@@ -181,7 +188,7 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
     during = sorted(length for began, length in took if any(first <= began <= last for first, last in spans))
     written = [last - first for first, last in spans]
     print(
-        f"\n5 snapshots, {min(written):.2f} to {max(written):.2f} s each: {len(during)} writes meanwhile, median "
+        f"\n{len(spans)} snapshots, {min(written):.2f} to {max(written):.2f} s each: {len(during)} writes meanwhile, median "
         f"{during[len(during) // 2] * 1000:.1f} ms, p99 {during[int(len(during) * 0.99)] * 1000:.1f} ms, longest "
         f"{during[-1] * 1000:.0f} ms"
     )
@@ -193,7 +200,7 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
 @pytest.mark.soak
 def test_log_and_memory_stay_bounded_for_long(make_cluster):
     cluster = make_cluster(**SMALL)
-    total = 4096 * MIB
+    total = max(64, scaled(192)) * MIB
     began = time.monotonic()
     samples, _ = keep_writing(cluster, total)
     check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))

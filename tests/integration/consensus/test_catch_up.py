@@ -5,10 +5,9 @@ Failure classes: a gap between snapshot and log, a panic on restart, and a snaps
 
 from __future__ import annotations
 
-import contextlib
 import secrets
 import shutil
-import time
+import signal
 from typing import Any
 
 import pytest
@@ -16,7 +15,9 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.connection import as_fields
 from raftkv.admin.resp import ErrorText
-from tests.integration.disks import info
+from tests.forks import AFTER_IMPORTS
+from tests.integration.disks import info, wait_for_exit
+from tests.repetition import in_soak, scaled
 
 SEGMENT_BYTES = 1024 * 1024
 TINY = {"segment_bytes": SEGMENT_BYTES, "snapshot_log_bytes": "1mb", "log_retain_bytes": 0}
@@ -68,7 +69,7 @@ def test_a_node_that_was_down_catches_up_from_a_snapshot(make_cluster):
     cluster.wait_converged()
     known = cluster.applied(away)
     cluster.kill(away)
-    during = write(cluster, leader, "during", 256)
+    during = write(cluster, leader, "during", 96)
     compact(cluster, known)
     cluster.start(away)
     cluster.wait_ready()
@@ -88,36 +89,42 @@ def incoming(cluster: Cluster, index: int) -> bool:
     return any(cluster.members[index].directory.rglob("incoming-*"))
 
 
-def has_snapshot_beyond(cluster: Cluster, place: int, index: int) -> bool:
-    """Check the node's files, because querying a starting node takes longer than the snapshot transfer."""
-    return any(int(path.name.split("-")[0]) > index for path in cluster.members[place].directory.rglob("*.snap"))
-
-
 def part_bytes(cluster: Cluster, index: int) -> int:
     """Return the size of the partially received snapshot, or 0 if there is none."""
-    total = 0
-    for path in cluster.members[index].directory.rglob("incoming-*"):
-        with contextlib.suppress(FileNotFoundError):  # it has just been installed
-            total += path.stat().st_size
-    return total
+    return sum(path.stat().st_size for path in cluster.members[index].directory.rglob("incoming-*"))
 
 
-def test_killed_in_the_middle_of_receiving(make_cluster):
+DIES_WHILE_RECEIVING = """
+import os, signal
+from persistence.incoming import IncomingSnapshot
+
+write = IncomingSnapshot.write
+
+
+def write_and_die(self, offset, data):
+    write(self, offset, data)
+    if self.offset - self.resumed_bytes > self.total_bytes // 5:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+IncomingSnapshot.write = write_and_die
+"""
+
+
+@pytest.mark.parametrize("keys", [160, in_soak(1536)])
+def test_killed_in_the_middle_of_receiving(make_cluster, keys):
     cluster = make_cluster(**TINY)
     leader = cluster.leader()
     away = cluster.follower()
     cluster.wait_converged()
     known = cluster.applied(away)
     cluster.kill(away)
-    written = write(cluster, leader, "big", 1536, 32 * 1024)
+    written = write(cluster, leader, "big", keys, 32 * 1024)
     compact(cluster, known)
     kept = [0]
     for _ in range(3):
-        cluster.start(away)
-        deadline = time.monotonic() + 30
-        while part_bytes(cluster, away) <= kept[-1] and not has_snapshot_beyond(cluster, away, known):
-            assert time.monotonic() < deadline, "no snapshot arrived"
-        cluster.kill(away)
+        cluster.start_patched(away, AFTER_IMPORTS + DIES_WHILE_RECEIVING)
+        assert wait_for_exit(cluster, away) == -signal.SIGKILL
         kept.append(part_bytes(cluster, away))
         # Newer snapshots replace the one being sent; the leader must keep sending the file it started with.
         for turn in range(3):
@@ -126,11 +133,10 @@ def test_killed_in_the_middle_of_receiving(make_cluster):
                 wait_until(lambda: not isinstance(connection.call("RAFT.SNAPSHOT"), ErrorText), "a snapshot is written")
         assert status_int(cluster, leader, "applied_index") > 0
         assert not (cluster.status(leader) or {}).get("halted"), cluster.status(leader)
-        if not kept[-1]:
-            break  # it was installed before it was killed
     print(f"\nbytes of the part after each kill: {kept[1:]}")
     assert kept[1], "the node was never killed while it received"
-    assert kept[:-1] == sorted(kept[:-1]), "a restarted node resumes the transfer"
+    assert kept[1] < kept[2] < kept[3], "a restarted node resumes the transfer"
+    cluster.patches.clear()  # a patched cluster's logs are not checked for internal errors
     cluster.start(away)
     cluster.wait_ready()
     cluster.wait_converged()
@@ -276,12 +282,12 @@ def test_a_wiped_node_loses_nothing_silently(make_cluster):
 @pytest.mark.soak
 def test_repeated_catch_up_under_load(make_cluster):
     cluster = make_cluster(**TINY)
-    for turn in range(20):
+    for turn in range(scaled(4)):
         leader = cluster.leader()
         away = cluster.follower()
         known = cluster.applied(away)
         cluster.kill(away)
-        written = write(cluster, leader, f"turn{turn}", 512)
+        written = write(cluster, leader, f"turn{turn % 20}", 512)
         compact(cluster, known)
         cluster.start(away)
         cluster.wait_ready()

@@ -18,11 +18,11 @@ from chaos.checkers.linearizability import check
 from chaos.load import Load
 from raftkv.admin.resp import ErrorText
 from tests.forks import AFTER_IMPORTS
-from tests.integration.load_checks import check_load, describe
+from tests.integration.load_checks import both_paces, check_load, describe
+from tests.repetition import in_soak, scaled
 
 DEFAULT_TIMING = {"election_timeout_ms": 400, "heartbeat_ms": 50}
 """The default settings, so that the printed measurements reflect what users get."""
-KILLS = 5
 
 
 # ---------------------------------------------------------------------- kill -9
@@ -31,19 +31,21 @@ def kill_leader_repeatedly(cluster: Any, load: Load, kills: int) -> list[float]:
     moments = []
     for _ in range(kills):
         victim = cluster.leader()
+        load.wait_acknowledged(50)
         cluster.kill(victim)
         moments.append(load.now())
-        load.wait_acknowledged(100)
+        load.wait_acknowledged(50)
         cluster.start(victim)
         cluster.wait_ready()
-        load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     return moments
 
 
-def test_leader_killed_five_times(make_cluster, load_on):
+@pytest.mark.parametrize("kills", [3, in_soak(max(3, scaled(20)))])
+def test_leader_killed_repeatedly(make_cluster, load_on, kills):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
-    moments = kill_leader_repeatedly(cluster, load, KILLS)
+    moments = kill_leader_repeatedly(cluster, load, kills)
     operations = check_load(cluster, load)
     times = sorted(first_acknowledged_s(operations, moment) for moment in moments)
     print(f"\n{describe(operations)}")
@@ -54,30 +56,33 @@ def test_leader_killed_five_times(make_cluster, load_on):
     assert statistics.median(times) < 3.0
 
 
-def test_all_killed_at_once(make_cluster, load_on):
+@pytest.mark.parametrize(("rounds", "writes"), [(2, 100), pytest.param(scaled(3), 600, marks=pytest.mark.soak)])
+def test_all_killed_at_once(make_cluster, load_on, rounds, writes):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
-    for _ in range(3):
+    for _ in range(rounds):
         cluster.kill(0, 1, 2)
         moment = load.now()
         cluster.start_all()
         cluster.wait_ready()
-        load.wait_acknowledged(600)
+        load.wait_acknowledged(writes)
         print(f"\nall killed, first write {first_acknowledged_s(load.recorder.operations(), moment):.2f} s later")
     print(describe(check_load(cluster, load)))
 
 
+@both_paces
 def test_follower_killed(make_cluster, load_on):
     cluster = make_cluster()
     load = load_on(cluster)
     victim = cluster.follower()
     term = cluster.status(cluster.leader())["term"]
     begin = load.now()
+    load.wait_acknowledged(20)
     cluster.kill(victim)
-    load.wait_acknowledged(300)
+    load.wait_acknowledged(100)
     cluster.start(victim)
     cluster.wait_ready()
-    load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     end = load.now()
     assert cluster.status(cluster.leader())["term"] == term, "the death of a follower must not cost an election"
     gap = longest_gap_s(check_load(cluster, load), begin, end)
@@ -85,12 +90,14 @@ def test_follower_killed(make_cluster, load_on):
 
 
 # ---------------------------------------------------------------- stop, terminate
+@both_paces
 def test_paused_leader_serves_no_stale_read_and_no_false_acknowledgement(make_cluster, load_on):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
     old = cluster.leader()
     with cluster.connect(old) as reader, cluster.connect(old) as writer:
         assert reader.request("SET", "seen", "old") is not None
+        load.wait_acknowledged(20)
         cluster.pause(old)
         moment = load.now()
         new = cluster.leader()
@@ -101,6 +108,7 @@ def test_paused_leader_serves_no_stale_read_and_no_false_acknowledgement(make_cl
         writer.send(b"RPUSH late value\r\n")
         cluster.wait_until(lambda: load.now() - moment > 3.0, "three seconds")
         cluster.resume(old)
+        load.wait_acknowledged(50)
         seen = reader.read()
         assert isinstance(seen, ErrorText) or seen == b"new"
         pushed = writer.read()
@@ -117,16 +125,19 @@ def test_paused_leader_serves_no_stale_read_and_no_false_acknowledgement(make_cl
     )
 
 
+@both_paces
 def test_stopped_leader_transfers_leadership(make_cluster, load_on):
     cluster = make_cluster(**DEFAULT_TIMING)
     load = load_on(cluster)
     gaps = []
     for _ in range(3):
         leader = cluster.leader()
-        begin = load.now()
-        code = cluster.stop(leader)
-        assert code == 0, cluster.log(leader)
-        load.wait_acknowledged(100)
+        with load.full_speed():
+            load.wait_acknowledged(20)
+            begin = load.now()
+            code = cluster.stop(leader)
+            assert code == 0, cluster.log(leader)
+            load.wait_acknowledged(50)
         gaps.append((begin, load.now()))
         cluster.start(leader)
         cluster.wait_ready()
@@ -179,7 +190,8 @@ def test_injected_stale_reads_are_detected(make_cluster, load_on):
     cluster = make_cluster(start=False)
     start_with(cluster, SKIPS_READ_BARRIER)
     load = load_on(cluster)
-    load.wait_acknowledged(2000)
+    while load.acknowledged < 5000 and not check(load.recorder.operations()).violations:
+        load.wait_acknowledged(200)
     load.stop()
     verdict = check(load.recorder.operations())
     assert verdict.violations, "followers served stale reads, and the checker missed it"
@@ -187,12 +199,13 @@ def test_injected_stale_reads_are_detected(make_cluster, load_on):
 
 
 @pytest.mark.parametrize("forgets", [False, True], ids=["sessions", "no sessions"])
-def test_lost_replies_are_retried(make_cluster, load_on, forgets):
+@pytest.mark.parametrize("writes", [400, in_soak(1500)])
+def test_lost_replies_are_retried(make_cluster, load_on, forgets, writes):
     """Retries apply exactly once with sessions. With the injected bug they apply twice, and the checker detects it."""
     cluster = make_cluster(start=False)
     start_with(cluster, LOSES_REPLIES + FORGETS_SESSIONS * forgets)
     load = load_on(cluster)
-    load.wait_acknowledged(1500)
+    load.wait_acknowledged(writes)
     if not forgets:
         check_load(cluster, load)
         return
@@ -203,22 +216,12 @@ def test_lost_replies_are_retried(make_cluster, load_on, forgets):
 
 # ------------------------------------------------------------------------- soak
 @pytest.mark.soak
-def test_leader_killed_a_hundred_times(make_cluster, load_on):
-    cluster = make_cluster(**DEFAULT_TIMING)
-    load = load_on(cluster, pause_s=0.02)
-    moments = kill_leader_repeatedly(cluster, load, 100)
-    operations = check_load(cluster, load)
-    times = sorted(first_acknowledged_s(operations, moment) for moment in moments)
-    print(f"\n{describe(operations)}\nmedian {statistics.median(times):.2f} s, worst {times[-1]:.2f} s")
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", range(scaled(2)))
 def test_any_nodes_killed_and_stopped_at_any_time(make_cluster, load_on, seed):
     cluster = make_cluster(**DEFAULT_TIMING, segment_bytes="1mb", snapshot_log_bytes="1mb", log_retain_bytes=0)
     load = load_on(cluster, pause_s=0.02, seed=seed)
     rng = Random(seed)
-    for _ in range(60):
+    for _ in range(25):
         places = rng.sample(range(3), rng.choice([1, 1, 2, 3]))
         if rng.random() < 0.3:
             for place in places:

@@ -13,8 +13,8 @@ import pytest
 
 from chaos.cluster import wait_until
 from chaos.trouble import FailingDisk, bytes_below
-from tests.integration.disks import fill_up, grow_log_with_deletes, info, log_of, move_to
-from tests.integration.load_checks import check_load, describe
+from tests.integration.disks import fill_up, grow_log_with_deletes, info, log_of, move_to, start_on
+from tests.integration.load_checks import both_paces, check_load, describe
 
 MIB = 1 << 20
 SIZES = {
@@ -129,6 +129,7 @@ def assert_snapshot_installed(cluster: Any, load: Any, place: int) -> None:
     assert alarm_counts == (1, 1), "the alarm comes once, and goes once"
 
 
+@both_paces
 def test_a_full_disk_at_a_follower_that_needs_a_snapshot(small_disk, behind):
     cluster, load, place = behind()
     disk = small_disk(64 * MIB)
@@ -152,7 +153,7 @@ def test_quota_exhausted_in_the_middle_of_a_snapshot(behind, tmp_path):
     data = cluster.members[place].data
     disk = FailingDisk(tmp_path / "orders", data)
     disk.inject(f"quota-space {bytes_below(data) + FREE_BYTES}")
-    cluster.start_patched(place, disk.patch)
+    start_on(cluster, place, disk)
     assert "Disk quota exceeded" in wait_alarmed(cluster, place)
     log = wait_until(lambda: REFUSED in log_of(cluster, place) and log_of(cluster, place), "it says why")
     assert 'reason="Disk quota exceeded"' in log

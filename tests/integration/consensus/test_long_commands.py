@@ -3,22 +3,62 @@
 from __future__ import annotations
 
 import threading
+import time
 
 import pytest
 
+from tests.forks import AFTER_IMPORTS
+from tests.integration.conftest import wait_for_version
 from tests.integration.wire import OK, QUEUED, Wire, resp
+from tests.repetition import in_soak
 
 LONG_TIMEOUT = {"request_timeout_ms": 60_000}
 """A request timeout long enough for a busy machine."""
 LARGE = 200_000
 """A number of elements that takes a second or more to process."""
-BATCH = 20_000
+SMALL = 10_000
+"""A number of elements that is processed quickly, so that some commands must be prolonged with ``WORKS``."""
+WORK_S = 2.0
+"""Longer than the longest randomized election timeout."""
+WORKS = """
+import time
+from raftkv.commands.registry import TABLE
+
+def prolong(command):
+    original = command.function
+
+    def work(context, argv):
+        end = time.monotonic() + {seconds}
+        while time.monotonic() < end:  # like a long command on a busy machine, with a tenth of a core
+            used = time.thread_time()
+            while time.thread_time() < used + 0.002:
+                pass
+            time.sleep(0.018)
+        return original(context, argv)
+
+    object.__setattr__(command, "function", work)
+
+for name in {names}:
+    prolong(TABLE[name])
+"""
 HANGS = """
 import time
 import raftkv.commands
 from raftkv.commands.registry import TABLE
 object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: time.sleep(60))
 """
+
+
+def start(make_cluster, size, *prolonged):
+    """Start a cluster. If ``size`` is too small to make commands long, the ``prolonged`` ones take ``WORK_S`` each."""
+    cluster = make_cluster(start=False, **LONG_TIMEOUT)
+    if size == SMALL:
+        cluster.patches = dict.fromkeys(range(3), AFTER_IMPORTS + WORKS.format(seconds=WORK_S, names=prolonged))
+    cluster.start_all()
+    cluster.patches.clear()  # a patched cluster's logs are not checked for internal errors
+    cluster.wait_ready()
+    wait_for_version(cluster)
+    return cluster
 
 
 def connect(cluster, place):
@@ -35,12 +75,10 @@ def leadership_views(cluster):
 
 def transaction(client, count):
     """Run a transaction of ``count`` writes and check its replies."""
-    sender = threading.Thread(
-        target=client.send,
-        args=(
-            b"".join([resp("MULTI"), *(resp("SET", f"k{number}", number) for number in range(count)), resp("EXEC")]),
-        ),
-    )
+    writes = [
+        resp("RENAME", "k0", "k0") if number == 1 else resp("SET", f"k{number}", number) for number in range(count)
+    ]
+    sender = threading.Thread(target=client.send, args=(b"".join([resp("MULTI"), *writes, resp("EXEC")]),))
     sender.start()
     assert client.read() == OK
     assert all(client.read() == QUEUED for _ in range(count))
@@ -50,36 +88,40 @@ def transaction(client, count):
     assert set(replies) == {OK}
 
 
-@pytest.mark.parametrize("count", [LARGE, pytest.param(1_000_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [SMALL, in_soak(LARGE), in_soak(1_000_000)])
 def test_large_transaction_triggers_no_election(make_cluster, count):
-    cluster = make_cluster(**LONG_TIMEOUT)
+    cluster = start(make_cluster, count, b"RENAME")
     leader, follower = cluster.leader(), cluster.follower()
     before = leadership_views(cluster)
     for place in (leader, follower):
         with connect(cluster, place) as client:
+            began = time.monotonic()
             transaction(client, count)
+            assert count > SMALL or time.monotonic() - began > WORK_S
             assert client.do("GET", f"k{count - 1}") == ("bulk", b"%d" % (count - 1))
     assert leadership_views(cluster) == before
 
 
-def test_other_long_commands_trigger_no_election(make_cluster):
-    cluster = make_cluster(**LONG_TIMEOUT)
+@pytest.mark.parametrize("size", [SMALL, in_soak(LARGE)])
+def test_other_long_commands_trigger_no_election(make_cluster, size):
+    cluster = start(make_cluster, size, b"SUNIONSTORE", b"KEYS")  # a write on all nodes, and a read on the leader
     with connect(cluster, cluster.leader()) as client:
-        for at in range(0, LARGE, BATCH):
-            numbers = range(at, at + BATCH)
+        for at in range(0, size, SMALL):
+            numbers = range(at, at + SMALL)
             client.do("SADD", "s1", *numbers)
-            client.do("SADD", "s2", *(LARGE // 2 + number for number in numbers))
+            client.do("SADD", "s2", *(size // 2 + number for number in numbers))
             client.do("HSET", "h", *(word for number in numbers for word in (number, number)))
             client.do("ZADD", "z", *(word for number in numbers for word in (7 * number % 1009, number)))
-        before = leadership_views(cluster)
-        assert client.do("SUNIONSTORE", "s3", "s1", "s2") == ("integer", LARGE * 3 // 2)
-        assert client.do("ZUNIONSTORE", "z2", 2, "z", "s3") == ("integer", LARGE * 3 // 2)
-        assert len(client.do("ZRANGE", "z2", 0, -1)[1]) == LARGE * 3 // 2
-        assert len(client.do("SMEMBERS", "s3")[1]) == LARGE * 3 // 2
-        assert len(client.do("HGETALL", "h")[1]) == 2 * LARGE
-        assert client.do("MSET", *(word for number in range(LARGE) for word in (number, number))) == OK
-        assert len(client.do("KEYS", "*")[1]) == LARGE + 6
+        before, began = leadership_views(cluster), time.monotonic()
+        assert client.do("SUNIONSTORE", "s3", "s1", "s2") == ("integer", size * 3 // 2)
+        assert client.do("ZUNIONSTORE", "z2", 2, "z", "s3") == ("integer", size * 3 // 2)
+        assert len(client.do("ZRANGE", "z2", 0, -1)[1]) == size * 3 // 2
+        assert len(client.do("SMEMBERS", "s3")[1]) == size * 3 // 2
+        assert len(client.do("HGETALL", "h")[1]) == 2 * size
+        assert client.do("MSET", *(word for number in range(size) for word in (number, number))) == OK
+        assert len(client.do("KEYS", "*")[1]) == size + 6
         assert client.do("FLUSHALL") == OK
+    assert size > SMALL or time.monotonic() - began > 2 * WORK_S
     assert leadership_views(cluster) == before
 
 
@@ -87,7 +129,7 @@ def test_a_leader_that_hangs_is_replaced(make_cluster):
     cluster = make_cluster(**LONG_TIMEOUT)
     leader = cluster.leader()
     cluster.kill(leader)
-    cluster.start_patched(leader, HANGS)
+    cluster.start_patched(leader, AFTER_IMPORTS + HANGS)
     cluster.wait_ready()
     with connect(cluster, cluster.leader()) as client:
         client.do("RAFT.TRANSFER", f"n{leader + 1}")

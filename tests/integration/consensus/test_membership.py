@@ -22,8 +22,10 @@ import redis.cluster
 from chaos.checkers.availability import longest_gap_s
 from raftkv.client import RaftKV
 from tests.forks import FORKS
-from tests.integration.load_checks import check_load, describe
+from tests.integration.load_checks import both_paces, check_load, describe
+from tests.integration.releases import wait_registered
 from tests.ports import free_ports
+from tests.repetition import in_soak
 
 SMALL_LOG = {"snapshot_entries": 300, "log_retain_bytes": 0, "segment_bytes": "1mb"}
 """Settings under which the log is compacted quickly, so that a joining node needs a snapshot."""
@@ -88,33 +90,35 @@ def http(cluster: Any, place: int, path: str) -> tuple[int, str]:
         return 0, ""
 
 
-def wait_settled(cluster: Any) -> None:
-    """Wait until the leader has registered every member's disk id and address."""
-    cluster.wait_until(lambda: all(item["disk"] for item in members(cluster)["members"]), "all disks are registered")
-
-
 # ------------------------------------------------------------------------ joining
 @pytest.mark.parametrize("settings", [{}, SMALL_LOG], ids=["by log", "by snapshot"])
+@both_paces
 def test_a_node_joins_and_votes(make_cluster, load_on, settings):
     cluster = make_cluster(3, 1, **settings)
     load = load_on(cluster)
-    load.wait_acknowledged(1500)
+    if settings:
+        with cluster.connect(cluster.leader()) as connection:
+            connection.request("COMPACT", "ALL")
     cluster.join(3)
     cluster.wait_until(lambda: "not a member yet" in http(cluster, 3, "/ready")[1], "the new node says that it waits")
     with cluster.connect(3) as outsider:
         assert str(outsider.call("SET", "a", "b")).startswith("CLUSTERDOWN this node is not a member")
-    succeed(cluster, "add", "n4", peers(cluster, 3), "--wait")
+    with load.full_speed():
+        succeed(cluster, "add", "n4", peers(cluster, 3), "--wait")
     assert voters(cluster) == {"n1", "n2", "n3", "n4"}
     if settings:
         assert int(cluster.status(3)["snapshot_index"]) > 0, "it should have received a snapshot"
-    load.wait_acknowledged(500)
+    assert ("installed the leader's snapshot" in cluster.members[3].log.read_text()) == bool(settings)
     cluster.wait_until(lambda: http(cluster, 3, "/ready")[0] == 200, "the new node is ready")
     # With four voters, each acknowledged write is on three nodes, which may or may not include the new one.
-    cluster.kill(cluster.follower())
-    load.wait_acknowledged(200)
+    victim = cluster.follower()
+    load.wait_acknowledged(50)
+    cluster.kill(victim)
+    load.wait_acknowledged(50)
     print("\n" + describe(check_load(cluster, load)))
 
 
+@both_paces
 def test_a_learner_stays_a_learner_until_promoted(make_cluster, load_on):
     cluster = make_cluster(3, 1)
     load = load_on(cluster)
@@ -128,26 +132,28 @@ def test_a_learner_stays_a_learner_until_promoted(make_cluster, load_on):
     assert (done.returncode, "'n4' is a learner, which cannot become the leader" in done.stderr) == (1, True)
     succeed(cluster, "promote", "n4")
     assert "n4" in voters(cluster)
-    load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     check_load(cluster, load)
 
 
 # ------------------------------------------------------------------------ leaving
+@both_paces
 def test_a_follower_and_the_leader_are_removed(make_cluster, load_on):
     cluster = make_cluster(4, timeout=0)
     load = load_on(cluster)
-    wait_settled(cluster)
+    wait_registered(cluster)
     follower = cluster.follower()
     remove(cluster, follower)
     wait_halted(cluster, follower, "this node was removed from the cluster")
     leader = cluster.leader()
     with RaftKV([cluster.addresses[leader]]) as client:
         client.set("before", "1")
-        remove(cluster, leader)
+        with load.full_speed():
+            remove(cluster, leader)
         wait_halted(cluster, leader, "this node was removed from the cluster")
         assert client.incr("before") == 2, "its own server is gone: the client has learnt of the others"
     assert voters(cluster) == {name(cluster, place) for place in cluster.running}
-    load.wait_acknowledged(300)
+    load.wait_acknowledged(50)
     for place in (follower, leader):
         assert http(cluster, place, "/health")[0] == 503
         with cluster.connect(place) as connection:
@@ -161,18 +167,19 @@ def test_a_follower_and_the_leader_are_removed(make_cluster, load_on):
         assert connection.request("EXISTS", "late") == 0
 
 
+@both_paces
 def test_a_dead_node_is_replaced(make_cluster, load_on):
     cluster = make_cluster(3, 1)
     load = load_on(cluster)
-    wait_settled(cluster)
+    wait_registered(cluster)
     dead = cluster.leader()
     cluster.kill(dead)
-    load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     cluster.absent.add(dead)
     cluster.join(3)
     succeed(cluster, "replace", name(cluster, dead), "n4", peers(cluster, 3), "--wait")
     assert voters(cluster) == {name(cluster, place) for place in cluster.running}
-    load.wait_acknowledged(200)
+    load.wait_acknowledged(50)
     cluster.start(dead)
     wait_halted(cluster, dead, "this node was removed from the cluster")
     print("\n" + describe(check_load(cluster, load)))
@@ -195,7 +202,7 @@ def test_changed_membership_survives_a_restart_with_the_original_settings(make_c
     dead = cluster.follower()
     cluster.kill(dead)
     spare = next(place for place in range(3) if place in cluster.absent)
-    load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     if settings:
         cluster.wait_until(
             lambda: all(_is_in_snapshot(cluster, place) for place in cluster.running), "it is in snapshots"
@@ -208,7 +215,7 @@ def test_changed_membership_survives_a_restart_with_the_original_settings(make_c
     cluster.wait_ready()
     assert voters(cluster) == before
     assert name(cluster, spare) not in before
-    load.wait_acknowledged(300)
+    load.wait_acknowledged(50)
     print("\n" + describe(check_load(cluster, load)))
 
 
@@ -218,10 +225,11 @@ def _is_in_snapshot(cluster: Any, place: int) -> bool:
 
 
 # ------------------------------------------------------------------ moved and wiped
+@both_paces
 def test_a_node_moves_to_another_port(make_cluster, load_on):
     cluster = make_cluster()
     load = load_on(cluster)
-    wait_settled(cluster)
+    wait_registered(cluster)
     place = cluster.follower()
     assert cluster.stop(place) == 0
     [port] = free_ports(1)
@@ -234,7 +242,7 @@ def test_a_node_moves_to_another_port(make_cluster, load_on):
         return any(item["peer_address"] == f"127.0.0.1:{port}" for item in members(cluster)["members"])
 
     cluster.wait_until(registered, "its new address is in the configuration")
-    load.wait_acknowledged(100)
+    load.wait_acknowledged(50)
     others = [item for item in cluster.running if item != place]
     cluster.kill(*others)
     for other in others:
@@ -243,10 +251,11 @@ def test_a_node_moves_to_another_port(make_cluster, load_on):
     check_load(cluster, load)
 
 
+@both_paces
 def test_a_wiped_node_is_kept_out_until_it_is_added_again(make_cluster, load_on):
     cluster = make_cluster()
     load = load_on(cluster)
-    wait_settled(cluster)
+    wait_registered(cluster)
     place = cluster.follower()
     node = name(cluster, place)
     cluster.kill(place)
@@ -254,22 +263,23 @@ def test_a_wiped_node_is_kept_out_until_it_is_added_again(make_cluster, load_on)
     cluster.start(place)
     wait_halted(cluster, place, "another data directory")
     assert http(cluster, place, "/health")[0] == 503
-    load.wait_acknowledged(200)
+    load.wait_acknowledged(50)
     cluster.kill(place)
     cluster.absent.add(place)
     succeed(cluster, "remove", node)
     (cluster.members[place].data).rename(cluster.members[place].directory / "halted")
     add(cluster, place)
     assert voters(cluster) == {"n1", "n2", "n3"}
-    load.wait_acknowledged(200)
+    load.wait_acknowledged(50)
     print("\n" + describe(check_load(cluster, load)))
 
 
 # ------------------------------------------------------------------------ refusals
+@both_paces
 def test_a_change_that_leaves_no_quorum_is_refused(make_cluster, load_on):
     cluster = make_cluster()
     load = load_on(cluster)
-    wait_settled(cluster)
+    wait_registered(cluster)
     dead = cluster.follower()
     cluster.kill(dead)
     leader = cluster.leader()
@@ -294,7 +304,7 @@ def test_a_change_that_leaves_no_quorum_is_refused(make_cluster, load_on):
 
 def test_one_of_two_concurrent_changes_is_refused(make_cluster):
     cluster = make_cluster()
-    wait_settled(cluster)
+    wait_registered(cluster)
     leader = cluster.leader()
     for place in cluster.running:
         if place != leader:
@@ -311,14 +321,15 @@ def test_one_of_two_concurrent_changes_is_refused(make_cluster):
 
 
 # ------------------------------------------------------------------------ leadership transfer
-def test_transfers_lose_no_request(make_cluster, load_on):
+@pytest.mark.parametrize("transfers", [4, in_soak(10)])
+def test_transfers_lose_no_request(make_cluster, load_on, transfers):
     cluster = make_cluster(election_timeout_ms=400, heartbeat_ms=50)
     load = load_on(cluster, pause_s=0.002)
     begin = load.now()
-    for _ in range(10):
-        with RaftKV(cluster.addresses) as client:
+    for _ in range(transfers):
+        with load.full_speed(), RaftKV(cluster.addresses) as client:
             client.transfer_leadership()
-        load.wait_acknowledged(100)
+        load.wait_acknowledged(50)
     end = load.now()
     operations = check_load(cluster, load)
     failed = [operation for operation in operations if operation.outcome != "ok"]

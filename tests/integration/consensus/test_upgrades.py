@@ -15,7 +15,7 @@ from raftkv.client import RaftKV
 from raftkv.errors import RaftKVError
 from raftkv.versions import LATEST
 from tests.forks import FORKS
-from tests.integration.load_checks import check_load
+from tests.integration.load_checks import both_paces, check_load
 from tests.integration.releases import CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
 from tests.integration.web import serving
 
@@ -88,6 +88,7 @@ def check_refusals(db, remedy):
 
 
 @pytest.mark.parametrize("release", [SECOND, PREVIOUS])
+@both_paces
 def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
     cluster = releases.found(make_cluster(start=False), release)
     load = load_on(cluster, clients=4)

@@ -17,8 +17,8 @@ from chaos.trouble import FailingDisk
 from raftkv.admin.resp import ErrorText
 from raftkv.consensus.stall import COOLDOWN_S
 from raftkv.server.disk.failure import EXIT_DISK
-from tests.integration.disks import fill_up, grow_log_with_deletes, info, log_of, move_to, wait_for_exit
-from tests.integration.load_checks import check_load, describe
+from tests.integration.disks import fill_up, grow_log_with_deletes, info, log_of, move_to, start_on, wait_for_exit
+from tests.integration.load_checks import both_paces, check_load, describe
 
 MIB = 1 << 20
 
@@ -40,7 +40,7 @@ def write(cluster: Any, place: int, count: int) -> int:
 def test_a_node_whose_log_cannot_be_synced_exits_and_recovers(make_cluster, disk):
     cluster = make_cluster(nodes=1)
     cluster.kill(0)
-    cluster.start_patched(0, disk.patch)
+    start_on(cluster, 0, disk)
     cluster.wait_ready()
     assert write(cluster, 0, 100) == 100
     disk.inject("EIO-sync")
@@ -108,6 +108,7 @@ def test_a_file_system_that_the_kernel_made_read_only(ext4, make_cluster):
     assert_recovered(cluster)
 
 
+@both_paces
 def test_a_leader_whose_file_system_becomes_read_only_is_replaced(ext4, make_cluster, load_on):
     disk = ext4()
     cluster = make_cluster(segment_bytes=MIB, disk_reserve_bytes=MIB, disk_low_bytes=0)
@@ -209,7 +210,7 @@ def test_a_leader_whose_disk_stalls_transfers_leadership(make_cluster, disk):
     cluster = make_cluster()
     place = cluster.follower()
     cluster.kill(place)
-    cluster.start_patched(place, disk.patch)
+    start_on(cluster, place, disk)
     cluster.wait_ready()
     node = cluster.members[place].node_id
     with cluster.connect(cluster.leader()) as client:

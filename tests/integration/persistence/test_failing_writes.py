@@ -14,7 +14,7 @@ from chaos.power import Power
 from raftkv.errors import RaftKVError
 from raftkv.server.disk.failure import EXIT_DISK
 from tests.integration.disks import log_of
-from tests.integration.load_checks import check_load, describe
+from tests.integration.load_checks import both_paces, check_load, describe
 
 WRITE = "write+sync /log/*.wal"
 SYNC = "sync /log/*.wal"
@@ -32,17 +32,18 @@ def pad(cluster: Any, place: int) -> None:
         pass  # the fault fired
 
 
-def fail_and_await_exit(cluster: Any, power: Power, place: int, what: str) -> None:
+def fail_and_await_exit(cluster: Any, load: Any, power: Power, place: int, what: str) -> None:
     """Inject the failure ``what`` under load, and check that the node exits because of it."""
     process = cluster.processes[place]
     began = len(log_of(cluster, place))
-    power.fail(what)
 
     def is_over() -> bool:
         if process.poll() is None and what.endswith(f" {SYNC}"):
             pad(cluster, place)
         return process.poll() is not None
 
+    load.wait_acknowledged(20)
+    power.fail(what)
     wait_until(is_over, f"an end because of {what!r}", FAULT_TIMEOUT_S)
     assert process.returncode == EXIT_DISK, cluster.log(place)
     output = log_of(cluster, place)[began:]
@@ -51,6 +52,7 @@ def fail_and_await_exit(cluster: Any, power: Power, place: int, what: str) -> No
     print(f"\n{what}: {power.struck()}", end="")
 
 
+@both_paces
 def test_members_exit_one_after_another_and_the_cluster_stays_available(powered, load_on):
     cluster, powers = powered(3)
     cluster.start_all()
@@ -65,7 +67,7 @@ def test_members_exit_one_after_another_and_the_cluster_stays_available(powered,
         ]
     ):
         place = cluster.leader() if leads else cluster.follower()
-        fail_and_await_exit(cluster, powers[place], place, what)
+        fail_and_await_exit(cluster, load, powers[place], place, what)
         load.wait_acknowledged(50)
         if number % 2:
             powers[place].cut()  # as if the kernel had dropped the pages that it could not write
@@ -79,6 +81,7 @@ def test_members_exit_one_after_another_and_the_cluster_stays_available(powered,
     print(f"\n{describe(check_load(cluster, load))}")
 
 
+@both_paces
 def test_a_single_node_does_not_trust_pages_that_may_not_be_on_disk(powered, load_on):
     """The node restarts with unwritten pages in the cache, continues, and then loses power, with no peer to recover
     from.
@@ -88,7 +91,7 @@ def test_a_single_node_does_not_trust_pages_that_may_not_be_on_disk(powered, loa
     cluster.wait_ready()
     load = load_on(cluster)
     for what in (f"5 unsynced {WRITE}", f"1 EIO {SYNC}", f"5 torn {WRITE}"):
-        fail_and_await_exit(cluster, power, 0, what)
+        fail_and_await_exit(cluster, load, power, 0, what)
         cluster.start(0)
         cluster.wait_ready()
         load.wait_acknowledged(30)

@@ -16,7 +16,7 @@ import pytest
 from chaos.checkers.linearizability import check
 from chaos.power import Power
 from raftkv.errors import RaftKVError
-from tests.integration.load_checks import check_load, describe
+from tests.integration.load_checks import both_paces, check_load, describe
 
 PAD_BYTES = 100_000
 FAULT_TIMEOUT_S = 60.0
@@ -42,6 +42,7 @@ OsFiles.fsync_dir = lambda self, path: None
 
 def outage(cluster: Any, powers: list[Power], load: Any) -> None:
     """Cut the power of all nodes under load, and restart them."""
+    load.wait_acknowledged(20)
     cluster.kill(*range(len(powers)))
     for power in powers:
         power.cut()
@@ -55,6 +56,7 @@ def violations(cluster: Any, load: Any) -> list[Any]:
     return check(load.read_all(cluster.addresses[cluster.leader()])).violations
 
 
+@both_paces
 def test_power_of_all_nodes_at_once(powered, load_on):
     cluster, powers = powered(3)
     cluster.start_all()
@@ -128,14 +130,16 @@ def crash_repeatedly(powered: Any, load_on: Any, first: list[str], later: list[s
     cluster.wait_ready()
     load = load_on(cluster)
     cluster.kill(0)
-    for where in later:
-        print("\n" + crash_at(cluster, power, where, rng, cut=next(cut)), end="")
+    with load.full_speed():
+        for where in later:
+            print("\n" + crash_at(cluster, power, where, rng, cut=next(cut)), end="")
     cluster.start(0)
     cluster.wait_ready()
     load.wait_acknowledged(50)
     print(f"\n{describe(check_load(cluster, load, expect_known=False))}")
 
 
+@both_paces
 def test_crashes_during_starts_rollovers_snapshots_and_compactions(powered, load_on):
     crash_repeatedly(powered, load_on, FIRST_START, UNDER_LOAD, cuts=[True, False])
 

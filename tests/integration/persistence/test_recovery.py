@@ -13,6 +13,7 @@ import urllib.request
 import pytest
 
 from chaos.cluster import wait_until
+from tests.forks import AFTER_IMPORTS
 
 PAUSE_RECOVERY_PATCH = """
 import time
@@ -56,7 +57,7 @@ def held(make_cluster, tmp_path):
         client.request("SET", "last", "in the log only")
     cluster.kill(0)
     gate = tmp_path / "gate"
-    cluster.start_patched(0, PAUSE_RECOVERY_PATCH.format(gate=os.fspath(gate)))
+    cluster.start_patched(0, AFTER_IMPORTS + PAUSE_RECOVERY_PATCH.format(gate=os.fspath(gate)))
     wait_until(lambda: _is_loading(cluster.http_ports[0]), "the load")
     return cluster, gate
 

@@ -13,8 +13,8 @@ import pytest
 
 from chaos.cluster import wait_until
 from chaos.trouble import FailingDisk
-from tests.integration.disks import log_of
-from tests.integration.load_checks import check_load, describe
+from tests.integration.disks import log_of, start_on
+from tests.integration.load_checks import both_paces, check_load, describe
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def slowable(make_cluster, load_on, tmp_path):
         disk = FailingDisk(tmp_path / "orders")
         for place in range(3):
             if place < places:
-                cluster.start_patched(place, disk.patch)
+                start_on(cluster, place, disk)
             else:
                 cluster.start(place)
         cluster.wait_ready()
@@ -45,6 +45,7 @@ def leader_and_term(cluster: Any, place: int) -> tuple[str, str]:
     return wait_until(known, "a leader is known", 60.0)
 
 
+@both_paces
 def test_leader_with_a_stalled_disk_transfers_leadership_once(slowable):
     """Each fsync on one node takes 3 s, and disk_stall_ms is 2000."""
     cluster, disk, load = slowable(1)
@@ -69,6 +70,7 @@ def test_leader_with_a_stalled_disk_transfers_leadership_once(slowable):
     print(describe(check_load(cluster, load)))
 
 
+@both_paces
 def test_uniformly_slow_disks_cause_no_leader_change(slowable):
     """Each sync takes half a second."""
     cluster, disk, load = slowable(3)
@@ -86,5 +88,5 @@ def test_uniformly_slow_disks_cause_no_leader_change(slowable):
     load.wait_acknowledged(50, 120.0)
     print(f"; {time.monotonic() - began:.1f} s to the 50th write after the leader's death")
     disk.heal()
-    cluster.start_patched(place, disk.patch)
+    start_on(cluster, place, disk)
     print(describe(check_load(cluster, load)))
