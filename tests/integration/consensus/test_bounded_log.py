@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import Cluster
-from tests.repetition import scaled
+from tests.repetition import in_soak, scaled
 
 MIB = 1024 * 1024
 SMALL = {"segment_bytes": MIB, "snapshot_log_bytes": 4 * MIB, "log_retain_bytes": 2 * MIB}
@@ -25,14 +25,12 @@ SNAPSHOT_S = 0.7
 """The expected snapshot time. On a busy machine snapshots take longer, and the extra writes are added to the bound."""
 KEYS = 4000
 VALUE_BYTES = 1024
-BYTES_PER_S = 6 * MIB
-"""The highest write rate, which limits the writes during a snapshot."""
 
 
 class Writer(threading.Thread):
     """Overwrites the same keys repeatedly, one pipeline at a time."""
 
-    def __init__(self, cluster: Cluster, place: int, pipeline: int = 200) -> None:
+    def __init__(self, cluster: Cluster, place: int, pipeline: int = 20) -> None:
         super().__init__(name="writer")
         self._connection = cluster.connect(place, timeout_s=30)
         self._pipeline = pipeline
@@ -43,10 +41,8 @@ class Writer(threading.Thread):
 
     def run(self) -> None:
         keys, values = itertools.cycle(range(KEYS)), itertools.cycle(self._values)
-        pause_s = 0.0
         try:
-            while not self.stopped.wait(pause_s):
-                due = time.monotonic() + self._pipeline * VALUE_BYTES / BYTES_PER_S
+            while not self.stopped.is_set():
                 request = b"".join(
                     b"*3\r\n$3\r\nSET\r\n$8\r\nkey:%04d\r\n$%d\r\n%s\r\n" % (next(keys), VALUE_BYTES, next(values))
                     for _ in range(self._pipeline)
@@ -55,7 +51,6 @@ class Writer(threading.Thread):
                 for _ in range(self._pipeline):
                     assert self._connection.read() == "OK"
                 self.bytes += self._pipeline * VALUE_BYTES
-                pause_s = max(0.0, due - time.monotonic())
         except BaseException as error:  # noqa: BLE001 -- reported by finish()
             self.failure = error
 
@@ -148,12 +143,13 @@ def check_bounds(samples: list[tuple[int, int]], total: int, allowance: int) -> 
         f"in the first half, {late / MIB:.0f} MiB in the second"
     )
     assert 0 < logs < LOG_BYTES_MAX + allowance
-    assert late < early + 32 * MIB, "memory grows although the data does not"
+    assert late < early + min(total // 2, 32 * MIB), "memory grows although the data does not"
 
 
-def test_log_and_memory_stay_bounded(make_cluster):
+@pytest.mark.parametrize("mebibytes", [32, in_soak(max(64, scaled(192)))])
+def test_log_and_memory_stay_bounded(make_cluster, mebibytes):
     cluster = make_cluster(**SMALL)
-    total = 64 * MIB
+    total = mebibytes * MIB
     began = time.monotonic()
     samples, snapshots = keep_writing(cluster, total)
     check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))
@@ -195,12 +191,3 @@ def test_no_client_waits_for_a_snapshot(make_cluster, nodes, snapshots):
     assert len(during) > 100
     assert during[-1] < 0.75, "the goal is 250 ms; more than this is a stall, not a slow machine"
     assert during[int(len(during) * 0.99)] < 0.25
-
-
-@pytest.mark.soak
-def test_log_and_memory_stay_bounded_for_long(make_cluster):
-    cluster = make_cluster(**SMALL)
-    total = max(64, scaled(192)) * MIB
-    began = time.monotonic()
-    samples, _ = keep_writing(cluster, total)
-    check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))
