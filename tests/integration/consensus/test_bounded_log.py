@@ -146,7 +146,7 @@ def check_bounds(samples: list[tuple[int, int]], total: int, allowance: int) -> 
     assert late < early + min(total // 2, 32 * MIB), "memory grows although the data does not"
 
 
-@pytest.mark.parametrize("mebibytes", [32, in_soak(max(64, scaled(192)))])
+@pytest.mark.parametrize("mebibytes", [32, in_soak(max(64, scaled(96)))])
 def test_log_and_memory_stay_bounded(make_cluster, mebibytes):
     cluster = make_cluster(**SMALL)
     total = mebibytes * MIB

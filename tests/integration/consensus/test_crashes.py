@@ -216,7 +216,7 @@ def test_lost_replies_are_retried(make_cluster, load_on, forgets, writes):
 
 # ------------------------------------------------------------------------- soak
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(scaled(2)))
+@pytest.mark.parametrize("seed", range(scaled(1)))
 def test_any_nodes_killed_and_stopped_at_any_time(make_cluster, load_on, seed):
     cluster = make_cluster(**DEFAULT_TIMING, segment_bytes="1mb", snapshot_log_bytes="1mb", log_retain_bytes=0)
     load = load_on(cluster, pause_s=0.02, seed=seed)

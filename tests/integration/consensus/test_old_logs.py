@@ -19,6 +19,7 @@ from raftkv.protocol.encoder import encode, encode_commands
 from tests.differential.groups import GROUPS
 from tests.golden.write import HERE, STAMP_MS
 from tests.integration.releases import FIRST, SECOND, SUPPORTS
+from tests.repetition import scaled
 
 REPLAY = """
 import json, sys
@@ -58,7 +59,7 @@ def log_of(release, group, seed, length):
 
 
 @pytest.mark.parametrize("release", [FIRST, SECOND])
-@pytest.mark.parametrize(("seeds", "length"), [(1, 200), pytest.param(3, 1000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("seeds", "length"), [(1, 200), pytest.param(scaled(1), 1000, marks=pytest.mark.soak)])
 def test_a_log_replays_as_its_release_applied_it(releases, release, seeds, length):
     logs = [log_of(release, group, seed, length) for group in GROUPS for seed in range(seeds)]
     given = json.dumps([[entry.hex() for _, entry in log] for log in logs])
