@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from chaos.cluster import Cluster
+from tests.repetition import in_soak, scaled
 
 MIB = 1024 * 1024
 SMALL = {"segment_bytes": MIB, "snapshot_log_bytes": 4 * MIB, "log_retain_bytes": 2 * MIB}
@@ -142,12 +143,13 @@ def check_bounds(samples: list[tuple[int, int]], total: int, allowance: int) -> 
         f"in the first half, {late / MIB:.0f} MiB in the second"
     )
     assert 0 < logs < LOG_BYTES_MAX + allowance
-    assert late < early + 32 * MIB, "memory grows although the data does not"
+    assert late < early + min(total // 2, 32 * MIB), "memory grows although the data does not"
 
 
-def test_log_and_memory_stay_bounded(make_cluster):
+@pytest.mark.parametrize("mebibytes", [32, in_soak(max(64, scaled(96)))])
+def test_log_and_memory_stay_bounded(make_cluster, mebibytes):
     cluster = make_cluster(**SMALL)
-    total = 64 * MIB
+    total = mebibytes * MIB
     began = time.monotonic()
     samples, snapshots = keep_writing(cluster, total)
     check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))
@@ -161,9 +163,10 @@ def test_log_and_memory_stay_bounded(make_cluster):
         assert connection.request("DBSIZE") == KEYS
 
 
-def test_no_client_waits_for_a_snapshot(make_cluster):
+@pytest.mark.parametrize(("nodes", "snapshots"), [(1, 2), pytest.param(3, 5, marks=pytest.mark.soak)])
+def test_no_client_waits_for_a_snapshot(make_cluster, nodes, snapshots):
     """Small writes continue while the leader writes consecutive snapshots of about 60 MiB."""
-    cluster = make_cluster(segment_bytes=64 * MIB)
+    cluster = make_cluster(nodes, segment_bytes=64 * MIB)
     leader = cluster.leader()
     with cluster.connect(leader, timeout_s=60) as connection:
         for part in range(60):
@@ -173,7 +176,7 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
         prober = LatencyProbe(cluster, leader)
         prober.start()
         spans = []
-        for _ in range(5):
+        while len(spans) < snapshots or (len(prober.latencies) < 150 and len(spans) < 20):
             began = time.monotonic()
             assert connection.request("RAFT.SNAPSHOT") > 0
             spans.append((began, time.monotonic()))
@@ -181,19 +184,10 @@ def test_no_client_waits_for_a_snapshot(make_cluster):
     during = sorted(length for began, length in took if any(first <= began <= last for first, last in spans))
     written = [last - first for first, last in spans]
     print(
-        f"\n5 snapshots, {min(written):.2f} to {max(written):.2f} s each: {len(during)} writes meanwhile, median "
+        f"\n{len(spans)} snapshots, {min(written):.2f} to {max(written):.2f} s each: {len(during)} writes meanwhile, median "
         f"{during[len(during) // 2] * 1000:.1f} ms, p99 {during[int(len(during) * 0.99)] * 1000:.1f} ms, longest "
         f"{during[-1] * 1000:.0f} ms"
     )
     assert len(during) > 100
     assert during[-1] < 0.75, "the goal is 250 ms; more than this is a stall, not a slow machine"
     assert during[int(len(during) * 0.99)] < 0.25
-
-
-@pytest.mark.soak
-def test_log_and_memory_stay_bounded_for_long(make_cluster):
-    cluster = make_cluster(**SMALL)
-    total = 4096 * MIB
-    began = time.monotonic()
-    samples, _ = keep_writing(cluster, total)
-    check_bounds(samples, total, slow_snapshots_bytes(cluster, total, time.monotonic() - began))
