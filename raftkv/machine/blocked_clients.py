@@ -104,7 +104,7 @@ class BlockedCommand:
     reply: tuple[bytes, bytes] | None = None
     """The reply in RESP2 and RESP3, or None while the command is blocked."""
     reply_index: int = 0
-    """The index of the entry that produced the reply."""
+    """The index of the entry that gave this attempt its reply."""
     undo: list[Argv] = field(default_factory=list)
     """The commands that put back the elements that this command took."""
     retried: bool = False
@@ -276,10 +276,15 @@ class BlockedClients:
         if attempts:
             first = attempts[0]
             blocked = replace(first, origin=blocked.origin, client=blocked.client, sequence=blocked.sequence)
-            if context.version < V5:
+            # A new leader may log a version 4 entry after version 5 ones. Which of several attempts comes first is not
+            # replicated state, so none of them may be singled out.
+            if context.version < V5 and len(attempts) == 1:
                 self._unregister(first)
                 if first.reply is None:
                     self._replace_in_queues(blocked)
+            elif first.reply is not None:
+                # A member that has applied this index and lacks the reply forgets that the reply was delivered.
+                blocked.reply_index = self.index
         elif answer is None:
             return False
         else:
@@ -340,9 +345,10 @@ class BlockedClients:
         for blocked in clients:
             if blocked not in undelivered:
                 self._remove(blocked, delivered=True)
-        to_undo = [blocked for blocked in lost if self._remove(blocked, delivered=False)]
         # Undo in reverse order, so that the element served first ends up at the front.
-        for blocked in sorted(to_undo, key=lambda command: (command.reply_index, command.since), reverse=True):
+        newest_first = sorted(lost, key=attrgetter("reply_index", "since"), reverse=True)
+        to_undo = [blocked for blocked in newest_first if self._remove(blocked, delivered=False)]
+        for blocked in to_undo:
             self._undo(context, blocked)
         self.serve(context)
         if self.listener is not None:
@@ -350,20 +356,25 @@ class BlockedClients:
         return len(clients)
 
     def _undo(self, context: Context, blocked: BlockedCommand) -> None:
-        """Put back the elements that a blocking command such as BLPOP popped, as far as is still possible."""
+        """Put back the elements that a blocking command such as BLPOP popped, as far as is still possible.
+
+        If the command's effect remains, its session keeps the reply, so that a retry does not run it a second time.
+        """
         before, context.db_index = context.db_index, blocked.database
         full, context.out_of_memory = context.out_of_memory, False  # an element must not be lost for lack of memory,
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.set_refusal(None)
+        is_undone = bool(blocked.undo) or _is_nil_or_error(blocked.reply)
         for argv in blocked.undo:
             (reply,) = self._runner.run_atomically(context, (argv,))
             if not reply or isinstance(reply, CommandError):
+                is_undone = False
                 break  # the key now holds something else
         context.db_index, context.out_of_memory = before, full
         if refusal is not None:
             self._runner.set_refusal(refusal)
-        if blocked.run is not None:
+        if blocked.run is not None and (is_undone or context.version < V5):
             self._sessions.discard_reply(blocked.run)
 
     # ------------------------------------------------------------ serving
@@ -564,6 +575,10 @@ def _blocking(argv: Argv) -> Blocking:
     found = lookup(argv).blocking
     assert found is not None  # only blocking commands are queued
     return found
+
+
+def _is_nil_or_error(reply: tuple[bytes, bytes] | None) -> bool:
+    return reply is None or reply[1].startswith((b"_", b"-"))
 
 
 def _run_of(args: Argv) -> SessionRequest | None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv.machine import blocked_clients
 from raftkv.machine.batch import OPEN, Group, SessionRequest
+from raftkv.server.blocking import ReplyDispatcher
 from raftkv.versions import LATEST, V4
 from tests.unit.machine.test_blocked_clients import BlockingHarness
 
@@ -23,9 +25,9 @@ class Retries(BlockingHarness):
         (identity,) = self.apply(Group(OPEN, 0, 0, b"", numbers=(60_000,)))
         self.run = SessionRequest(bytes.fromhex(identity.decode()), 1, 0)
 
-    def ask(self, attempt, timeout_ms=0):
+    def ask(self, attempt, timeout_ms=0, command="BLPOP q 0"):
         self.sequences[attempt] = 1
-        self.block(attempt, "BLPOP q 0", timeout_ms, origin=origin(attempt), run=self.run, again=True)
+        self.block(attempt, command, timeout_ms, origin=origin(attempt), run=self.run, again=True)
 
     def leave(self, attempt, *, delivered=False):
         self.apply(blocked_clients.leave_group(origin(attempt), attempt, int(delivered)))
@@ -106,6 +108,105 @@ def test_a_snapshot_with_a_reply_taken_from_the_session_can_be_loaded(version):
     stage.restart()
     stage.ask(RETRY)
     assert stage.take()[RETRY] == ELEMENT
+
+
+def test_an_upgrade_keeps_a_reply_that_an_undelivered_retry_took_from_the_session():
+    stage = Retries(V4)
+    stage.do("RPUSH q a b")
+    stage.ask(ABANDONED)
+    stage.leave(ABANDONED, delivered=True)
+    stage.ask(RETRY)
+    stage.version = LATEST
+    stage.leave(RETRY)
+    stage.ask(3)
+    assert stage.take()[3] == ELEMENT
+    assert stage.queue() == [b"b"]
+
+
+@pytest.mark.parametrize("version", [V4, LATEST])
+@pytest.mark.parametrize(
+    ("before", "command", "meanwhile"),
+    [
+        ("RPUSH q a b", "BLMOVE q work LEFT LEFT 0", "LPOP work"),
+        ("RPUSH q a", "BLPOP q 0", "SET q text"),
+        (
+            "XGROUP CREATE s g 0 MKSTREAM ; XADD s 1 f a ; XADD s 2 f b",
+            "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >",
+            "XLEN s",
+        ),
+    ],
+)
+def test_a_command_that_cannot_be_undone_does_not_run_again_except_in_old_logs(version, before, command, meanwhile):
+    stage = Retries(version)
+    stage.do(before)
+    stage.ask(ABANDONED, command=command)
+    stage.do(meanwhile)
+    stage.leave(ABANDONED)
+    stage.ask(RETRY, command=command)
+    assert (stage.replies[RETRY] == stage.replies[ABANDONED]) == (version == LATEST)
+
+
+def test_a_retry_blocks_again_after_a_timeout_that_was_not_delivered():
+    stage = Retries()
+    stage.ask(ABANDONED)
+    stage.unblock(ABANDONED)
+    stage.leave(ABANDONED)
+    stage.ask(RETRY)
+    stage.do("RPUSH q a")
+    assert stage.take()[RETRY] == ELEMENT
+
+
+def test_a_lagging_member_remembers_that_a_retry_was_delivered():
+    stage, lagging = Retries(), Retries()
+    for replica in (stage, lagging):
+        replica.do("RPUSH q a")
+        replica.ask(ABANDONED)
+    view = Mock(is_leader=False, origin_state=lambda name: "ended" if name == origin(RETRY) else "reachable")
+    peer = ReplyDispatcher(Mock(), lagging.machine, view, lambda group, _done: lagging.apply(group), Mock())
+    peer.track_origin(origin(RETRY))
+
+    # The retry's node applies the retry and announces the delivery before the lagging member has that entry.
+    links = Mock(is_leader=False, send_all=peer.on_message)
+    flushes = []
+    stage.machine.blocked.listener = ReplyDispatcher(
+        Mock(origin=origin(RETRY)), stage.machine, links, Mock(), flushes.append
+    )
+    stage.ask(RETRY)
+    flushes.pop()()
+    peer.step()
+
+    lagging.ask(RETRY)
+    lagging.leave(ABANDONED)
+    view.is_leader = True
+    peer.step()
+    assert not lagging.machine.blocked.by_origin
+    assert lagging.queue() == []
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_elements_of_attempts_on_one_node_are_put_back_in_their_original_order(restored):
+    stage = Retries()
+    stage.do("RPUSH q a b")
+    stage.block(3, "BLPOP q 0", run=stage.run)
+    stage.block(2, "BLPOP q 0")
+    stage.block(1, "BLPOP q 0", run=stage.run)
+    if restored:
+        stage.restart()
+    stage.apply(blocked_clients.origin_exited_group(b"n1/a", 0, []))
+    assert stage.queue() == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("restored", [False, True])
+def test_a_version_4_entry_treats_several_attempts_alike_on_a_restored_replica(restored):
+    stage = Retries()
+    stage.ask(RETRY)
+    stage.ask(ABANDONED)
+    if restored:
+        stage.restart()
+    stage.version = V4
+    stage.ask(3)
+    stage.do("RPUSH q a")
+    assert stage.take() == dict.fromkeys((ABANDONED, RETRY, 3), ELEMENT)
 
 
 def run_random_attempts(seed, version):
