@@ -61,6 +61,8 @@ class Profile:
     """The number of expiring keys, each with one writer and two readers."""
     waiting: int = 0
     """The number of producers in the blocking workload, each with several consumers."""
+    retries: bool = False
+    """Whether the consumers of the blocking workload have sessions, and retry their pops on other nodes."""
     publishers: int = 0
     """The number of publishers, each with several subscribers."""
     pipelines: int = 0
@@ -423,6 +425,19 @@ _ALL: Final = (
         clients=1,
         snapshot_entries=60,
         think_s=0.1,
+        request_s=1.0,
+    ),
+    Profile(
+        "retries",
+        "blocking pops retried on other nodes, while their first nodes resubmit them",
+        {"break": 6, "transfer": 4, "pause": 2, "isolate_follower": 2, "isolate_leader": 1, "kill": 2, "half_open": 1},
+        0.4,
+        latency_s=0.004,
+        retain_bytes=0,
+        waiting=2,
+        retries=True,
+        clients=1,
+        snapshot_entries=60,
         request_s=1.0,
     ),
     Profile(

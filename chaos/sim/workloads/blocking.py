@@ -6,6 +6,9 @@ been delivered once or still be in the list, and the list must be empty if any c
 early, or later than the request timeout allows. Some pushes are Lua scripts that push a placeholder and then overwrite
 it with the real element. A script is atomic, so no consumer may ever receive the placeholder.
 
+In a profile with ``retries``, each consumer has a session. It abandons attempts and retries the same request on another
+node, while the first node may still submit its attempt or write the reply to the abandoned connection.
+
 The check allows two exceptions. A node notifies its peers when it delivers an element to a consumer, so that they can
 requeue the undelivered elements if the node crashes. If the node is partitioned and crashes before the peers are
 notified, the element is delivered again. If a node and all its connected peers crash together, nobody knows which
@@ -21,10 +24,10 @@ from typing import Any, Final
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.sim_cluster import SimCluster
-from chaos.sim.workloads.clients import resp
+from chaos.sim.workloads.clients import SESSION_TTL_MS, resp
 from chaos.sim.workloads.expiry import SequentialClient
 from raftkv.errors import RaftKVError
-from raftkv.machine.batch import PLAIN, Group, encode_group
+from raftkv.machine.batch import OPEN, PLAIN, Group, SessionRequest, encode_group
 from raftkv.server.blocking import BlockedRequest, EncodedReply
 
 KEY: Final = b"jobs"
@@ -33,6 +36,10 @@ POLL_S: Final = 0.05
 """The interval at which a consumer checks whether its node has crashed."""
 DISCONNECT_RATES: Final = (0.0, 0.0, 0.2)
 """The probability of disconnecting at each check and after each reply. One is picked per command."""
+RETRY_RATES: Final = (0.05, 0.3, 0.6)
+"""The probability of abandoning an attempt at each check. One is picked per attempt."""
+CLOSE_DELAYS_S: Final = (0.0, 0.1, 0.4, 1.0)
+"""How long a node may take to notice that a consumer has abandoned its connection."""
 SLACK_S: Final = 0.1
 """The tolerance for timeouts."""
 CALM_S: Final = 2.0
@@ -72,6 +79,11 @@ class JobQueueChecker:
     """For each element, whether its push was acknowledged."""
     delivered: dict[bytes, Delivery] = field(default_factory=dict)
     connections: int = 0
+
+    def record_reply(self, world: SimCluster, consumer: str, member: SimMember, reply: EncodedReply) -> None:
+        """Record that ``member`` delivers ``reply``, which holds an element, to ``consumer``."""
+        is_connected = all(world.network.reaches(member.id, other) for other in world.ids if other != member.id)
+        self.record_delivery(reply[0].split(b"\r\n")[4], Delivery(consumer, member, member.incarnation, is_connected))
 
     def record_delivery(self, element: bytes, delivery: Delivery) -> None:
         before = self.delivered.get(element)
@@ -171,30 +183,24 @@ class Consumer(SequentialClient):
                 return
             self.jobs.connections += 1
             self._connection = (member, member.incarnation, self.jobs.connections)
-        member, incarnation, number = self._connection
+        member, _, number = self._connection
         self._since, self._disconnect_rate = self.world.scheduler.now, self.rng.choice(DISCONNECT_RATES)
         timeout_ms = 0 if self.world.draining else self.rng.choice(TIMEOUTS_MS)
         argv = [self.rng.choice((b"BLPOP", b"BRPOP")), KEY, b"%g" % (timeout_ms / 1000)]
-        self._request = request = BlockedRequest(
-            argv, 0, timeout_ms, partial(self._done, member, incarnation, timeout_ms), _nothing
-        )
+        self._request = request = BlockedRequest(argv, 0, timeout_ms, partial(self._done, member, timeout_ms), _nothing)
         member.call(member.server.blocked_clients.block, number, request)
         self.world.scheduler.after(POLL_S, self._poll, request)
 
     def _done(
         self,
         member: SimMember,
-        incarnation: int,
         timeout_ms: int,
         reply: EncodedReply | None,
         _error: RaftKVError | None,
     ) -> bool:
         world = self.world
         if reply is not None and reply[0].startswith(b"*2"):
-            is_connected = all(world.network.reaches(member.id, other) for other in world.ids if other != member.id)
-            self.jobs.record_delivery(
-                reply[0].split(b"\r\n")[4], Delivery(self.name, member, incarnation, is_connected)
-            )
+            self.jobs.record_reply(world, self.name, member, reply)
         elif reply is not None:
             waited_s = world.scheduler.now - self._since
             if not timeout_ms or (waited_s < timeout_ms / 1000 - SLACK_S and world.clock_reset_s < self._since):
@@ -238,6 +244,89 @@ class Consumer(SequentialClient):
         self.next()
 
 
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One attempt at a session request, on a connection of its own."""
+
+    member: SimMember
+    incarnation: int
+    connection: int
+    sequence: int
+    retry_rate: float
+
+
+class RetryingConsumer(SequentialClient):
+    """A consumer with a session, which retries each blocking pop on random nodes until it has an element."""
+
+    def __init__(self, world: SimCluster, name: str, jobs: JobQueueChecker) -> None:
+        super().__init__(world, name)
+        self.jobs = jobs
+        self._session = b""
+        self._sequence = 1
+        self._attempt: Attempt | None = None
+        self._closed_by = 0.0
+        """The time by which the nodes have noticed that all earlier connections are closed."""
+
+    def next(self) -> None:
+        self.busy = True
+        member = self.member()
+        if member is None:
+            self.world.scheduler.after(0.005, self.next)
+        elif not self._session:
+            member.propose(encode_group(Group(OPEN, 0, 0, b"", numbers=(SESSION_TTL_MS,))), self._opened)
+        else:
+            self._block(member)
+
+    def _opened(self, identity: Any, error: RaftKVError | None) -> None:
+        if error is None:
+            self._session = bytes.fromhex(identity.decode())
+        self.world.scheduler.after(0.02, self.next)
+
+    def _block(self, member: SimMember) -> None:
+        self.jobs.connections += 1
+        attempt = Attempt(
+            member, member.incarnation, self.jobs.connections, self._sequence, self.rng.choice(RETRY_RATES)
+        )
+        self._attempt = attempt
+        run = SessionRequest(self._session, self._sequence, self._sequence - 1)
+        request = BlockedRequest([b"BLPOP", KEY, b"0"], 0, 0, partial(self._done, attempt), _nothing, run)
+        member.later(0.0, member.server.blocked_clients.block, attempt.connection, request)
+        self.world.scheduler.after(POLL_S, self._poll, attempt)
+
+    def _done(self, attempt: Attempt, reply: EncodedReply | None, _error: RaftKVError | None) -> bool:
+        if attempt is not self._attempt:
+            # The node may write the reply to the abandoned connection. The retry must then get the same reply.
+            return attempt.sequence == self._sequence and self.rng.random() < 0.5
+        if reply is not None:
+            if not reply[0].startswith(b"*2"):
+                raise Violation("reply", f"{self.name} at {attempt.member.id}: BLPOP was answered {reply[0]!r}")
+            self.jobs.record_reply(self.world, self.name, attempt.member, reply)
+            self._sequence += 1
+        self._close(attempt)
+        return True
+
+    def _poll(self, attempt: Attempt) -> None:
+        """Abandon ``attempt`` if its node has crashed, and at random while faults are injected."""
+        world = self.world
+        if attempt is not self._attempt:
+            return
+        has_crashed = attempt.member.incarnation != attempt.incarnation
+        if has_crashed or (world.storming and self.rng.random() < attempt.retry_rate):
+            self._close(attempt)
+        else:
+            self.busy = world.scheduler.now < self._closed_by + SLACK_S
+            world.scheduler.after(POLL_S, self._poll, attempt)
+
+    def _close(self, attempt: Attempt) -> None:
+        """Close the connection of ``attempt``, which its node notices later, and start the next attempt."""
+        member, delay_s = attempt.member, self.rng.choice(CLOSE_DELAYS_S)
+        if member.incarnation == attempt.incarnation:
+            member.later(delay_s, member.server.blocked_clients.release, attempt.connection)
+        self._closed_by = max(self._closed_by, self.world.scheduler.now + delay_s)
+        self._attempt, self.busy = None, True
+        self.world.scheduler.after(0.04 * self.rng.random(), self.next)
+
+
 def _nothing() -> None:
     return None
 
@@ -248,4 +337,5 @@ def blocking_workload(world: SimCluster, producers: int) -> tuple[JobQueueChecke
     """
     jobs = JobQueueChecker(CONSUMERS_PER_PRODUCER * producers)
     found: list[SequentialClient] = [Producer(world, f"pusher-{number}", jobs) for number in range(producers)]
-    return jobs, found + [Consumer(world, f"taker-{number}", jobs) for number in range(jobs.consumers)]
+    consumer = RetryingConsumer if world.profile.retries else Consumer
+    return jobs, found + [consumer(world, f"taker-{number}", jobs) for number in range(jobs.consumers)]

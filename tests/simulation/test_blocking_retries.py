@@ -1,0 +1,17 @@
+"""Blocking pops that are retried on other nodes, in the simulator. The tests over all profiles show that they pass."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from chaos.sim.profiles import PROFILES
+from chaos.sim.simulation import simulate
+from raftkv.machine import blocked_clients
+from raftkv.versions import LATEST
+
+SHORT = replace(PROFILES["retries"], storm_s=3.0, calm_s=0.5)
+
+
+def test_the_rules_of_version_4_deliver_an_element_twice(monkeypatch):
+    monkeypatch.setattr(blocked_clients, "V5", LATEST + 1)
+    assert any(simulate(seed, SHORT).kind == "given twice" for seed in range(2, 7))
