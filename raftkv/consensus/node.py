@@ -70,7 +70,7 @@ class RaftNode:
     _announced_commit = 0
     """The commit index that has been announced to every reachable follower."""
     _reported_attempt = 0.0
-    _tick_scheduled = _reads_scheduled = _stopped = False
+    _tick_scheduled = _reads_scheduled = _is_idle = _stopped = False
 
     def __init__(
         self,
@@ -211,13 +211,23 @@ class RaftNode:
         try:
             self._tick()
         finally:
-            delay_s = max(self._timing.heartbeat_s / TICKS_PER_HEARTBEAT, self.replica.idle_s() + TIMER_SLACK_S)
-            self._timer = self._loop.call_later(delay_s, self._on_timer)
+            self._start_timer(self.replica.idle_s() + TIMER_SLACK_S)
+
+    def _start_timer(self, idle_s: float = 0.0) -> None:
+        """Schedule the next periodic tick, in place of one that is already scheduled."""
+        assert self._loop is not None  # the node has started
+        if self._timer is not None:
+            self._timer.cancel()
+        busy_s = self._timing.heartbeat_s / TICKS_PER_HEARTBEAT
+        self._is_idle = idle_s > busy_s
+        self._timer = self._loop.call_later(max(busy_s, idle_s), self._on_timer)
 
     def _schedule_tick(self) -> None:
         if not self._tick_scheduled and self._loop is not None:
             self._tick_scheduled = True
             self._loop.call_soon(self._process_batch)
+            if self._is_idle:
+                self._start_timer()
 
     def _process_batch(self) -> None:
         """Commit and apply log entries, once all peer messages of this event loop iteration have been handled. If other
@@ -233,11 +243,14 @@ class RaftNode:
         self.replica.advance()
         if self.replica.core.wants_tick:
             self._schedule_tick()
+        self._schedule_commit_notice()
 
     def _schedule_reads(self) -> None:
         if not self._reads_scheduled and self._loop is not None:
             self._reads_scheduled = True
             self._loop.call_soon(self._pump_reads)
+            if self._is_idle:
+                self._start_timer()  # a tick repeats the probe if a follower does not answer
 
     def _pump_reads(self) -> None:
         self._reads_scheduled = False

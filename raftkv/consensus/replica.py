@@ -322,12 +322,12 @@ class Replica:
 
     def idle_s(self) -> float:
         """Return how long the next periodic :meth:`tick` can wait: until a heartbeat or an election is due if the group
-        is idle, and otherwise 0. Work that begins meanwhile is polled at most one heartbeat interval late.
+        is idle, and otherwise 0.
         """
         core = self.core
         has_grown, self._idle_index = core.log.last_index != self._idle_index, core.log.last_index
         is_busy = has_grown or core.applied < core.log.last_index or self.snapshots.is_pending or self.transfer.target
-        if is_busy or not self.leader_id:
+        if is_busy or not self.reads.idle or not self.leader_id:
             return 0.0
         due = self.replication.next_heartbeat() if core.is_leader else self.election.deadline
         return min(due - core.monotonic(), core.timing.heartbeat_s)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from functools import partial
 from types import SimpleNamespace
 
+import pytest
+
 from raftkv.consensus.core import Timing
-from raftkv.consensus.node import RaftNode
+from raftkv.consensus.node import COMMIT_NOTICE_S, TICKS_PER_HEARTBEAT, TIMER_SLACK_S, RaftNode
 
 TIMING = Timing(heartbeat_s=1 / 16)
 
@@ -67,3 +69,35 @@ def test_problems_that_need_an_operator_are_warnings_or_errors():
         ("warning", "a damaged member cannot be readmitted"),
         ("warning", "snapshot failed and will be retried"),
     ]
+
+
+def idle_node():
+    """Return a node whose periodic tick is a whole heartbeat interval away, and the list of its timers' delays."""
+    node, delays = Node(), []
+
+    def call_later(delay_s, *_callback):
+        delays.append(delay_s)
+        return SimpleNamespace(cancel=lambda: delay_s in delays and delays.remove(delay_s))
+
+    node._loop = SimpleNamespace(call_later=call_later, call_soon=lambda _callback: None)
+    node._timer = node._commit_timer = None
+    node.replica.idle_s = lambda: TIMING.heartbeat_s
+    node._on_timer()
+    assert delays == [TIMING.heartbeat_s + TIMER_SLACK_S]
+    return node, delays
+
+
+@pytest.mark.parametrize("event", [RaftNode._schedule_reads, RaftNode._schedule_tick])
+def test_an_idle_node_ticks_often_again_as_soon_as_it_has_work(event):
+    node, delays = idle_node()
+    event(node)
+    assert delays == [TIMING.heartbeat_s / TICKS_PER_HEARTBEAT]
+
+
+def test_a_commit_is_announced_without_waiting_for_a_tick():
+    node, delays = idle_node()
+    core = node.replica.core
+    core.is_leader, core.changed, core.wants_tick = True, False, False
+    node.replica.advance = lambda: setattr(core, "committed", 1)
+    node._process_batch()
+    assert COMMIT_NOTICE_S in delays
