@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import RaftKVError
+from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import Group, SessionRequest
 from raftkv.machine.blocked_clients import block_group, leave_group, unblock_group
 from raftkv.replicator import Applied
@@ -31,7 +31,7 @@ TIMER_S_MAX: Final = 10.0
 EncodedReply: TypeAlias = tuple[bytes, bytes]
 """A reply encoded in both RESP2 and RESP3."""
 Done: TypeAlias = Callable[[EncodedReply | None, RaftKVError | None], bool]
-"""Receives the reply, or an error if the command had no effect. Returns False if the client is gone."""
+"""Receives the reply, or else an error. Returns False if the client is gone."""
 NIL: Final[EncodedReply] = (b"*-1\r\n", b"_\r\n")
 
 
@@ -213,12 +213,16 @@ class BlockedClients:
     def _time_out_locally(self, slot: ClientSlot, request: BlockedRequest) -> None:
         """Reply nil to a blocked client whose timeout has passed, although no leader has confirmed the timeout.
 
-        An element that is popped for the client in the meantime is put back into its key.
+        An element that is popped for the client in the meantime is put back into its key. A client with a session gets
+        UNKNOWN instead and retries, because an earlier attempt through another node may have left it a reply.
         """
         if slot.request is request:
             self._release_slot(slot)
             self._new_slot(slot.client)
-            request.done(NIL, None)
+            if request.run is None:
+                request.done(NIL, None)
+            else:
+                request.done(None, UnknownOutcomeError("no leader confirmed the timeout; repeat the request"))
 
     # ------------------------------------------------------------ replies
     def awaits(self, number: int, sequence: int) -> bool:

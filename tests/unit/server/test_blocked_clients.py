@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from raftkv.errors import NoLeaderError, ProtocolError, UnknownOutcomeError
-from raftkv.machine.batch import PLAIN, Group, commands_in, encode_group, header
+from raftkv.machine.batch import PLAIN, Group, SessionRequest, commands_in, encode_group, header
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
@@ -48,14 +48,15 @@ class Node:
             for _, work in due:
                 work()
 
-    def wait(self, client: int, timeout_ms: int = 0, *, is_connected: bool = True) -> None:
+    def wait(self, client: int, timeout_ms: int = 0, *, is_connected: bool = True, run=None) -> None:
         def done(reply, error) -> bool:
             if is_connected:
                 self.got.setdefault(client, []).append(reply or error)
             return is_connected
 
         self.clients.block(
-            client, BlockedRequest([b"BLPOP", b"q", b"0"], 0, timeout_ms, done, lambda: self.blocked.append(client))
+            client,
+            BlockedRequest([b"BLPOP", b"q", b"0"], 0, timeout_ms, done, lambda: self.blocked.append(client), run),
         )
 
     def settle(self, result=1, error=None) -> str:
@@ -129,6 +130,14 @@ def test_a_timeout_fires_even_without_a_leader(node: Node) -> None:
     assert node.got == {1: [(b"*-1\r\n", b"_\r\n")]}
     node.wait(1)  # uses a new slot; any element for the old slot is put back
     assert [text for text, _ in node.directives] == ["LEAVE n1/a 1 0", "ASK n1/a 2 1 0 | BLPOP q 0"]
+
+
+def test_an_unconfirmed_timeout_is_an_unknown_outcome_in_a_session(node: Node) -> None:
+    """The session may hold an element for an earlier attempt, which a nil reply would make the client acknowledge."""
+    node.wait(1, 1000, run=SessionRequest(b"s" * 16, 1, 0))
+    node.settle(None, UNKNOWN_OUTCOME)
+    node.run(6.0)
+    assert [type(reply) for reply in node.got[1]] == [UnknownOutcomeError]
 
 
 @pytest.mark.parametrize("outcomes", [[], [UNKNOWN_OUTCOME], [UNKNOWN_OUTCOME, NO_LEADER], [UNKNOWN_OUTCOME, None]])
