@@ -55,6 +55,7 @@ class EventualScenario:
 
     def __init__(self) -> None:
         self.attempted = self.acknowledged = self.incarnations = 0
+        self._operations: list[EncodedOperation] = []
 
     def prepare(self, disk: CellDisk) -> None:
         disk.make_dir(DIRECTORY)
@@ -66,9 +67,12 @@ class EventualScenario:
         saved.store.open(DATABASE)
         return saved
 
-    def _write(self, saved: EventualStorage) -> None:
-        operations: list[EncodedOperation] = []
-        runner = EventualRunner(saved.store, operations.extend, strict=True)
+    def _runner(self, saved: EventualStorage) -> EventualRunner:
+        return EventualRunner(saved.store, self._operations.extend, strict=True)
+
+    def _write(self, saved: EventualStorage, runner: EventualRunner) -> None:
+        operations = self._operations
+        operations.clear()
         saved.store.keyspace.now_ms = saved.store.clock.now_ms
         self.attempted += 1
         context = Context(saved.store.keyspace, DATABASE, self.attempted)
@@ -83,8 +87,9 @@ class EventualScenario:
     def run(self, disk: CellDisk) -> None:
         for _ in range(2):
             saved = self._open(disk)
+            runner = self._runner(saved)
             for _ in range(WRITES):
-                self._write(saved)
+                self._write(saved, runner)
             saved.log.close()
 
     def open(self, disk: CellDisk) -> None:
@@ -109,7 +114,7 @@ class EventualScenario:
         again = self._open(disk)
         if self._count(again) != found:
             raise DataLossError("the recovered state was not durable")
-        self._write(again)
+        self._write(again, self._runner(again))
         disk.power_cut(0, "scattered")
         if self._count(self._open(disk)) != found + 1:
             raise DataLossError("a write made after the recovery is missing")

@@ -86,7 +86,9 @@ class SimReplica(Replica):
     applied.
     """
 
-    member: SimMember
+    def __init__(self, member: SimMember, first: Configuration, **options: Any) -> None:
+        self.member = member
+        super().__init__(member.id, first, **options)
 
     def _apply(self, index: int, entry: bytes) -> bool:
         self.member.world.checks.on_apply(self.member, index, entry)
@@ -112,6 +114,10 @@ class SimMember:
         self.peers = tuple(peers)
         self.generation = 1
         """The number of the node's current disk."""
+        self.key = f"{node_id}/1"
+        """Identifies the node together with its current disk. After a disk is replaced, the node counts as a new one
+        that has cast no votes and acknowledged no entries.
+        """
         self.address = f"{node_id}:1" if self.registers else ""
         self.joins = False
         self.wiped = False
@@ -153,26 +159,22 @@ class SimMember:
 
     @property
     def disk_id(self) -> str:
-        return f"{self.id}/{self.generation}" if self.registers else ""
+        return self.key if self.registers else ""
 
     @property
     def former(self) -> tuple[str, ...]:
         """The ids of the data directories that this node used earlier and abandoned because they were corrupt."""
         return self.replica.core.former_disks
 
-    @property
-    def key(self) -> str:
-        """Identifies the node together with its current disk. After a disk is replaced, the node counts as a new one
-        that has cast no votes and acknowledged no entries.
-        """
-        return f"{self.id}/{self.generation}"
+    def _set_generation(self, generation: int) -> None:
+        self.generation, self.key = generation, f"{self.id}/{generation}"
 
     # -- lifecycle
     def replace_disk(self, *, joins: bool) -> None:
         """Replace the node's disk with an empty one, while the node is down. With ``joins``, the node waits after its
         next start to be added to the cluster.
         """
-        self.generation += 1
+        self._set_generation(self.generation + 1)
         self.joins = joins
         self.wiped = self.corrupted = False
         self.progress = ProgressFile()
@@ -261,9 +263,8 @@ class SimMember:
         self.machine = machine_of(self.id, DIGEST_INTERVAL)
         self.machine.verifier.on_digest = self._on_digest
         self.serving = ReadPath(self)
-        replica_type = type("MemberReplica", (SimReplica,), {"member": self})
-        self.replica = replica_type(
-            self.id,
+        self.replica = SimReplica(
+            self,
             Configuration.of(() if waits else (Peer(peer, f"{peer}:1") for peer in self.peers)),
             disk=self.disk_id,
             address=self.address,
@@ -318,18 +319,18 @@ class SimMember:
                 check_intact(log, newest.index if newest else 0, store)
             return log, store
 
-        self.generation = _generation(directory)
+        self._set_generation(_generation(directory))
         try:
             return opened()
         except UnsoundError as damage:
             if not self.registers:
                 raise  # without a registered disk id, the node cannot be readmitted
             self.world.note("damaged", self.id, str(damage))
-            self.generation += 1
+            self._set_generation(self.generation + 1)
             directory.set_aside(self.key, str(damage).encode())
             return opened()
         finally:
-            self.generation = _generation(directory)
+            self._set_generation(_generation(directory))
             self.corrupted = False
 
     def _on_peer_rejected(self, peer: str) -> None:
