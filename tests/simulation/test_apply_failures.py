@@ -284,11 +284,13 @@ def test_a_replica_that_needs_a_repair_waits_until_it_has_a_source():
     with cluster() as group:
         group.write(3)
         late = group.followers()[0]
-        with mock.patch.object(late.machine, "confirm_abort", return_value=False):
+        with mock.patch.object(late.machine, "confirm_abort", return_value=False) as confirm:
             request = send(group)
             group.until(lambda: late.replica.apply_recovery.aborts.by_entry, step=0.0002)
             with mock.patch.object(late.replica.apply_recovery, "understands", return_value=False):
-                group.run(0.5)
+                group.run(0.1)
+            assert confirm.call_count > 1
+            assert not late.replica.state_repair.active
             finish(group, request)
         assert late.replica.core.counters["state_repairs_completed"] == 1
 

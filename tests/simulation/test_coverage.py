@@ -15,9 +15,9 @@ from chaos.sim.profiles import PROFILES
 
 PLANS = [
     *(Plan(seed, "storm") for seed in (1, 2, 4)),
-    Plan(1, "snapshots"),
+    Plan(1, "snapshots", storm_s=4.0),
     Plan(1, "transfers"),
-    Plan(1, "minority", 5),
+    Plan(1, "minority", 5, clients=1, storm_s=4.0),
 ]
 
 

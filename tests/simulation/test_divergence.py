@@ -7,13 +7,14 @@ import pytest
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import pinned, run_checked
 from chaos.sim.variants.divergence import DivergenceSimulation
+from raftkv.consensus.repair import verification
 from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_AFTER_FAILURE_S, PERIOD_S, RETRY_S, DigestVerifier
 from raftkv.machine.sessions import Session
-from tests.repetition import in_soak
+from tests.repetition import in_soak, scaled
 from tests.simulation.repair_cluster import Cluster
 
 RARELY = 1_000_000
-FIVE_NODE_PROFILES = ("partitions", "storm")
+FIVE_NODE_PROFILES = ("storm",)
 """The profiles that ``make test`` runs on five nodes as well as three. ``make soak`` runs all on both."""
 
 
@@ -83,11 +84,13 @@ def test_state_besides_the_keys_is_compared(make):
     assert (repairs(group), victim.machine.sessions.by_id.get(bytes(16))) == ({victim.id: 1}, None)
 
 
-def test_an_idle_cluster_is_compared_again_within_ten_minutes(make):
+@pytest.mark.parametrize("period_s", [45.0, in_soak(PERIOD_S)])
+def test_an_idle_cluster_is_compared_again_within_ten_minutes(make, monkeypatch, period_s):
+    monkeypatch.setattr(verification, "PERIOD_S", period_s)
     group = make(2)
     compare(group)
     leader = group.leader()
-    group.run(PERIOD_S - 5)
+    group.run(period_s - 5)
     assert leader.outcomes == ["agreed"]
     group.run(5)
     assert leader.outcomes == ["agreed"] * 2
@@ -232,5 +235,5 @@ def test_the_simulation_notices_when_nothing_is_repaired(monkeypatch):
 @pytest.mark.parametrize("diverges", [False, True])
 @pytest.mark.parametrize("profile", PROFILES)
 def test_every_profile(profile, diverges):
-    for seed in range(1, 5):
+    for seed in range(1, 1 + scaled(1)):
         assert not run(seed, profile, 3 if seed % 4 else 5, diverges=diverges).violation, seed

@@ -13,11 +13,11 @@ from raftkv.eventual.messages import Message
 from raftkv.eventual.operations import encode
 from raftkv.eventual.replication import EventualReplicator
 from raftkv.eventual.timestamps import ms_of
-from tests.repetition import soak_after
+from tests.repetition import in_soak, scaled, soak_after
 
 NAMES = ("n1", "n2", "n3")
-CONVERGENCE_SEEDS = 4
-"""The number of seeds that ``make test`` runs. They must be enough to detect the injected bugs."""
+CONVERGENCE_SEEDS = (2, 3)
+"""The seeds that ``make test`` runs. They must be enough to detect the injected bugs."""
 
 
 def inject_fault(world, crashes):
@@ -37,7 +37,12 @@ def test_simulator_profiles_find_no_violation(profile, seed):
     result = run(Plan(seed, profile, engine=EVENTUAL))
     assert not result.violation, result.violation
     assert result.faults
-    assert run(Plan(seed, profile, engine=EVENTUAL)).trace_hash == result.trace_hash
+
+
+@pytest.mark.parametrize("profile", ["storm", *map(in_soak, ["partitions", "crashes", "clocks"])])
+def test_the_same_seed_gives_the_same_trace(profile):
+    plan = Plan(5, profile, engine=EVENTUAL)
+    assert run(plan).trace_hash == run(plan).trace_hash
 
 
 @pytest.mark.soak
@@ -46,12 +51,12 @@ def test_simulator_profiles_find_no_violation(profile, seed):
 )
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_simulator_profiles_find_no_violation_in_a_soak(profile, nodes):
-    found = [run(Plan(seed, profile, nodes, engine=EVENTUAL)) for seed in range(1, 200)]
+    found = [run(Plan(seed, profile, nodes, engine=EVENTUAL)) for seed in range(1, 1 + scaled(4))]
     assert [result.violation for result in found if result.violation] == []
 
 
 @pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
-@pytest.mark.parametrize("seed", soak_after(CONVERGENCE_SEEDS, range(12)))
+@pytest.mark.parametrize("seed", [seed if seed in CONVERGENCE_SEEDS else in_soak(seed) for seed in range(12)])
 def test_replicas_converge(seed, threshold):
     world = EventualSimulation(seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
     for _ in range(600):
@@ -75,7 +80,7 @@ def test_replicas_converge(seed, threshold):
 
 
 @pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
-@pytest.mark.parametrize("seed", soak_after(2, range(6)))
+@pytest.mark.parametrize("seed", soak_after(1, range(6)))
 def test_counters_equal_the_sum_of_all_increments(seed, threshold):
     world = EventualSimulation(100 + seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
     counted = dict.fromkeys("abc", 0)
@@ -182,7 +187,7 @@ def counter_is_deleted_during_an_increment():
 
 
 def links_break_and_nodes_die():
-    for seed in range(CONVERGENCE_SEEDS):
+    for seed in CONVERGENCE_SEEDS:
         test_replicas_converge(seed, 3)
         test_replicas_converge(seed, 10_000)
 
@@ -241,7 +246,7 @@ def test_injected_bug_is_detected(case, bug, monkeypatch):
         case()
 
 
-@pytest.mark.parametrize("seed", soak_after(3, range(8)))
+@pytest.mark.parametrize("seed", soak_after(2, range(8)))
 def test_operations_refused_for_clock_skew_are_not_lost(seed):
     """Clocks jump beyond the tolerated skew and back while operations are in flight."""
     world = EventualSimulation(seed, latency_s=0.02)

@@ -14,6 +14,7 @@ from raftkv.eventual.messages import decode_message
 from raftkv.eventual.replication import APPLY_BUDGET
 from raftkv.eventual.retention import EXPIRED_PER_STEP
 from raftkv.eventual.shards import shard_of
+from tests.repetition import soak_after
 
 SIZE = 200
 ADD = {
@@ -55,7 +56,7 @@ def test_each_step_is_bounded_and_the_value_appears_at_once(kind, monkeypatch):
     assert sizes == {20, SIZE}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", soak_after(2, range(4)))
 @pytest.mark.parametrize("kind", ADD)
 def test_writes_and_faults_during_a_transfer_lose_nothing(kind, seed):
     world, wanted = behind(kind, seed), set(range(SIZE))

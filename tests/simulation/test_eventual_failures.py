@@ -18,6 +18,7 @@ from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
 from raftkv.eventual.view import EventualDatabase
 from raftkv.store.zset import ZSet
+from tests.repetition import in_soak, scaled
 
 
 class InjectedError(Exception):
@@ -252,7 +253,7 @@ SITES = (
 )
 
 
-@pytest.mark.parametrize("seeds", [range(14), pytest.param(range(14, 1500), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [range(14), in_soak(range(14, 14 + scaled(30)))], ids=str)
 def test_exceptions_anywhere_leave_nodes_that_agree_with_their_logs_and_each_other(monkeypatch, reports, seeds):
     for seed in seeds:
         world = EventualSimulation(seed, drain_threshold=(3, 10_000)[seed % 2], drain_delay_s=0.01)

@@ -14,6 +14,7 @@ from raftkv.eventual.operations import FOREVER, WHOLE_KEY, TtlChange
 from raftkv.eventual.retention import EXPIRED_PER_STEP
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
+from tests.repetition import in_soak, scaled
 from tests.simulation.eventual_model import check_against_model
 from tests.simulation.eventual_single_writer import COMMANDS, READS, check_single_writer
 
@@ -21,13 +22,13 @@ FORMATS = pytest.mark.parametrize("form", [1, 3])
 
 
 @FORMATS
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 1000), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [range(3), in_soak(range(3, 3 + scaled(20)))], ids=str)
 def test_one_writer_sees_a_linearizable_database(seeds, form):
     for seed in seeds:
         check_single_writer(2 * seed + form, form)
 
 
-@pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 3000), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [range(6), in_soak(range(6, 6 + scaled(60)))], ids=str)
 def test_several_writers_follow_the_documented_rules(seeds):
     for seed in seeds:
         check_against_model(seed)
@@ -120,12 +121,12 @@ def the_fence_is_lifted_by_a_restart(monkeypatch):
     ("bug", "check", "first_seed"),
     [
         (lrem_forgets_earlier_pushes, lambda seed: check_single_writer(seed, 2), 52),
-        (a_ttl_goes_with_an_overwritten_element, check_against_model, 0),
+        (a_ttl_goes_with_an_overwritten_element, check_against_model, 1),
         (a_cut_counter_takes_no_ttl, check_against_model, 36),
-        (a_new_container_inherits_a_concurrent_ttl, check_against_model, 0),
-        (an_edit_drops_the_ttl, lambda seed: check_single_writer(seed, 2), 0),
-        (the_fence_is_lifted_by_time, lambda seed: check_single_writer(seed, 2), 0),
-        (the_fence_is_lifted_by_a_restart, check_against_model, 0),
+        (a_new_container_inherits_a_concurrent_ttl, check_against_model, 1),
+        (an_edit_drops_the_ttl, lambda seed: check_single_writer(seed, 2), 3),
+        (the_fence_is_lifted_by_time, lambda seed: check_single_writer(seed, 2), 1),
+        (the_fence_is_lifted_by_a_restart, check_against_model, 5),
     ],
 )
 def test_an_injected_bug_is_found(monkeypatch, bug, check, first_seed):

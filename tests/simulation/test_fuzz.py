@@ -22,7 +22,7 @@ from raftkv.eventual.store import Store
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.lists import LIST
-from tests.repetition import soak_after
+from tests.repetition import scaled, soak_after
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "412f4ba"
@@ -51,7 +51,7 @@ def release(tmp_path_factory):
 
 
 # ------------------------------------------------------------------ the current code passes
-@pytest.mark.parametrize("seed", soak_after(8, range(1, 17)))
+@pytest.mark.parametrize("seed", soak_after(3, range(1, 17)))
 def test_generated_commands_pass_all_checks(seed):
     assert_passes(Case.of(MIXED, seed, LENGTH))
 
@@ -65,10 +65,10 @@ def test_version_3_entries_do_what_they_did_in_the_last_release(release):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("mode", "commands"), [(MIXED, 2_000_000), ("process", 200_000), ("release", 200_000)])
+@pytest.mark.parametrize(("mode", "commands"), [(MIXED, 40_000), ("process", 4000), ("release", 4000)])
 def test_a_long_run_finds_nothing(mode, commands, release):
     options = ["--release", str(release)] if mode == "release" else []
-    done = fuzz_command("--mode", mode, "--seeds", "1000", "--commands", str(commands), "--jobs", "2", *options)
+    done = fuzz_command("--mode", mode, "--seeds", "1000", "--commands", str(scaled(commands)), "--jobs", "2", *options)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

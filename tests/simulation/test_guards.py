@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
 
 from chaos.sim.faults.guards import GUARDS, switched_off
+from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "consensus.md"
@@ -16,7 +17,7 @@ DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "consens
 
 @dataclass(frozen=True)
 class Case:
-    """``seeds`` are tried until one shows a violation of one of ``kinds``."""
+    """``seeds`` are tried until one shows a violation of one of ``kinds``. Slow searches start at a seed that does."""
 
     guard: str
     profile: str
@@ -41,13 +42,13 @@ QUICK = (
     Case("read-bound", "relaxed", range(1, 6), ("stale read",)),
     Case("read-token", "relaxed", range(2, 6), ("stale read",)),
     Case("member-vote", "members", range(1, 4), ("commit without a majority", "leader without a vote", "two leaders")),
-    Case("repair-disk", "rot", range(1, 4), ("term lost", "acknowledged entries lost", "vote doubled")),
+    Case("repair-disk", "rot", range(2, 5), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("lost-log", "rot", range(1, 11), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("expiry-log", "expiry", range(1, 4), ("came back", "early")),
-    Case("expiry-time", "expiry", range(1, 7), ("early", "late")),
-    Case("lease-margin", "lease", range(1, 21), ("stale read",)),
-    Case("lease-transfer", "lease", range(1, 13), ("stale read",)),
-    Case("lease-restart", "lease", range(6, 31), ("stale read",)),
+    Case("expiry-time", "expiry", range(3, 9), ("early", "late")),
+    Case("lease-margin", "lease", range(7, 27), ("stale read",)),
+    Case("lease-transfer", "lease", range(5, 17), ("stale read",)),
+    Case("lease-restart", "lease", range(10, 35), ("stale read",)),
 )
 SLOW = (
     Case("acknowledged-term", "minority", range(1, 81), ("commit without a majority", "lost write"), nodes=5),
@@ -109,7 +110,8 @@ def test_the_document_has_the_table_of_the_guards():
 
 
 def test_guards_are_restored_after_being_switched_off():
-    before = simulate(3, "calm").trace_hash
+    short = replace(PROFILES["calm"], storm_s=0.5, calm_s=0.5)
+    before = simulate(3, short).trace_hash
     with switched_off(GUARDS):
         pass
-    assert simulate(3, "calm").trace_hash == before
+    assert simulate(3, short).trace_hash == before

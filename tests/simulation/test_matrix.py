@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import cache, partial
 from pathlib import Path
+from random import Random
 
 import pytest
 from typer.testing import CliRunner
@@ -22,10 +24,15 @@ from chaos.matrix.sites import FILES_IMPLEMENTATIONS, METHODS, Site, reached, si
 from persistence.errors import PersistenceError
 from raftkv.cli.app import app
 from raftkv.errors import RaftKVError
+from tests.repetition import scaled
 
 ROOT = Path(__file__).resolve().parents[2]
 QUICK = ("directory", "archive", "snapshots", "move", "set aside", "log", "full disk")
 """The scenarios that do not run a whole node, used to look for injected bugs."""
+LONG = ("eventual", "node", "follower")
+"""The scenarios with the most expensive cells. They drive the storage code that the others test with every fault."""
+LONG_SOAK_CELLS = 420
+"""The cells that the soak run draws from the full matrix of a long scenario. A scale of 50 draws them all."""
 
 
 @cache
@@ -40,23 +47,53 @@ def sample(name: str) -> report.Matrix:
     return report.run([name], full=False)
 
 
-# ------------------------------------------------------------------ nothing is lost
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_every_failpoint_survives_every_kind_of_fault(name):
-    matrix = sample(name)
+def once_per_phase(candidates: Iterable[Cell]) -> list[Cell]:
+    """Choose one cell for each fault in each phase, such as "roll", and spread them over the phase's failpoints."""
+    groups: dict[tuple[str, str], list[Cell]] = {}
+    for cell in candidates:
+        groups.setdefault((cell.point.name.partition(":")[0], cell.fault.name), []).append(cell)
+    chosen, uses = [], Counter()
+    for group in sorted(groups.values(), key=len):
+        chosen.append(cell := min(group, key=lambda cell: uses[cell.point.name]))
+        uses[cell.point.name] += 1
+    return chosen
+
+
+def cells_to_run(name: str, points: list[Failpoint], *, full: bool = False) -> list[Cell]:
+    """Return the cells that ``make test`` runs, or with ``full`` the whole matrix."""
+    found = cells(name, points, FAULTS, full=full)
+    return once_per_phase(found) if name in LONG and not full else list(found)
+
+
+def assert_nothing_lost(name: str, chosen: Iterable[Cell], *, full: bool = False) -> None:
+    matrix = report.Matrix([run_cell(cell, SCENARIOS[name], full=full) for cell in chosen])
     print(f"\n{name}: {report.summary(matrix)}")
     assert not matrix.lost, "\n".join(report.losses(matrix.lost))
-    hit = {cell.point.name for cell in matrix.results}
-    assert hit == {point.name for point in failpoints(name)}
-    assert {cell.fault.column for cell in matrix.results} == set(COLUMNS)
+
+
+# ------------------------------------------------------------------ nothing is lost
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_every_failpoint_and_every_kind_of_fault_is_survived(name):
+    chosen = cells_to_run(name, failpoints(name))
+    assert {cell.point.name for cell in chosen} == {point.name for point in failpoints(name)}
+    assert {cell.fault.column for cell in chosen} == set(COLUMNS)
+    assert_nothing_lost(name, chosen)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", LONG)
+def test_every_failpoint_of_a_long_scenario_survives_every_kind_of_fault(name):
+    assert_nothing_lost(name, cells(name, failpoints(name), FAULTS, full=False))
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_every_file_operation_survives_every_fault(name):
-    matrix = report.run([name], full=True, jobs=2)
-    print(f"\n{name}: {report.summary(matrix)}")
-    assert not matrix.lost, "\n".join(report.losses(matrix.lost))
+    chosen = cells_to_run(name, failpoints(name), full=True)
+    if name in LONG:
+        Random(name).shuffle(chosen)
+        del chosen[scaled(LONG_SOAK_CELLS) :]
+    assert_nothing_lost(name, chosen, full=True)
 
 
 # ------------------------------------------------------------------ nothing is left out
@@ -104,7 +141,7 @@ def first_lost(
             points = find_failpoints(name, SCENARIOS[name])
     except (DataLossError, PersistenceError, RaftKVError) as error:
         return f"without a fault: {error}"
-    for cell in sorted(cells(name, points, FAULTS, full=full), key=lambda cell: cell.point.number < start):
+    for cell in sorted(cells_to_run(name, points, full=full), key=lambda cell: cell.point.number < start):
         with bug():
             if run_cell(cell, SCENARIOS[name], full=full).outcome == "LOST":
                 return cell

@@ -50,9 +50,10 @@ def test_a_clean_search_prints_its_table_and_exits_with_0(sim):
 
 
 def test_a_violation_exits_with_1_and_its_command_replays_it(sim):
-    code, out, _ = sim("--seeds", "1..6", "--profile", "bursts", "--off", "truncation", "--first", "--shrink", "12")
+    words = ("--seeds", "2..6", "--profile", "partitions", "--off", "truncation", "--storm", "3")
+    code, out, _ = sim(*words, "--first", "--shrink", "12")
     assert code == 1
-    whole, smaller = [line for line in out.splitlines() if line.startswith("VIOLATION bursts")]
+    whole, smaller = [line for line in out.splitlines() if line.startswith("VIOLATION partitions")]
     assert whole.split(": ")[1] == smaller.split(": ")[1]
     assert "--faults" in replayed(out)
     code, again, _ = sim(*replayed(out))
@@ -63,19 +64,8 @@ def test_a_violation_exits_with_1_and_its_command_replays_it(sim):
 
 
 def test_parallel_runs_print_the_same_table(sim):
-    words = (
-        "--seeds",
-        "1..3",
-        "--profile",
-        "rejoin,partitions",
-        "--off",
-        "truncation",
-        "--storm",
-        "3",
-        "--hashes",
-        "--shrink",
-        "0",
-    )
+    words = ("--seeds", "1..2", "--profile", "rejoin,partitions", "--off", "truncation", "--storm", "3")
+    words += ("--hashes", "--shrink", "0")
     code, alone, _ = sim(*words)
     parallel_code, parallel, _ = sim(*words, "--jobs", "2")
     assert parallel_code == code == 1
@@ -88,21 +78,10 @@ def test_parallel_runs_print_the_same_table(sim):
 
 
 def test_several_processes_stop_at_the_first_violation_too(sim):
-    words = (
-        "--seeds",
-        "1..40",
-        "--profile",
-        "bursts",
-        "--off",
-        "truncation",
-        "--storm",
-        "3",
-        "--shrink",
-        "0",
-        "--first",
-    )
+    words = ("--seeds", "1..40", "--profile", "rejoin", "--off", "truncation", "--storm", "1")
+    words += ("--shrink", "0", "--first")
     rows = [
-        next(line for line in sim(*words, *more)[1].splitlines() if line.startswith("bursts "))
+        next(line for line in sim(*words, *more)[1].splitlines() if line.startswith("rejoin "))
         for more in ((), ("--jobs", "2"))
     ]
     assert rows[0].split()[:3] == rows[1].split()[:3]

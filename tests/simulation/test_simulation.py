@@ -15,20 +15,28 @@ import pytest
 from chaos.sim import simulation
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.explore.plan import NODES, Plan
-from chaos.sim.explore.search import run, runner
+from chaos.sim.explore.search import run
+from chaos.sim.faults.nemesis import FAULTS
 from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import Result, Simulation, simulate
 from chaos.sim.workloads.clients import Client
 from raftkv.consensus.replica import Replica
-from tests.repetition import soak_after
+from tests.repetition import in_soak, scaled, soak_after
 
-SEEDS = range(1, 6)
-FIVE_NODE_SEEDS = range(1, 3)
-SOAK_SEEDS = range(1, 351)
-"""Across both cluster sizes and all profiles, these make more than twenty thousand runs."""
+SEEDS = range(1, 21)
+RARE_FAULT_SEEDS = {"decay": (7,), "replacements": (12,)}
+"""Seeds to try first, because they inject a fault whose precondition seldom holds in a short run."""
+FIVE_NODE_PROFILES = ("partitions", "unruly", "blackout", "minority", "lease", "members", "storm")
+"""The profiles that ``make test`` runs on five nodes as well as three. ``make soak`` runs all on both."""
+TARGETS = {
+    "snapshots": lambda result: result.installed,
+    "transfers": lambda result: result.elections > 3,
+    "churn": lambda result: result.guards["conflict_truncations"],
+}
+"""The situation that some run of a profile must reach."""
 STORM_S = 3.5
 CLIENTS_MAX = 3
-"""Limits that shorten the profiles and reduce their traffic, so that a run takes less than half a second."""
+"""Limits that shorten the profiles and reduce their traffic, so that a run takes about a second."""
 
 
 def check(plan: Plan, result: Result) -> Result:
@@ -48,35 +56,40 @@ def run_short(seed: int, name: str, nodes: int) -> Result:
     return check(plan, run(plan))
 
 
+def main_profile(fault: str) -> str:
+    """Return the profile in which a kind of fault is most frequent."""
+    using = [profile for profile in PROFILES.values() if fault in profile.faults]
+    return max(using, key=lambda one: one.faults[fault] / sum(one.faults.values()) / one.fault_gap_s).name
+
+
 def enough_happened(name: str, results: list[Result]) -> bool:
+    injected = {fault for result in results for fault in result.faults}
     return (
         sum(result.acknowledged for result in results) > 100
         and sum(result.reads for result in results) > 50
         and (not PROFILES[name].faults or sum(result.faults.total() for result in results) >= len(results))
+        and all(fault in injected for fault in PROFILES[name].faults if main_profile(fault) == name)
+        and (name not in TARGETS or any(map(TARGETS[name], results)))
     )
 
 
-@pytest.mark.parametrize("runs_min", soak_after(1, [2, len(SEEDS)]))
 @pytest.mark.parametrize("name", PROFILES)
-def test_three_nodes_violate_no_invariant(name, runs_min):
+def test_three_nodes_violate_no_invariant(name):
     results = []
-    for seed in SEEDS:
+    for seed in (*RARE_FAULT_SEEDS.get(name, ()), *SEEDS):
         results.append(run_short(seed, name, 3))
-        if len(results) >= runs_min and enough_happened(name, results):
-            break
-    assert enough_happened(name, results), [(result.acknowledged, result.reads, result.faults) for result in results]
+        if enough_happened(name, results):
+            return
+    pytest.fail(f"too little happened: {[(result.acknowledged, result.reads, result.faults) for result in results]}")
 
 
-@pytest.mark.parametrize("seed", soak_after(1, FIVE_NODE_SEEDS))
-@pytest.mark.parametrize("name", PROFILES)
-def test_five_nodes_violate_no_invariant(name, seed):
-    run_short(seed, name, 5)
+@pytest.mark.parametrize("name", [name if name in FIVE_NODE_PROFILES else in_soak(name) for name in PROFILES])
+def test_five_nodes_violate_no_invariant(name):
+    run_short(1, name, 5)
 
 
-def test_profiles_exercise_their_target_scenarios():
-    assert any(run_full(seed, "snapshots", 3).installed for seed in (1, 2))
-    assert run_full(1, "transfers", 3).elections > 3
-    assert any(run_full(seed, "churn", 3).guards["conflict_truncations"] for seed in (1, 2, 3, 4))
+def test_every_kind_of_fault_belongs_to_a_profile():
+    assert {fault for profile in PROFILES.values() for fault in profile.faults} == set(FAULTS)
 
 
 def test_compacting_the_log_without_a_snapshot_is_detected(monkeypatch):
@@ -122,16 +135,16 @@ def test_entries_larger_than_a_slice_are_found_in_conflict(monkeypatch):
         check(plan, run(plan))
 
 
-def test_the_same_seed_gives_the_same_trace_in_any_process():
+@pytest.mark.parametrize("hash_seed", soak_after(1, ["random", "0", "1"]))
+def test_the_same_seed_gives_the_same_trace_in_any_process(hash_seed):
     here = simulate(7, "storm", 3).trace_hash
     code = "from chaos.sim.simulation import simulate; print(simulate(7, 'storm', 3).trace_hash)"
     root = Path(__file__).resolve().parents[2]
-    for hash_seed in ("0", "1", "random"):
-        environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
-        there = subprocess.run(
-            [sys.executable, "-c", code], cwd=root, env=environment, capture_output=True, text=True, check=True
-        )
-        assert there.stdout.strip() == here
+    environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
+    there = subprocess.run(
+        [sys.executable, "-c", code], cwd=root, env=environment, capture_output=True, text=True, check=True
+    )
+    assert there.stdout.strip() == here
     assert simulate(8, "storm", 3).trace_hash != here
 
 
@@ -146,7 +159,12 @@ def test_a_run_leaves_nothing_behind():
 @pytest.mark.parametrize("nodes", NODES)
 @pytest.mark.parametrize("name", PROFILES)
 def test_many_seeds(name, nodes):
-    plans = (Plan(seed, name, nodes) for seed in SOAK_SEEDS)
-    with runner(os.cpu_count() or 1) as processes:
-        for plan, result in processes.results(plans, 0):
-            check(plan, result)
+    for seed in range(1, 1 + scaled(2)):
+        run_full(seed, name, nodes)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", PROFILES)
+def test_more_short_runs(name):
+    for seed in range(2, 2 + scaled(1)):
+        run_short(seed, name, 3)

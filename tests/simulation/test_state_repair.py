@@ -190,8 +190,15 @@ def test_only_the_newest_replaced_snapshots_are_kept(group):
     assert (len(kept), max(kept, key=index_and_term)) == (REPLACED_MAX, before[0])
 
 
-@pytest.mark.parametrize("fault", [Killed, PowerCut])
-@pytest.mark.parametrize("writes", [0, 1])
+@pytest.mark.parametrize(
+    ("fault", "writes"),
+    [
+        (Killed, 0),
+        (PowerCut, 1),
+        pytest.param(Killed, 1, marks=pytest.mark.soak),
+        pytest.param(PowerCut, 0, marks=pytest.mark.soak),
+    ],
+)
 def test_a_crash_at_any_file_operation_loses_nothing(fault, writes):
     outcomes = set()
     for step in itertools.count(1):

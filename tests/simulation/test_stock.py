@@ -11,6 +11,7 @@ import pytest
 
 from chaos.sim.explore.plan import STOCK, Plan
 from chaos.sim.explore.search import run
+from tests.repetition import soak_after
 
 SAFETY = {"state machine safety", "two leaders", "lost write", "applied twice", "applied twice or lost", "digest"}
 
@@ -28,9 +29,10 @@ def test_safety_is_lost(profile, seeds):
     assert any(run(Plan(seed, profile, engine=STOCK)).kind in SAFETY for seed in seeds)
 
 
+@pytest.mark.parametrize("seed", soak_after(1, [1, 2, 3]))
 @pytest.mark.parametrize("profile", ["rejoin", "deaf"])
-def test_a_rejoining_follower_deposes_a_healthy_leader(profile):
-    assert [run(Plan(seed, profile, engine=STOCK)).kind for seed in (1, 2, 3)] == ["deposed"] * 3
+def test_a_rejoining_follower_deposes_a_healthy_leader(profile, seed):
+    assert run(Plan(seed, profile, engine=STOCK)).kind == "deposed"
 
 
 def test_without_faults_it_works():
@@ -41,14 +43,14 @@ def test_without_faults_it_works():
         assert result.reads > 30
 
 
-def test_a_plan_gives_the_same_run_in_any_process():
+@pytest.mark.parametrize("hash_seed", soak_after(1, ["0", "1"]))
+def test_a_plan_gives_the_same_run_in_any_process(hash_seed):
     plan = Plan(5, "snapshots", engine=STOCK)
     here = run(plan).trace_hash
     code = f"from chaos.sim.explore.search import run; from chaos.sim.explore.plan import Plan; print(run({plan!r}).trace_hash)"
     root = Path(__file__).resolve().parents[2]
-    for hash_seed in ("0", "1"):
-        environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
-        done = subprocess.run(
-            [sys.executable, "-c", code], cwd=root, env=environment, capture_output=True, text=True, check=True
-        )
-        assert done.stdout.strip() == here
+    environment = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(root)}
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=root, env=environment, capture_output=True, text=True, check=True
+    )
+    assert done.stdout.strip() == here

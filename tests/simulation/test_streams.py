@@ -56,7 +56,7 @@ class Streamer(SequentialClient):
         def done(result: Any, error: RaftKVError | None) -> None:
             if error is None and not isinstance(result[0], RaftKVError):
                 self.check(words, result[0], before)
-            self.pause(0.01)
+            self.pause(0.025)
 
         member.propose(encode_group(Group(PLAIN, 0, 1, resp(*words))), done)
 
