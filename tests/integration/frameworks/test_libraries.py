@@ -63,3 +63,12 @@ def test_redis_rs_rejects_a_node_as_a_sentinel(make_cluster, tmp_path):
     words = command("rust/with_redis_rs.rs")
     with closing(AppHost(make_cluster(), "sentinel", tmp_path)) as site:
         assert "does not point to a sentinel node" in Program(site, *words).ask("put", 1)
+
+
+def test_redis_rs_accepts_a_node_as_a_sentinel_for_the_sentinel_user(make_cluster, tmp_path):
+    """The setup that docs/guides/redis-clients.md gives for the Sentinel client of redis-rs."""
+    words, cluster = command("rust/with_redis_rs.rs"), make_cluster()
+    with cluster.connect(cluster.leader()) as connection:
+        connection.request("ACL", "SETUSER", "raftkv-sentinel", "on", ">password", "+role", "+sentinel")
+    with closing(AppHost(cluster, "sentinel", tmp_path, SENTINEL_LOGIN="raftkv-sentinel:password@")) as site:
+        _survives_a_failover(site, Program(site, *words))

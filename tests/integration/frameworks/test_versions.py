@@ -42,6 +42,13 @@ def test_debian_package_versions():
     if (release["ID"], release.get("VERSION_ID")) != ("debian", "12"):
         pytest.skip("the table names the versions of Debian 12")
     debian_packages()
-    names = ["libhiredis-dev", "ruby-redis", "php-redis", "prometheus-redis-exporter"]
+    names = [
+        "libhiredis-dev",
+        "golang-gopkg-redis.v5-dev",
+        "node-redis",
+        "ruby-redis",
+        "php-redis",
+        "prometheus-redis-exporter",
+    ]
     installed = subprocess.check_output(["dpkg-query", "--show", "-f", "${Package} ${Version}\n", *names], text=True)
     assert _documented("Debian 12") == set(re.findall(r"^(\S+) ([\d.]+)", installed, re.MULTILINE))

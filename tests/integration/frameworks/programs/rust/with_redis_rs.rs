@@ -47,7 +47,10 @@ fn main() -> RedisResult<()> {
         .collect();
     match env::var("DOOR").unwrap().as_str() {
         "sentinel" => {
-            let mut sentinel = Sentinel::build(nodes)?;
+            // The login, as `user:password@`, is for the Sentinels only.
+            let prefix = format!("//{}", env::var("SENTINEL_LOGIN").unwrap_or_default());
+            let sentinels: Vec<_> = nodes.iter().map(|url| url.replace("//", &prefix)).collect();
+            let mut sentinel = Sentinel::build(sentinels)?;
             serve(|verb, number| {
                 answer(
                     &mut sentinel.master_for("raftkv", None)?.get_connection()?,
