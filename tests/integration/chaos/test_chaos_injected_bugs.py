@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -12,6 +13,10 @@ from chaos.checkers.models import check_history
 from chaos.history import Recorder
 from chaos.run.bug_detection import detect, run_scenario
 from chaos.run.injected_bugs import INJECTED_BUGS, inject
+from tests.repetition import scaled
+
+SCENARIOS = {(bug.workload, bug.nemesis, *bug.settings): name for name, bug in INJECTED_BUGS.items()}
+"""The name of one bug for each distinct scenario."""
 
 
 @pytest.mark.parametrize("name", INJECTED_BUGS)
@@ -22,8 +27,11 @@ def test_injected_bug_still_applies_to_the_product(name):
         mock.patch.stopall()
 
 
+@pytest.mark.usefixtures("forked_patches")
 @pytest.mark.parametrize("name", ["ignores-watch", "slices-transactions"])
-def test_injected_bug_is_detected(name, tmp_path):
+def test_injected_bug_is_detected(name, tmp_path, monkeypatch):
+    """These bugs show within the first writes, so several short runs are cheaper than one of the usual length."""
+    monkeypatch.setitem(INJECTED_BUGS, name, replace(INJECTED_BUGS[name], seconds=0.3, runs=20))
     assert detect(name, tmp_path).reason
 
 
@@ -41,16 +49,22 @@ def test_resurrected_set_element_is_a_violation():
 
 
 @pytest.mark.soak
-def test_every_injected_bug_is_detected(tmp_path, capfd):
-    args = [sys.executable, "-m", "raftkv", "chaos", "plants", "--runs", str(tmp_path)]
-    done = subprocess.run(args, check=False)
-    with capfd.disabled():
-        print(f"\n{capfd.readouterr().out}")
-    assert done.returncode == 0
+@pytest.mark.usefixtures("forked_patches")
+@pytest.mark.parametrize("name", INJECTED_BUGS)
+def test_every_injected_bug_is_detected(name, tmp_path):
+    assert detect(name, tmp_path).reason
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("name", INJECTED_BUGS)
+def test_the_command_reports_a_detected_bug(tmp_path):
+    args = [sys.executable, "-m", "raftkv", "chaos", "plants", "--name", "ignores-watch", "--runs", str(tmp_path)]
+    done = subprocess.run(args, capture_output=True, text=True, check=False)
+    assert (done.returncode, "1 of 1 were caught" in done.stdout) == (0, True), done.stdout + done.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", SCENARIOS.values())
 def test_scenario_without_the_injected_bug_is_valid(name, tmp_path):
-    found = run_scenario(INJECTED_BUGS[name], 1, tmp_path)
+    bug = INJECTED_BUGS[name]
+    found = run_scenario(replace(bug, seconds=min(bug.seconds, scaled(4))), 1, tmp_path)
     assert found["verdict"] == "ok", found["checks"]

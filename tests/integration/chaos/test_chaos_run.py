@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import socket
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,23 +17,33 @@ from chaos.clients import IndeterminateResult
 from chaos.run import failover
 from chaos.run.nemeses import NEMESES, select_nemeses
 from chaos.run.results import Fault
+from chaos.run.runner import Plan
 from chaos.run.start import select_workloads
 from chaos.workloads import WORKLOADS
+from raftkv.cli.main import main
 from raftkv.errors import ConfigError
-from tests.forks import FORKS
+from tests.repetition import in_soak, scaled
 
 
-def chaos(*args, cwd, **environment):
+def chaos(*args, cwd):
     command = [sys.executable, "-m", "raftkv", "chaos", *args]
-    return subprocess.run(
-        command, cwd=cwd, capture_output=True, text=True, check=False, timeout=240, env={**os.environ, **environment}
-    )
+    return subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False, timeout=scaled(240) + 240)
 
 
-def forked_chaos(*args, cwd):
-    """Like :func:`chaos`, without the cost of a fresh interpreter."""
-    with contextlib.chdir(cwd):
-        return FORKS.run("chaos", *args, timeout=240)
+@pytest.fixture
+def light_chaos(forked_patches, monkeypatch, capsys):
+    """Like :func:`chaos`, but in this process, with slower clients and shorter faults."""
+    monkeypatch.setattr("chaos.run.start.Plan", partial(Plan, pause_s=0.15))
+    monkeypatch.setattr("chaos.run.runner.QUIET_S", (0.2, 0.4))
+    monkeypatch.setattr("chaos.run.runner.FAULT_S", (1.0, 1.5))
+
+    def run(*args, cwd):
+        monkeypatch.setattr(sys, "argv", ["raftkv", "chaos", *args])
+        with contextlib.chdir(cwd), pytest.raises(SystemExit) as ended:
+            main()
+        return subprocess.CompletedProcess(args, ended.value.code, *capsys.readouterr())
+
+    return run
 
 
 def results(runs):
@@ -42,15 +52,17 @@ def results(runs):
 
 
 @pytest.mark.integration
-def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
-    done = chaos(
+@pytest.mark.parametrize("load", ["light", in_soak("full")])
+def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(light_chaos, tmp_path, load):
+    run, seconds = (light_chaos, 6) if load == "light" else (chaos, scaled(14))
+    done = run(
         "run",
         "--workload",
         "all",
         "--nemesis",
         "partition,kill-leader,clock,pause-leader",
         "--time",
-        "14",
+        str(seconds),
         "--concurrency",
         "26",
         "--seed",
@@ -71,7 +83,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     assert "node started" in (directory / "logs" / "n1.log").read_text()
     assert f"\nVALID  runs/{directory.name}/report.html" in done.stdout
 
-    assert forked_chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
+    assert light_chaos("check", str(directory / "history.jsonl"), cwd=tmp_path).returncode == 0
     lines = (directory / "history.jsonl").read_text().splitlines()
     index = next(
         number
@@ -87,7 +99,7 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
     lines[begun] = json.dumps(json.loads(lines[begun]) | {"action": "read", "value": None})
     lines[index] = json.dumps(forged)
     (tmp_path / "lie.jsonl").write_text("\n".join(lines))
-    checked = forked_chaos("check", "lie.jsonl", cwd=tmp_path)
+    checked = light_chaos("check", "lie.jsonl", cwd=tmp_path)
     assert checked.returncode == 1
     assert "the accounts sum to 6, not 800" in checked.stdout
 
@@ -95,7 +107,8 @@ def test_run_on_a_dev_cluster_produces_a_verdict_and_a_report(tmp_path):
 @pytest.mark.soak
 @pytest.mark.integration
 def test_plain_clients_of_surviving_nodes_get_no_unknown_outcome(tmp_path):
-    done = chaos("run", "--plain", "-w", "all", "-n", "kill-leader", "--time", "25", "--seed", "7", cwd=tmp_path)
+    seconds = str(max(20, scaled(20)))  # long enough for two faults
+    done = chaos("run", "--plain", "-w", "all", "-n", "kill-leader", "--time", seconds, "--seed", "7", cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     _, found = results(tmp_path / "runs")
     assert len(found["faults"]) >= 2
@@ -119,12 +132,14 @@ def test_only_a_broken_connection_to_a_killed_node_may_leave_an_outcome_unknown(
 
 
 @pytest.mark.integration
-def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, tmp_path):
+@pytest.mark.parametrize("load", ["light", in_soak("full")])
+def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, light_chaos, tmp_path, load):
+    run, seconds = (light_chaos, 3) if load == "light" else (chaos, scaled(6))
     with cluster.connect(0) as connection:
         connection.request("ACL", "SETUSER", "ops", "on", ">chosen", "role:admin")
         connection.request("ACL", "SETUSER", "default", "off")
     hook = 'echo "$CHAOS_PHASE $CHAOS_FAULT" >> faults.txt'
-    done = chaos(
+    done = run(
         "run",
         "--cluster",
         ",".join(cluster.addresses),
@@ -133,7 +148,7 @@ def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, t
         "--workload",
         "append,bank,lock",
         "--time",
-        "6",
+        str(seconds),
         "--concurrency",
         "9",
         "--on-fault",
@@ -155,9 +170,9 @@ def test_run_attaches_to_an_existing_cluster_and_calls_the_fault_hook(cluster, t
 
 
 @pytest.mark.integration
-def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, tmp_path):
+def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, light_chaos, tmp_path):
     def refused(*args):
-        done = forked_chaos("run", *args, cwd=tmp_path)
+        done = light_chaos("run", *args, cwd=tmp_path)
         assert done.returncode == 2, done.stdout + done.stderr
         assert not (tmp_path / "runs").exists()
         return done.stderr
@@ -182,6 +197,6 @@ def test_nemesis_name_selects_all_nemeses_with_that_prefix():
 
 
 def test_list_shows_every_workload_and_nemesis(tmp_path):
-    listed = forked_chaos("list", cwd=tmp_path).stdout
+    listed = chaos("list", cwd=tmp_path).stdout
     for item in [*WORKLOADS, *NEMESES]:
         assert f"  {item} " in listed
