@@ -12,7 +12,7 @@ import redis
 from raftkv.offline.points import from_backup
 from raftkv.versions import LATEST
 from tests.integration.cli.test_backup import address_flags, as_json, empty_cluster, run
-from tests.integration.eventual.test_eventual import BUGS, clients, wait_served
+from tests.integration.eventual.nodes import BUGS, clients, wait_served
 from tests.integration.releases import SECOND
 
 
