@@ -6,50 +6,51 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 import pytest
 
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import Member, fixed_layout, log_tail
+from tests.forks import FORKS
+from tests.integration.cli import forked_dev
 from tests.ports import free_fixed_layout
 
 Start = Callable[..., "Dev"]
 
 
 class Dev:
-    """A running ``raftkv dev``; what it prints is collected by a thread."""
+    """A running ``raftkv dev``. It and its nodes are forked, unless ``fresh`` asks for an interpreter for each."""
 
-    def __init__(self, wait_until: Callable[..., object], data: Path, port: int, *words: str) -> None:
+    def __init__(
+        self, wait_until: Callable[..., object], data: Path, port: int, *words: str, fresh: bool = False
+    ) -> None:
         self.members: list[Member] = fixed_layout(3, port, data)
         self._wait_until = wait_until
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "raftkv", "dev", "--port", str(port), "--data", str(data), *words],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            process_group=0,
-        )
-        self.lines: list[str] = []
-        self._reader = threading.Thread(target=self._read)
-        self._reader.start()
+        args = ["dev", "--port", str(port), "--data", str(data), *words]
+        with NamedTemporaryFile(dir=data.parent, suffix=".out", delete=False) as output:
+            self._output = Path(output.name)
+            if fresh:
+                command = [sys.executable, "-m", "raftkv", *args]
+                self.process = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
+            else:
+                self.process = FORKS._fork(0, args, self._output, self._output, patch=forked_dev.PATCH)
 
-    def _read(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            self.lines.append(line.rstrip("\n"))
+    @property
+    def lines(self) -> list[str]:
+        return self._output.read_text().splitlines()
 
     def reason(self, *parts: str) -> bool:
-        return any(all(part in line for part in parts) for line in list(self.lines))
+        return any(all(part in line for part in parts) for line in self.lines)
 
     def wait_printed(self, *parts: str) -> None:
         self._wait_until(lambda: self.reason(*parts), f"{parts} is printed")
 
     def wait_ready(self) -> None:
         def ready_or_ended() -> bool:
-            return self.process.poll() is not None or any(line.startswith("ready") for line in list(self.lines))
+            return self.process.poll() is not None or any(line.startswith("ready") for line in self.lines)
 
         try:
             self._wait_until(ready_or_ended, "ready", within_s=60)
@@ -63,9 +64,7 @@ class Dev:
 
     def stop(self, number: signal.Signals = signal.SIGINT) -> int:
         self.process.send_signal(number)
-        code = self.process.wait(30)
-        self._reader.join()
-        return code
+        return self.process.wait(30)
 
 
 @pytest.fixture
@@ -73,8 +72,8 @@ def start(tmp_path: Path, wait_until: Callable[..., object]) -> Iterator[Start]:
     made: list[Dev] = []
     port = free_fixed_layout(3, tmp_path)
 
-    def starts(*words: str, ready: bool = True) -> Dev:
-        dev = Dev(wait_until, tmp_path, port, *words)
+    def starts(*words: str, ready: bool = True, fresh: bool = False) -> Dev:
+        dev = Dev(wait_until, tmp_path, port, *words, fresh=fresh)
         made.append(dev)
         if ready:
             dev.wait_ready()
@@ -102,7 +101,7 @@ def gone(pid: int) -> bool:
 
 
 def test_ready_means_that_every_address_serves_and_a_second_run_finds_the_data(start: Start):
-    dev = start()
+    dev = start(fresh=True)
     first, second, third = dev.members
     assert call(first, "SET", "greeting", "hello") == "OK"
     assert call(second, "GET", "greeting") == b"hello"
