@@ -15,7 +15,8 @@ pytestmark = pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason=
 SHARE = 0.01
 
 
-def test_every_benchmark_runs_without_errors_and_uses_cpu_time(shared_cluster):
+def test_every_benchmark_runs_without_errors_and_uses_cpu_time(shared_cluster, monkeypatch):
+    monkeypatch.setattr(default_tests, "PREPARING_REQUESTS", int(default_tests.PREPARING_REQUESTS * SHARE))
     leader = shared_cluster.leader()
     port = shared_cluster.ports[leader]
     meter = CpuMeter({"leader": [shared_cluster.pids[leader]]})

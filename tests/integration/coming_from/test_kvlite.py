@@ -9,6 +9,7 @@ import redis
 
 from raftkv.admin.resp import ErrorText
 from raftkv.client import RaftKV
+from tests.forks import AFTER_IMPORTS
 
 
 def send_inline(connection, line: str):
@@ -101,7 +102,8 @@ def test_another_node_reports_a_burst_and_missing_members(make_cluster, wait_unt
     cluster = make_cluster(start=False)
     cluster.start_patched(
         0,
-        "from raftkv.server.analytics import collector as survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1",
+        AFTER_IMPORTS
+        + "from raftkv.server.analytics import collector as survey, windows\nwindows.WINDOW_S = 0.3\nsurvey.LEARNING_S = 1",
     )
     cluster.start(1)
     cluster.start(2)

@@ -71,14 +71,17 @@ def node(tmp_path_factory):
     os.utime(node.log, (0, 0))
     file = node.directory / "settings.toml"
     file.write_text(SETTINGS.format(node=node))
-    words = [*RAFTKV, "server", "-c", file, "--port", str(node.client_port), "--max-connections", "200"]
-    with subprocess.Popen(words, env=os.environ | {"RAFTKV_LOG_LEVEL": "info"}) as process:
-        try:
-            wait_until(lambda: process.poll() is not None or probe.serves(node.client), "the node serves")
-            assert process.poll() is None
-            yield node
-        finally:
-            process.kill()
+    words = ["server", "-c", str(file), "--port", str(node.client_port), "--max-connections", "200"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAFTKV_LOG_LEVEL", "info")
+        process = FORKS.start(*words, output=node.directory / "output")
+    try:
+        wait_until(lambda: process.poll() is not None or probe.serves(node.client), "the node serves")
+        assert process.poll() is None, (node.directory / "output").read_text()
+        yield node
+    finally:
+        process.kill()
+        process.wait()
 
 
 @pytest.fixture

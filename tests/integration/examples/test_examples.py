@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -67,18 +68,20 @@ def test_every_example_is_tested():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", sorted(EXPECTED))
-def test_example(name, request):
+def test_example(name, request, monkeypatch, capsys):
     if name == "cart.py":
         cluster = request.getfixturevalue("make_cluster")(eventual="1", faults="yes")
     else:
         cluster = request.getfixturevalue("shared_cluster")
     command = [sys.executable, str(ROOT / "examples" / name), "--nodes", ",".join(cluster.addresses)]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    for _ in range(2):
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
-        assert done.returncode == 0, done.stderr
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
+    monkeypatch.setattr(sys, "argv", command[1:])
+    runpy.run_path(command[1], run_name="__main__")  # the second run does not need its own interpreter
+    for output in (done.stdout, capsys.readouterr().out):
         at = 0
         for pattern in EXPECTED[name]:
-            found = re.compile(pattern).search(done.stdout, at)
-            assert found, f"{pattern!r} in\n{done.stdout}"
+            found = re.compile(pattern).search(output, at)
+            assert found, f"{pattern!r} in\n{output}"
             at = found.end()

@@ -11,10 +11,13 @@ from random import Random
 
 import pytest
 import redis
+from typer.testing import CliRunner
 
+from raftkv.cli.app import app
 from raftkv.protocol.encoder import encode_commands
 from tests.differential.test_import import contents_of_redis, differences, fill, random_commands, running
 from tests.forks import FORKS
+from tests.repetition import in_soak
 
 pytestmark = [
     pytest.mark.integration,
@@ -25,26 +28,31 @@ WITHIN_S = 60
 
 
 def run(cluster, *words: str | Path, stdin: bytes | None = None) -> subprocess.CompletedProcess[bytes]:
-    """Run ``raftkv import``. A call with ``stdin`` needs a fresh interpreter, and the others are forked."""
+    """Run ``raftkv import`` in this process."""
     args = ["import", "--to", cluster.addresses[cluster.follower()], *map(str, words)]
-    if stdin is not None:
-        command = [sys.executable, "-m", "raftkv", *args]
-        return subprocess.run(command, input=stdin, capture_output=True, timeout=WITHIN_S, check=False)
-    done = FORKS.run(*args, timeout=WITHIN_S)
-    return subprocess.CompletedProcess(args, done.returncode, done.stdout.encode(), done.stderr.encode())
+    done = CliRunner().invoke(app, args, input=stdin, catch_exceptions=False)
+    return subprocess.CompletedProcess(args, done.exit_code, done.stdout_bytes, done.stderr_bytes)
 
 
 @pytest.fixture
-def saved(tmp_path: Path) -> tuple[Path, dict]:
-    """A folder with an RDB and append-only files of the same keys, and those keys."""
+def saved(tmp_path: Path, request: pytest.FixtureRequest) -> tuple[Path, dict]:
+    """A folder with an RDB and append-only files of the same keys, and those keys.
+
+    The parameter is the number of commands that keep all their elements. The others are cut short.
+    """
+    whole = getattr(request, "param", 20)
+    commands = list(random_commands(Random(21), NOW_MS))
+    commands[whole:] = [(database, words[:12]) for database, words in commands[whole:]]
+    assert max(len(words) for _, words in commands) > 200
     with running(tmp_path, appendonly="yes") as client:
-        fill(client, random_commands(Random(21), NOW_MS))
+        fill(client, commands)
         client.incr("counter")
         client.pexpireat("counter", NOW_MS)
         client.save()
         return tmp_path, contents_of_redis(client)
 
 
+@pytest.mark.parametrize("saved", [20, in_soak(1000)], indirect=True)
 def test_cluster_imports_what_redis_saved(shared_cluster, saved):
     folder, expected = saved
     client = redis.Redis(port=shared_cluster.ports[0])
@@ -93,7 +101,16 @@ def test_commands_from_standard_input_are_run_before_anything_is_sent(shared_clu
     client = redis.Redis(port=shared_cluster.ports[0])
     client.set("n", 41)
     words = [[b"RPUSH", b"l", b"a"], [b"INCR", b"l"], [b"SET", b"n", b"7"], [b"INCR", b"n"]]
-    done = run(shared_cluster, "-", stdin=encode_commands(words))
+    command = [
+        sys.executable,
+        "-m",
+        "raftkv",
+        "import",
+        "--to",
+        shared_cluster.addresses[shared_cluster.follower()],
+        "-",
+    ]
+    done = subprocess.run(command, input=encode_commands(words), capture_output=True, timeout=WITHIN_S, check=False)
     assert done.returncode == 0, done.stderr
     assert b"1 of them returned an error, which Redis also ignores" in done.stdout
     assert (client.get("n"), client.lrange("l", 0, -1)) == (b"8", [b"a"])

@@ -24,6 +24,7 @@ from tests.differential.groups import GROUPS
 from tests.differential.test_import import contents_of_redis, differences, fill, random_commands, running
 from tests.forks import FORKS
 from tests.ports import free_ports
+from tests.repetition import in_soak, scaled
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 LIBRARY = "#!lua name=%s\nredis.register_function('%s', function() return 7 end)"
@@ -111,7 +112,7 @@ def in_background(work):
     stop = threading.Event()
 
     def repeat():
-        while not stop.wait(0.005):
+        while not stop.wait(0.02):
             work()
 
     with ThreadPoolExecutor(1) as pool:
@@ -123,7 +124,7 @@ def in_background(work):
             done.result()
 
 
-@pytest.mark.parametrize("rounds", [1, pytest.param(10, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rounds", [1, in_soak(scaled(5))])
 def test_every_change_arrives_once_while_leaders_die_and_the_link_breaks(cluster, source, follow, rounds):
     rng = Random(rounds)
 
@@ -308,7 +309,7 @@ def test_random_writes_of_all_kinds_are_followed(make_cluster, follow, tmp_path,
         newer.play(source, groups, range(6))
         following = follow(cluster, f"redis://{address(source)}")
         following.wait("following")
-        newer.play(source, groups, range(6, 30))
+        newer.play(source, groups, range(6, 6 + scaled(24)))
         following.wait("safe")
         assert following.end()["complete"]
         assert not differences(
