@@ -1,12 +1,13 @@
 """Starts nodes by forking a preloaded fork server, because imports take most of a node's startup CPU time.
 
 Each node is still its own process, and runs ``raftkv.cli.main`` with its own arguments and environment. The first three
-nodes of a cluster come from different fork servers, so that replicas must agree despite different hash seeds. ``python
--m tests.forks`` is the fork server: it reads one request per line from stdin and replies on stdout.
+nodes of a cluster come from different fork servers, so that replicas must agree despite different hash seeds. The
+function :func:`main` is the fork server: it reads one request per line from stdin and replies on stdout.
 """
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
 import json
@@ -69,13 +70,14 @@ class Forked:
 
 
 class ForkServer:
-    """A handle to one fork server process."""
+    """A handle to one fork server process, which has the extra variables ``env`` and first runs the code ``setup``."""
 
-    def __init__(self):
+    def __init__(self, setup="", env=None):
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-m", "tests.forks"],
+            [sys.executable, "-c", f"from tests import forks\n{setup}\nforks.main()"],
             cwd=ROOT,
+            env=os.environ | (env or {}),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,  # a Ctrl-C reaches pytest alone, which closes clusters in order
@@ -86,6 +88,18 @@ class ForkServer:
             self._process.stdin.write(json.dumps(request).encode() + b"\n")
             self._process.stdin.flush()
             return json.loads(self._process.stdout.readline())
+
+    def fork(self, words, out, err, env=None, patch=""):
+        """Start ``raftkv`` with the arguments ``words``. The code ``patch`` runs first, after the imports."""
+        request = {"words": words, "env": os.environ | (env or {}), "cwd": str(Path.cwd()), "patch": patch}
+        return Forked(self, self.request(request | {"out": str(out), "err": str(err)}))
+
+    def spawn(self, member, members, extra, env, patch=""):
+        """Start a node."""
+        member.directory.mkdir(parents=True, exist_ok=True)
+        member.log.touch()  # the node itself opens it, a little later
+        words = topology.server_command(member, members, extra)
+        return self.fork(words[words.index("server") :], member.log, member.log, env, patch)
 
     def close(self):
         self._process.communicate()
@@ -115,34 +129,28 @@ class ForkServerPool:
         return start(member, members, extra, env, patch)
 
     def _fork_node(self, member, members, extra, env, patch=""):
-        member.directory.mkdir(parents=True, exist_ok=True)
-        member.log.touch()  # the node itself opens it, a little later
-        words = topology.server_command(member, members, extra)
-        return self._fork(member.number, words[words.index("server") :], member.log, member.log, env, patch=patch)
+        return self._server(member.number).spawn(member, members, extra, env, patch)
 
     def run(self, *args, timeout=90.0):
         """Run ``raftkv`` with these arguments, and return the completed process with its output as text."""
         with tempfile.TemporaryDirectory() as folder:
             out, err = Path(folder, "out"), Path(folder, "err")
-            process = self._fork(0, args, out, err)
+            process = self._server(0).fork(args, out, err)
             try:
                 code = process.wait(timeout)
             finally:
                 process.kill()
             return subprocess.CompletedProcess(args, code, out.read_text(), err.read_text())
 
-    def start(self, *words, output):
+    def start(self, *words, output, patch=""):
         """Start ``raftkv`` in the background, with its output going to the file ``output``."""
         output.touch()
-        return self._fork(0, words, output, output)
+        return self._server(0).fork(words, output, output, patch=patch)
 
-    def _fork(self, number, words, out, err, env=None, *, patch=""):
+    def _server(self, number):
         if not self._servers:
             self._servers = [ForkServer() for _ in range(FORK_SERVERS)]
-        server = self._servers[number % FORK_SERVERS]
-        environment = {**os.environ, **(env or {})}
-        request = {"words": words, "env": environment, "cwd": str(Path.cwd()), "out": str(out), "err": str(err)}
-        return Forked(server, server.request(request | {"patch": patch}))
+        return self._servers[number % FORK_SERVERS]
 
     def close(self):
         while self._servers:
@@ -164,6 +172,10 @@ def preload():
         "raftkv.cli.app",
         "raftkv.cli.cluster.members",
         "raftkv.cli.cluster.survey",
+        "raftkv.cli.dev",
+        "raftkv.migration.live.exporter",
+        "raftkv.migration.live.follow",
+        "raftkv.migration.live.importer",
     ):
         import_module(name)
     # Typer builds the parsers of all commands at every call, and loads pydantic when it converts its first value.
@@ -195,6 +207,7 @@ def run_child(request):
 
     os.setpgid(0, 0)
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # no node outlives a run that was killed
+    os.chdir(request["cwd"])
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     for standard, (path, flags) in enumerate(
         ((os.devnull, os.O_RDONLY), (request["out"], appended), (request["err"], appended))
@@ -202,13 +215,23 @@ def run_child(request):
         file = os.open(path, flags, 0o666)
         os.dup2(file, standard)
         os.close(file)
-    os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
     sys.argv = ["raftkv", *request["words"]]
-    exec(request.get("patch", ""), {"__name__": "patch"})
-    run()
+    exec(request["patch"], {"__name__": "patch"})
+    try:
+        run()
+    except SystemExit as ended:
+        if not isinstance(ended.code, int | None):
+            raise
+        exit_quickly(ended.code or 0)
+    sys.exit()
 
 
-if __name__ == "__main__":
-    main()
+def exit_quickly(code):
+    """Exit as the interpreter does, but without freeing every object, which would copy all the inherited memory."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)

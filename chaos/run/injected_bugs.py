@@ -239,6 +239,17 @@ class _ForgetfulClock(HybridClock):
         return self.wall_ms()
 
 
+_receive_strings = store.Store.receive_strings
+
+
+def _receive_without_observing(self: store.Store, *args: Any) -> Any:
+    """Keep the fast path for received strings from advancing the clock, as :class:`_ForgetfulClock` does elsewhere."""
+    before = self.clock.time
+    received = _receive_strings(self, *args)
+    self.clock.time = before
+    return received
+
+
 _update = contents.CrdtHash.update
 _delete_at = contents.CrdtList.__delitem__
 _life = Capture._ttl_change
@@ -425,7 +436,7 @@ INJECTED_BUGS: Final[dict[str, InjectedBug]] = {
     "stamps-again": InjectedBug(
         "a restarted node reuses timestamps",
         "AntidoteDB",
-        [(store, "HybridClock", _ForgetfulClock)],
+        [(store, "HybridClock", _ForgetfulClock), (store.Store, "receive_strings", _receive_without_observing)],
         "latest",
         "kill-all",
         "latest",

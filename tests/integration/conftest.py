@@ -22,8 +22,7 @@ from chaos.load import Load
 from chaos.power import Power, build
 from raftkv.admin.topology import Member
 from raftkv.versions import LATEST
-from tests.forks import FORKS
-from tests.integration.dedicated_forks import ACTIVATE_SHIM, DedicatedForkServer
+from tests.forks import FORKS, ForkServer
 from tests.integration.releases import Releases
 from tests.ports import free_layout
 
@@ -160,14 +159,17 @@ copies them.
 """
 
 
+ACTIVATE_SHIM: Final = "import ctypes\nctypes.CDLL(None).power_begin()\n"
+
+
 @pytest.fixture(scope="session")
 def power_library(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return build(tmp_path_factory.mktemp("power"))
 
 
 @pytest.fixture(scope="session")
-def power_forks(power_library: Path) -> Iterator[DedicatedForkServer]:
-    server = DedicatedForkServer(env={"LD_PRELOAD": str(power_library)})
+def power_forks(power_library: Path) -> Iterator[ForkServer]:
+    server = ForkServer(env={"LD_PRELOAD": str(power_library)})
     yield server
     server.close()
 
@@ -176,7 +178,7 @@ def power_forks(power_library: Path) -> Iterator[DedicatedForkServer]:
 def powered(
     make_cluster: Callable[..., Cluster],
     power_library: Path,
-    power_forks: DedicatedForkServer,
+    power_forks: ForkServer,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Callable[..., tuple[Cluster, list[Power]]]:
     """``powered(nodes, fsync="no")`` returns an unstarted cluster and each node's simulated power supply.
@@ -253,18 +255,24 @@ def shared_cluster(session_cluster: Cluster, request: pytest.FixtureRequest) -> 
 
 
 # --------------------------------------------------------------------------- hooks
+SHARING_FILES: Final[set[Path]] = set()
+"""The test files that use the shared cluster."""
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     here = Path(__file__).parent
     for item in items:
         if here in item.path.parents:
             item.add_marker(pytest.mark.integration)
+            if "session_cluster" in item.fixturenames:
+                SHARING_FILES.add(item.path)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Stop the shared cluster before tests in other folders, to free the CPU. ``heal`` restarts it if needed."""
+    """Stop the shared cluster before a file that does not use it, to free the CPU. ``heal`` restarts it if needed."""
     shared = item.config.stash.get(SHARED, None)
-    if shared is not None and nextitem is not None and Path(__file__).parent not in nextitem.path.parents:
+    if shared is not None and nextitem is not None and nextitem.path not in {item.path, *SHARING_FILES}:
         kill_cluster(shared)
 
 

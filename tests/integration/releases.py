@@ -10,7 +10,7 @@ import pytest
 
 from chaos.cluster import Cluster
 from raftkv.admin.children import search_path
-from tests.integration.dedicated_forks import DedicatedForkServer, release_fork_server
+from tests.forks import ForkServer
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
@@ -19,6 +19,20 @@ PREVIOUS: Final = "c041cc5"
 CURRENT: Final = "current"
 SUPPORTS: Final = {FIRST: 1, SECOND: 3, PREVIOUS: 4}
 """The highest cluster version of each release."""
+USE_RELEASE: Final = """
+import gc, sys
+
+def preload():
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("raftkv", "persistence", "chaos")]:
+        del sys.modules[name]
+    sys.path.insert(0, {tree!r})
+    import raftkv.cli.main, raftkv.server.start
+    assert raftkv.server.start.__file__.startswith({tree!r})
+    gc.freeze()
+
+forks.preload = preload
+"""
+"""The set-up of a fork server whose nodes run the source in ``tree``."""
 
 
 class Releases:
@@ -26,7 +40,7 @@ class Releases:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._forks: dict[str, DedicatedForkServer] = {}
+        self._forks: dict[str, ForkServer] = {}
 
     def close(self) -> None:
         for server in self._forks.values():
@@ -53,7 +67,7 @@ class Releases:
             return
         tree = self.tree(release)
         if release not in self._forks:
-            self._forks[release] = release_fork_server(tree)
+            self._forks[release] = ForkServer(USE_RELEASE.format(tree=str(tree)))
         founders, env = [] if "--join" in args else cluster.founders, cluster.environment(place) | search_path(tree)
         cluster.processes[place] = self._forks[release].spawn(cluster.members[place], founders, args, env)
 

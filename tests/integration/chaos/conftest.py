@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tests.forks import AFTER_IMPORTS, FORKS
@@ -14,7 +12,6 @@ def forked_patches(monkeypatch):
     """Fork patched nodes too. Injected bugs and clock jumps replace names where the server looks them up."""
 
     def spawn(member, members, extra, env, patch):
-        member = replace(member, directory=member.directory.absolute())  # the fork server runs elsewhere
         return FORKS.spawn_patched(member, members, extra, env, AFTER_IMPORTS + patch)
 
     monkeypatch.setattr("chaos.cluster.spawn_patched", spawn)

@@ -36,7 +36,7 @@ class Dev:
                 command = [sys.executable, "-m", "raftkv", *args]
                 self.process = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
             else:
-                self.process = FORKS._fork(0, args, self._output, self._output, patch=forked_dev.PATCH)
+                self.process = FORKS.start(*args, output=self._output, patch=forked_dev.PATCH)
 
     @property
     def lines(self) -> list[str]:
