@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from typing import NamedTuple
 
 from chaos.cluster import Cluster
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.ports import free_layout, free_ports
 
 TIMEOUT_S = 30
@@ -77,7 +77,7 @@ class ApiClient(NamedTuple):
 @contextmanager
 def serving(directory, nodes, **settings):
     """Yield a ready cluster and an API client for each node."""
-    cluster = Cluster(free_layout(nodes, directory), disk_reserve_bytes=0, **settings)
+    cluster = Cluster(free_layout(nodes, directory), disk_reserve_bytes=0, **SHORT_SEGMENTS | settings)
     webs = [ApiClient(port, cluster.password) for port in free_ports(nodes)]
     cluster.extra_args = {place: ["--api-listen", f"127.0.0.1:{web.port}"] for place, web in enumerate(webs)}
     try:

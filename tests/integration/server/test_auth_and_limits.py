@@ -18,6 +18,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin import probe
 from raftkv.admin.topology import server_command
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.ports import free_layout
 
@@ -31,6 +32,7 @@ def guarded(tmp_path_factory):
     """A three-node cluster with a password and small limits, shared by all tests in this file."""
     cluster = Cluster(
         free_layout(3, tmp_path_factory.mktemp("guarded")),
+        **SHORT_SEGMENTS,
         requirepass=PASSWORD,
         client_query_buffer_limit=4 * MIB,
         client_output_buffer_limit=4 * MIB,
@@ -46,7 +48,7 @@ def guarded(tmp_path_factory):
         cluster.wait_ready()
         yield cluster
     finally:
-        cluster.close()
+        kill_cluster(cluster)
 
 
 @pytest.fixture

@@ -21,12 +21,12 @@ from tests.differential.blocking_scenarios import CLIENTS, compare
 from tests.differential.harness import redis_server
 from tests.differential.resp import NIL_ARRAY, WireReply
 from tests.integration.wire import OK, QUEUED, Wire, resp
+from tests.repetition import in_soak, scaled, soak_after
 
-SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 5))]
+SEEDS = soak_after(2, range(2 + scaled(4)))
 """Even seeds block on lists and sorted sets, and odd seeds on streams."""
 REPLY_S = 20.0
-ELEMENTS = 300
-"""The number of elements delivered before, during and after the leader kills."""
+ELEMENTS_PER_KILL = 100
 THOUSAND = 1000
 
 
@@ -227,15 +227,17 @@ class Worker(threading.Thread):
                 self.got.append(found[1])
 
 
-def test_leader_kill_neither_loses_nor_duplicates_elements(cluster: Cluster) -> None:
+@pytest.mark.parametrize("kills", [1, in_soak(scaled(5))])
+def test_leader_kill_neither_loses_nor_duplicates_elements(cluster: Cluster, kills: int) -> None:
+    elements = kills * ELEMENTS_PER_KILL
     stopped = threading.Event()
     workers = [Worker(cluster, number, stopped) for number in range(9)]
     for worker in workers:
         worker.start()
     with RaftKV(cluster.addresses, deadline_s=60) as producer:
-        for number in range(ELEMENTS):
+        for number in range(elements):
             producer.rpush("jobs", number)
-            if number % (ELEMENTS // 3) == ELEMENTS // 6:
+            if number % ELEMENTS_PER_KILL == ELEMENTS_PER_KILL // 2:
                 leader = cluster.leader()
                 cluster.kill(leader)
                 cluster.start(leader)
@@ -244,11 +246,11 @@ def test_leader_kill_neither_loses_nor_duplicates_elements(cluster: Cluster) -> 
             return Counter(element for worker in workers for element in worker.got)
 
         try:
-            wait_until(lambda: len(taken()) == ELEMENTS, "all are taken", within_s=30)
+            wait_until(lambda: len(taken()) == elements, "all are taken", within_s=30)
         finally:
             stopped.set()
             for worker in workers:
                 worker.join(40)
-            missing = {b"%d" % number for number in range(ELEMENTS)} - taken().keys()
+            missing = {b"%d" % number for number in range(elements)} - taken().keys()
             assert not missing, f"not delivered: {sorted(missing)}; still queued: {producer.lrange('jobs', 0, -1)}"
         assert {element: count for element, count in taken().items() if count > 1} == {}

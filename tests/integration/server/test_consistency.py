@@ -7,9 +7,11 @@ import time
 import pytest
 
 from chaos.cluster import Cluster
+from tests.integration.web import setting
 from tests.integration.wire import Wire, resp
 
 TIMEOUT_MS = 700
+PACE_S = 0.005
 OK = ("simple", "OK")
 
 
@@ -57,13 +59,14 @@ def test_bounded_read_is_served_until_the_bound_expires(alone):
     while (reply := wire.do("GET", "k")) == ("bulk", b"v"):
         assert sent - answered <= bound_s
         count += 1
+        time.sleep(PACE_S)
         sent = time.monotonic()
     assert count > 0
     assert code(reply) == "CLUSTERDOWN"
 
 
-def test_token_makes_a_write_visible_on_a_lagging_node(make_cluster):
-    cluster = make_cluster(request_timeout_ms=3000)
+def test_token_makes_a_write_visible_on_a_lagging_node(shared_cluster: Cluster):
+    cluster = shared_cluster
     leader, behind = cluster.leader(), cluster.follower()
     with Wire(cluster.ports[behind]) as reader, Wire(cluster.ports[leader]) as writer:
         for number in range(20):
@@ -123,10 +126,10 @@ def test_reads_and_writes_of_one_pipeline_keep_their_order_in_every_mode(shared_
             assert wire.read() == ("integer", number + 1)
 
 
-def test_redirecting_follower_serves_local_reads(make_cluster):
-    cluster = make_cluster()
-    with Wire(cluster.ports[cluster.follower()]) as wire:
-        assert wire.do("CONFIG", "SET", "redirect", "moved") == OK
+def test_redirecting_follower_serves_local_reads(shared_cluster: Cluster):
+    place = shared_cluster.follower()
+    shared_cluster.wait_converged()  # a local read must see the emptied database
+    with setting(shared_cluster, "redirect", "moved", at=place), Wire(shared_cluster.ports[place]) as wire:
         assert code(wire.do("GET", "k")) == "MOVED"
         assert wire.do("READ", "LOCAL") == OK
         assert wire.do("GET", "k") == ("null", None)

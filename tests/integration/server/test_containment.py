@@ -9,12 +9,14 @@ import pytest
 
 from chaos.cluster import Cluster, wait_until
 from raftkv import fast
+from tests.forks import AFTER_IMPORTS
 from tests.integration import injected_bugs
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, QUEUED, Wire, resp
 from tests.ports import free_layout, free_ports
 
+INJECTABLE = AFTER_IMPORTS + injected_bugs.PATCH
 VALUE = ("bulk", b"v")
 needs_batching = pytest.mark.skipif(fast.FORM == "python", reason="only the C path batches single commands")
 
@@ -64,10 +66,10 @@ class Node:
 
 @pytest.fixture(scope="module")
 def patched(tmp_path_factory):
-    cluster = Cluster(free_layout(3, tmp_path_factory.mktemp("containment")), disk_reserve_bytes=0)
+    cluster = Cluster(free_layout(3, tmp_path_factory.mktemp("containment")), **SHORT_SEGMENTS, disk_reserve_bytes=0)
     apis = [ApiClient(port) for port in free_ports(3)]
     cluster.extra_args = {place: ["--api-listen", f"127.0.0.1:{api.port}"] for place, api in enumerate(apis)}
-    cluster.patches = dict.fromkeys(range(3), injected_bugs.PATCH)
+    cluster.patches = dict.fromkeys(range(3), INJECTABLE)
     try:
         cluster.start_all()
         cluster.wait_ready()
@@ -439,7 +441,8 @@ def test_a_client_whose_new_rights_could_not_be_set_is_closed(leader):
 # ---------------------------------------------------------------- the node's own work
 def test_a_housekeeping_step_that_always_fails_does_not_skip_later_ones(make_cluster):
     cluster = make_cluster(1, start=False, timeout=1)
-    cluster.start_patched(0, "from raftkv.server.disk import SaveTracker\nSaveTracker.step = lambda self: 1 / 0")
+    patch = "from raftkv.server.disk import SaveTracker\nSaveTracker.step = lambda self: 1 / 0"
+    cluster.start_patched(0, AFTER_IMPORTS + patch)
     cluster.wait_ready()
     with Wire(cluster.ports[0]) as idle:
         assert idle.is_closed()
@@ -495,7 +498,7 @@ def test_the_log_has_the_traceback_but_not_the_exceptions_message(leader):
 def test_an_exception_in_consensus_code_halts_the_node(make_cluster, target):
     """Covers consensus code called both by a client's request and by the event loop."""
     cluster = make_cluster(1, start=False)
-    cluster.start_patched(0, injected_bugs.PATCH)
+    cluster.start_patched(0, INJECTABLE)
     cluster.wait_ready()
     with Wire(cluster.ports[0]) as client:
         assert client.do("INJECT", target, "") == OK

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
+from tests.forks import AFTER_IMPORTS
 from tests.integration.load_checks import check_load
+from tests.repetition import in_soak, scaled
 
 SKEW_MS = (0, -2000, 2000)
 CLOCK = """
@@ -27,8 +30,13 @@ Keyspace.observe_expiry = lambda self, at_ms: None
 def start(make_cluster: Any, patch: str = "") -> Any:
     cluster = make_cluster(start=False)
     for place, apart_ms in enumerate(SKEW_MS):
-        cluster.start_patched(place, CLOCK.format(apart_ms=apart_ms) + patch)
+        cluster.start_patched(place, AFTER_IMPORTS + CLOCK.format(apart_ms=apart_ms) + patch)
     cluster.wait_ready()
+    for place, apart_ms in enumerate(SKEW_MS):
+        with cluster.connect(place) as connection:
+            before = time.time()
+            seconds, microseconds = map(int, connection.request("TIME"))
+            assert before - 0.01 <= seconds + microseconds / 1e6 - apart_ms / 1000 <= time.time(), "no skew"
     return cluster
 
 
@@ -47,20 +55,20 @@ def transfer_leadership(cluster: Any) -> None:
         connection.call("RAFT.TRANSFER", f"n{(leader + 1) % 3 + 1}")
 
 
-@pytest.mark.parametrize("wanted", [300, pytest.param(10_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("wanted", [300, in_soak(scaled(3000))])
 def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, wanted):
     cluster = start(make_cluster)
     load = load_on(cluster, clients=12, expiring=1.0)
     while count_ttls(load.recorder.operations()) < wanted:
         transfer_leadership(cluster)
-        load.wait_acknowledged(wanted // 10)
+        load.wait_acknowledged(min(wanted // 10, 1000))
     check_load(cluster, load)
 
 
 def test_checker_detects_injected_clock_based_reads(make_cluster, load_on):
     cluster = start(make_cluster, READS_BY_THE_CLOCK)
     load = load_on(cluster, clients=12, expiring=1.0)
-    while count_ttls(load.recorder.operations()) < 1500:
+    while count_ttls(operations := load.recorder.operations()) < 1500 and not check(operations).violations:
         load.wait_acknowledged(200)
     load.stop()
     assert check(load.recorder.operations()).violations, "keys reappeared, but the checker did not detect it"

@@ -11,8 +11,9 @@ import queue
 import re
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from urllib.request import urlopen
 
 import pytest
@@ -92,7 +93,7 @@ class Mixer(Pipeliner):
 
     def _drive(self, wire: Wire) -> None:
         number = 0
-        while not self.stop.is_set():
+        while not self.stop.wait(self.pace_s):
             numbers = range(number + 1, number + 9)
             number += 8
             wire.send(b"".join(resp("SET", self.key, f"v{number}") + resp("GET", self.key) for number in numbers))
@@ -132,6 +133,16 @@ def _drive_through(cluster: Cluster, disturb, clients: list[Pipeliner]) -> None:
         assert not client.is_alive(), "a reply never came"
         assert not client.mismatched, client.mismatched[:5]
         assert not client.errors, list(client.errors.values())[:5]
+
+
+@contextmanager
+def _paced(clients: list[Pipeliner]) -> Iterator[None]:
+    """Slow the clients down, so that they do not saturate the CPU while a node restarts."""
+    for client in clients:
+        client.pace_s = PACE_S
+    yield
+    for client in clients:
+        client.pace_s = 0.0
 
 
 def _check_list(cluster: Cluster, client: Pipeliner) -> None:
@@ -176,8 +187,9 @@ class TestLeaderChanges:
             started = time.monotonic()
             cluster.leader()
             assert time.monotonic() - started < 15
-            cluster.start(leader)
-            cluster.wait_ready()
+            with _paced(clients):
+                cluster.start(leader)
+                cluster.wait_ready()
 
         _drive_through(cluster, kill_the_leader, clients)
         for client in clients[:2]:

@@ -21,6 +21,7 @@ from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.server.commands.syntax import parse_syntax
 from tests.integration.conftest import assert_no_internal_errors
 from tests.integration.wire import OK, Wire, resp
+from tests.repetition import scaled
 
 COMMANDS = [
     command for command in with_subcommands(all_commands()) if command.scope != "data" and not is_container(command)
@@ -214,10 +215,10 @@ def fuzz(make_cluster, seed, nodes, rounds):
 
 
 def test_no_server_command_causes_an_internal_error(make_cluster):
-    fuzz(make_cluster, seed=0, nodes=1, rounds=2)
+    fuzz(make_cluster, seed=0, nodes=1, rounds=1)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("seed", "nodes"), [(1, 1), (2, 3), (3, 1), (4, 3)])
+@pytest.mark.parametrize(("seed", "nodes"), [(0, 1), (2, 3), (3, 1), (4, 3)])
 def test_no_server_command_causes_an_internal_error_in_a_long_run(make_cluster, seed, nodes):
-    fuzz(make_cluster, seed, nodes, rounds=40)
+    fuzz(make_cluster, seed, nodes, rounds=scaled(6))

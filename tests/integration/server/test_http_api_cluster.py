@@ -11,6 +11,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from tests.integration.web import ask, serving, setting
+from tests.repetition import in_soak, scaled
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +97,7 @@ def retry_on_all_nodes(webs, line, key):
     return wait_until(attempt, f"an answer to {line}", 60)
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(12, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kills", [1, in_soak(1 + scaled(7))])
 def test_exactly_once_while_leaders_are_killed_and_after_snapshots(cluster, webs, kills):
     line, responses, enough = f"POST /counters/once{kills}", {}, threading.Event()
 

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.server.http_api.routes import ROUTES
 from tests.integration.web import serving
+from tests.repetition import scaled
 
 CONFIGURATION = """
 [parameters]
@@ -37,7 +38,8 @@ positive_data_acceptance.expected-statuses = [200, 404, 409, 422]
 
 
 @pytest.mark.parametrize(
-    ("phases", "examples"), [("fuzzing", 3), pytest.param("examples,coverage,fuzzing", 100, marks=pytest.mark.soak)]
+    ("phases", "examples"),
+    [("fuzzing", 3), pytest.param("examples,coverage,fuzzing", scaled(20), marks=pytest.mark.soak)],
 )
 def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
     (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
@@ -63,7 +65,9 @@ def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
             "--no-color",
             "--no-shrink",
         ]
-        done = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=1800)
+        done = subprocess.run(
+            words, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=600 + 20 * examples
+        )
         print(done.stdout, done.stderr)
         assert done.returncode == 0
         assert f"Tested: {sum(map(len, ROUTES.values()))}\n" in done.stdout

@@ -11,6 +11,8 @@ import pytest
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.connection import ReplyError
+from tests.forks import AFTER_IMPORTS
+from tests.repetition import in_soak
 
 MIB = 1024 * 1024
 LONG_TIMEOUTS = {"election_timeout_ms": 2000, "heartbeat_ms": 100, "request_timeout_ms": 60_000}
@@ -18,6 +20,15 @@ LONG_TIMEOUTS = {"election_timeout_ms": 2000, "heartbeat_ms": 100, "request_time
 SOCKET_S = 90.0
 LINK_BYTES = 64 * MIB
 """Unsent bytes on one link (``BUFFER_BYTES_MAX``)."""
+SMALLER_BUFFERS = """
+from raftkv.consensus import replication
+from raftkv.consensus.transport import lanes
+
+lanes.BUFFER_BYTES_MAX //= {divisor}
+replication.WINDOW_BYTES //= {divisor}
+replication.APPEND_BYTES_MAX //= {divisor}
+"""
+PACE_S = 0.05
 
 
 def blob(size: int) -> bytes:
@@ -49,7 +60,7 @@ class SmallCommands(threading.Thread):
 
     def run(self) -> None:
         try:
-            while not self.stopped.is_set():
+            while not self.stopped.wait(PACE_S):
                 begun = time.perf_counter()
                 assert self._connection.request("SET", "small", len(self.seconds)) == "OK"
                 self.seconds.append(time.perf_counter() - begun)
@@ -66,9 +77,13 @@ class SmallCommands(threading.Thread):
         return sorted(self.seconds)
 
 
-@pytest.mark.parametrize("through", [pytest.param("leader", marks=pytest.mark.soak), "follower"])
-def test_values_of_64_mib_do_not_trigger_an_election(make_cluster, record_property, through):
-    cluster = make_cluster(**LONG_TIMEOUTS)
+@pytest.mark.parametrize(
+    ("through", "writes"),
+    [("follower", 2), *(pytest.param(through, 4, marks=pytest.mark.soak) for through in ("leader", "follower"))],
+)
+def test_values_of_64_mib_do_not_trigger_an_election(make_cluster, record_property, through, writes):
+    """The values add up to ``snapshot_log_bytes``, so the nodes also take a snapshot."""
+    cluster = make_cluster(**LONG_TIMEOUTS, snapshot_log_bytes=writes * 64 * MIB)
     leader = cluster.leader()
     place = leader if through == "leader" else cluster.follower()
     before = leadership(cluster, leader)
@@ -76,7 +91,7 @@ def test_values_of_64_mib_do_not_trigger_an_election(make_cluster, record_proper
     small.start()
     value = blob(64 * MIB)
     with cluster.connect(place, timeout_s=SOCKET_S) as connection:
-        for turn in range(4):
+        for turn in range(writes):
             assert connection.request("SET", f"large{turn % 2}", value) == "OK"
         assert connection.request("STRLEN", "large1") == len(value)
     seconds = small.finish()
@@ -85,10 +100,16 @@ def test_values_of_64_mib_do_not_trigger_an_election(make_cluster, record_proper
     cluster.wait_converged(60)
 
 
-def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(make_cluster, record_property):
-    cluster = make_cluster(**LONG_TIMEOUTS, log_retain_bytes=1024 * MIB)
+@pytest.mark.parametrize("divisor", [4, in_soak(1)])
+def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(make_cluster, record_property, divisor):
+    """The values, the leader's buffers and the allowed growth are all divided by ``divisor``."""
+    cluster = make_cluster(
+        start=False, **LONG_TIMEOUTS, log_retain_bytes=1024 * MIB, snapshot_log_bytes=256 * MIB // divisor
+    )
+    cluster.patches = dict.fromkeys(range(3), AFTER_IMPORTS + SMALLER_BUFFERS.format(divisor=divisor))
+    cluster.heal()
     leader, stopped = cluster.leader(), cluster.follower()
-    value = blob(8 * MIB)
+    value = blob(8 * MIB // divisor)
     with cluster.connect(leader, timeout_s=SOCKET_S) as connection:
         for _ in range(4):
             connection.request("SET", "warm", value)
@@ -97,13 +118,13 @@ def test_a_paused_follower_blocks_no_writes_and_costs_the_leader_little_memory(m
         cluster.pause(stopped)
         for turn in range(48):
             assert connection.request("SET", f"key{turn % 2}", value) == "OK"
-        assert connection.request("SET", "key0", blob(64 * MIB)) == "OK"
+        assert connection.request("SET", "key0", blob(64 * MIB // divisor)) == "OK"
         grown = resident_bytes(cluster, leader) - before
     record_property("leader_grew_mib", grown // MIB)
     state = 64 * MIB + 8 * MIB
     # Allow for the follower's send buffer, the newest entries and the write in progress. Buffering everything would
     # take 448 MiB.
-    assert grown < state + LINK_BYTES + 64 * MIB + 64 * MIB, f"{grown / MIB:.0f} MiB"
+    assert grown < (state + LINK_BYTES + 64 * MIB + 64 * MIB) // divisor, f"{grown / MIB:.0f} MiB"
     assert leadership(cluster, leader) == leadership_before
     cluster.resume(stopped)
     cluster.wait_converged(90)

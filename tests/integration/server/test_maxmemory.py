@@ -17,6 +17,7 @@ from tests.differential.test_import import running
 from tests.integration.conftest import SMALL
 from tests.integration.eventual.test_eventual import wait_served
 from tests.integration.server.test_redis_replicas import caught_up, following
+from tests.repetition import in_soak
 
 OOM = "OOM command not allowed when used memory > 'maxmemory'."
 
@@ -207,10 +208,11 @@ def test_an_eventual_cache_evicts_without_a_leader_and_leaves_database_0_alone(m
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "noeviction"])
-def test_the_process_stops_growing(make_cluster, policy):
+@pytest.mark.parametrize("megabytes", [100, in_soak(160)])
+def test_the_process_stops_growing(make_cluster, policy, megabytes):
     cluster = make_cluster(1, maxmemory="16mb", maxmemory_policy=policy, fsync="no")
     pipeline, before = redis.Redis(port=cluster.ports[0]).pipeline(transaction=False), resident_mib(cluster.pids[0])
-    for turn in range(40):  # 160 MB
+    for turn in range(megabytes // 4):
         for n in range(400):
             pipeline.set(f"key{turn}:{n}", b"v" * 5000).rpush(f"list{turn}:{n % 4}", b"v" * 5000)
         replies = pipeline.execute(raise_on_error=False)

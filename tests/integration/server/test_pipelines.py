@@ -13,6 +13,7 @@ import pytest
 from tests.differential.groups import GROUPS
 from tests.differential.harness import LOCK_SCRIPTS, redis_server, replies_match
 from tests.integration.wire import Wire, resp
+from tests.repetition import in_soak, scaled
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -51,8 +52,9 @@ def _send_split(wire: Wire, pipeline: bytes, cuts: list[int]) -> None:
 
 @pytest.mark.parametrize("through", ["leader", "follower"])
 @pytest.mark.parametrize("proto", [2, 3])
-def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto):
-    rng = Random(proto)
+@pytest.mark.parametrize("pipelines", [30, in_soak(scaled(120))])
+def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto, pipelines):
+    rng = Random(f"{through} {proto}")
     place = shared_cluster.leader() if through == "leader" else shared_cluster.follower()
     prologue = [resp("HELLO", proto), resp("FLUSHALL"), *(resp("SCRIPT", "LOAD", text) for text in LOCK_SCRIPTS)]
     with Wire(shared_cluster.ports[place]) as node, Wire(redis_port) as reference:
@@ -60,7 +62,7 @@ def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto
             wire.send(b"".join(prologue))
             for _ in prologue:
                 wire.read()
-        for _ in range(60):
+        for _ in range(pipelines):
             pieces = _pieces(rng)
             pipeline = b"".join(raw for _, raw in pieces)
             cuts = sorted(rng.sample(range(len(pipeline)), min(len(pipeline), rng.choice((0, 0, 1, 3)))))

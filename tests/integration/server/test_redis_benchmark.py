@@ -9,6 +9,7 @@ import subprocess
 import pytest
 
 from tests.integration.wire import Wire
+from tests.repetition import in_soak
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-benchmark") is None, reason="redis-benchmark is not installed")
 
@@ -72,11 +73,17 @@ def _set_everywhere(cluster, name, value) -> None:
 
 
 class TestEverything:
-    @pytest.mark.parametrize("pipeline", [1, 16])
-    def test_through_a_follower(self, shared_cluster, pipeline):
+    @pytest.mark.parametrize(
+        ("pipeline", "requests"),
+        [(1, 100), (16, 640), *(pytest.param(pipeline, 1500, marks=pytest.mark.soak) for pipeline in (1, 16))],
+    )
+    def test_through_a_follower(self, shared_cluster, pipeline, requests):
+        """It takes 600 requests to fill the list for the longest LRANGE."""
         before = _errors(shared_cluster)
         port = shared_cluster.ports[shared_cluster.follower()]
-        rows = _benchmark(port, "-n", "1500", "-c", "20", "-r", "1000", "-P", str(pipeline), "-t", ",".join(TESTS))
+        rows = _benchmark(
+            port, "-n", str(requests), "-c", "20", "-r", "1000", "-P", str(pipeline), "-t", ",".join(TESTS)
+        )
         assert len(rows) == REPORTED, [row["test"] for row in rows]
         assert all(float(row["rps"]) > 0 for row in rows)
         assert _errors(shared_cluster) == before
@@ -92,9 +99,10 @@ class TestEverything:
         assert int(value) >= 2000
         assert _errors(shared_cluster) == before
 
-    def test_in_cluster_mode(self, shared_cluster):
+    @pytest.mark.parametrize("requests", [480, in_soak(3000)])
+    def test_in_cluster_mode(self, shared_cluster, requests):
         before = _errors(shared_cluster)
-        words = ["--cluster", "-n", "3000", "-c", "30", "-r", "1000", "-P", "4", "-t", "set,get,incr,lpush,mset"]
+        words = ["--cluster", "-n", str(requests), "-c", "30", "-r", "1000", "-P", "4", "-t", "set,get,incr,lpush,mset"]
         _set_everywhere(shared_cluster, "cluster-masters", "all")  # it insists on two masters
         try:
             rows = _benchmark(shared_cluster.ports[0], *words)
@@ -103,9 +111,10 @@ class TestEverything:
         assert [row["test"].split()[0] for row in rows][:4] == ["SET", "GET", "INCR", "LPUSH"]
         assert _errors(shared_cluster) == before
 
-    def test_threads_and_large_values(self, shared_cluster):
+    @pytest.mark.parametrize("requests", [60, in_soak(300)])
+    def test_threads_and_large_values(self, shared_cluster, requests):
         before = _errors(shared_cluster)
         port = shared_cluster.ports[shared_cluster.follower()]
-        rows = _benchmark(port, "--threads", "2", "-d", "65536", "-n", "300", "-c", "10", "-t", "set,get")
+        rows = _benchmark(port, "--threads", "2", "-d", "65536", "-n", str(requests), "-c", "10", "-t", "set,get")
         assert len(rows) == 2
         assert _errors(shared_cluster) == before

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -25,6 +26,7 @@ LARGE = 20 << 20
 NAMES = ("redis", "redis.cluster", "redis.sentinel", "redis.lock", "redis.exceptions", "redis.retry", "redis.backoff")
 
 
+@cache
 def _import(path: Path | None) -> SimpleNamespace:
     """Import the redis-py in ``path`` and return its modules, without changing the ``redis`` in ``sys.modules``."""
     kept = {name: sys.modules.pop(name) for name in list(sys.modules) if name.partition(".")[0] == "redis"}
@@ -70,13 +72,18 @@ def _install_old(config: pytest.Config) -> Path:
     return target
 
 
-@pytest.fixture(scope="module", params=["old", "new"])
+@pytest.fixture(scope="module")
+def old_path(pytestconfig):
+    return _install_old(pytestconfig)
+
+
+@pytest.fixture(params=["old", "new"])
 def library(request):
     """The modules of one version of redis-py."""
     if request.param == "new":
         found = _import(None)
     else:
-        found = _import(_install_old(request.config))
+        found = _import(request.getfixturevalue("old_path"))
         assert found.redis.__version__ == OLD
     return found
 
@@ -87,6 +94,20 @@ def client(request, library, shared_cluster):
     port = shared_cluster.ports[shared_cluster.follower()]
     with library.redis.Redis(port=port, protocol=request.param, socket_timeout=30) as made:
         yield made
+
+
+def each_version_with(name, first, second, *, indirect=False):
+    """Combine both versions with both values of a parameter. ``make test`` runs each version and each value once."""
+    return pytest.mark.parametrize(
+        ("library", name),
+        [
+            ("old", first),
+            ("new", second),
+            pytest.param("old", second, marks=pytest.mark.soak),
+            pytest.param("new", first, marks=pytest.mark.soak),
+        ],
+        indirect=indirect or ["library"],
+    )
 
 
 class TestPlain:
@@ -129,6 +150,7 @@ class TestPlain:
         with library.redis.Redis(port=port) as client:
             assert client.get("only") is None
 
+    @each_version_with("client", 2, 3, indirect=True)
     def test_a_value_of_20_mib(self, client):
         value = bytes(range(256)) * (LARGE // 256)
         assert client.set("large", value) is True
@@ -228,7 +250,7 @@ class TestCluster:
             assert client.dbsize() == len(client.keys("*")) == 300
             assert client.delete(*[f"key:{number}" for number in range(200)]) == 200
 
-    @pytest.mark.parametrize("who", ["leader", "follower"])
+    @each_version_with("who", "follower", "leader")
     def test_survives_the_loss_of_a_node(self, library, shared_cluster, who):
         cluster = shared_cluster
         victim = cluster.leader() if who == "leader" else cluster.follower()

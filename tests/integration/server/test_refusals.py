@@ -29,36 +29,20 @@ VALUE = Random(7).randbytes(1 << 16)
 """Incompressible, so that it takes its full size in the log."""
 
 
-def _start(args: list[str], env: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        args,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        env={**os.environ, **RELAXED_TIMEOUTS, **(env or {})},
-    )
+def _refusal(args: list[str], env: dict[str, str] | None = None, *, code: int = REFUSED, fork: bool = True) -> str:
+    """Return the output of a node that refuses to start, checking that it has no traceback.
 
-
-def _refusal(process: subprocess.Popen[bytes], code: int = REFUSED) -> str:
-    """Return the output of a process that refuses to start, checking that it has no traceback."""
-    try:
-        output, _ = process.communicate(timeout=EXIT_WITHIN_S)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        output, _ = process.communicate()
-        pytest.fail(f"it started: {output.decode()}")
-    text = output.decode()
-    assert process.returncode == code, (process.returncode, text)
-    assert "Traceback" not in text, text
-    return text
-
-
-def _forked_refusal(args: list[str], env: dict[str, str] | None = None) -> str:
-    """Like :func:`_refusal`, but forks the node to save the cost of a fresh interpreter."""
+    The node is forked, unless ``fork`` is false and it gets a fresh interpreter.
+    """
     with mock.patch.dict(os.environ, {**RELAXED_TIMEOUTS, **(env or {})}):
-        done = FORKS.run(*args[args.index("server") :], timeout=EXIT_WITHIN_S)
+        if fork:
+            done = FORKS.run(*args[args.index("server") :], timeout=EXIT_WITHIN_S)
+        else:
+            done = subprocess.run(
+                args, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=EXIT_WITHIN_S, check=False
+            )
     text = done.stdout + done.stderr
-    assert done.returncode == REFUSED, (done.returncode, text)
+    assert done.returncode == code, (done.returncode, text)
     assert "Traceback" not in text, text
     return text
 
@@ -106,9 +90,8 @@ class TestSettings:
             ([*base, "--requirepass-file", str(secret)], {}, ("requirepass_file", "empty")),
             ([*base, "--heartbeat-ms", "300"], {}, ("heartbeat_ms", "election_timeout_ms")),
         ]
-        started = [(_start(args, env), expected) for args, env, expected in cases]
-        for process, expected in started:
-            text = _refusal(process)
+        for number, (args, env, expected) in enumerate(cases):
+            text = _refusal(args, env, fork=number > 0)
             for part in expected:
                 assert part in text, (part, text)
             assert "hush" not in text
@@ -130,7 +113,7 @@ class TestAddresses:
         args[args.index(flag) + 1] = taken
         if flag == "--peer-listen":
             args[args.index("--peers") + 1] = f"n1={taken}"
-        text = _refusal(_start(args))
+        text = _refusal(args)
         assert taken in text
         assert "in use" in text
         assert shared_cluster.status(0) is not None, "the node that owns the port still serves"
@@ -146,7 +129,7 @@ class TestDataDirectory:
         args = server_command(member, cluster.members)
         args[args.index("--listen") + 1] = f"127.0.0.1:{other.ports[0]}"
         args[args.index("--http-listen") + 1] = f"127.0.0.1:{other.http_ports[0]}"
-        text = _refusal(_start(args))
+        text = _refusal(args, fork=False)
         assert "in use by process" in text
         assert str(cluster.pids[0]) in text
         assert cluster.stop(0) == 0
@@ -154,10 +137,10 @@ class TestDataDirectory:
         args = server_command(member, cluster.members)
         args[args.index("--id") + 1] = "n2"
         args[args.index("--peers") + 1] = args[args.index("--peers") + 1].replace("n1=", "n2=")
-        text = _forked_refusal(args)
+        text = _refusal(args)
         assert "belongs to node 'n1', this is node 'n2'" in text
 
-        text = _forked_refusal(server_command(member, cluster.members), {"RAFTKV_CLUSTER_ID": "another"})
+        text = _refusal(server_command(member, cluster.members), {"RAFTKV_CLUSTER_ID": "another"})
         assert "belongs to cluster" in text
         assert "'another'" in text
 
@@ -165,12 +148,12 @@ class TestDataDirectory:
         identity = data / "identity"
         original = identity.read_bytes()
         identity.write_bytes(_of_version(original, 99))
-        text = _forked_refusal(server_command(member, cluster.members))
+        text = _refusal(server_command(member, cluster.members))
         assert "format 99" in text
         identity.write_bytes(original[:20])
-        assert "damaged" in _forked_refusal(server_command(member, cluster.members))
+        assert "damaged" in _refusal(server_command(member, cluster.members))
         identity.unlink()
-        assert "no identity file" in _forked_refusal(server_command(member, cluster.members))
+        assert "no identity file" in _refusal(server_command(member, cluster.members))
 
         identity.write_bytes(original)
         cluster.start(0)
@@ -202,7 +185,7 @@ class TestDataDirectory:
         a_file.write_text("")
         for place, reason in ((a_file, "a file is in the way"), (tmp_path / "missing" / "below", "does not exist")):
             args[data] = str(place)
-            text = _refusal(_start(args))
+            text = _refusal(args)
             assert str(place) in text
             assert reason in text, text
 
@@ -212,7 +195,7 @@ class TestDataDirectory:
             cluster = Cluster(free_layout(1, tmp_path / "nodes"))
             args = server_command(cluster.members[0], cluster.members)
             args[args.index("--data") + 1] = str(disk / "data")
-            text = _refusal(_start(args), EXIT_DISK)
+            text = _refusal(args, code=EXIT_DISK)
             assert "read-only" in text
 
 
@@ -245,16 +228,10 @@ class TestPeers:
         [("RAFTKV_CLUSTER_ID", "cluster id 'another'"), ("RAFTKV_PEER_SECRET", "the peer secret differs")],
     )
     def test_node_with_another_cluster_id_or_secret_cannot_join(self, make_cluster, setting, reason):
-        cluster = make_cluster(wait=False)
+        cluster = make_cluster(start=False)
         outsider = 2
-        cluster.kill(outsider)
-        cluster.members[outsider].directory.joinpath("log").unlink()
-        for path in sorted(Path(_data(cluster, outsider)).rglob("*"), reverse=True):
-            path.unlink() if path.is_file() else path.rmdir()
-        own = cluster.env
-        cluster.env = own | {setting: "another"}
-        cluster.start(outsider)
-        cluster.env = own
+        cluster.extra_env[outsider] = {setting: "another"}
+        cluster.start_all()
         wait_until(lambda: any(reason in cluster.log(place) for place in (0, 1)), "the peers log the reason")
         leader = cluster.leader()
         assert leader != outsider
@@ -280,7 +257,8 @@ class TestPeers:
         peers = args.index("--peers") + 1
         args[peers] = args[peers].replace(str(cluster.members[2].peer_port), str(double.members[2].peer_port))
         args[args.index("--data") + 1] = str(tmp_path / "double-data")
-        process = _start(args)
+        with mock.patch.dict(os.environ, cluster.env):
+            process = FORKS.start(*args[args.index("server") :], output=tmp_path / "double.log")
         try:
             wait_until(
                 lambda: any("two nodes were started with the same --id" in cluster.log(place) for place in (0, 1)),
@@ -292,12 +270,7 @@ class TestPeers:
                     assert wire.do("INCR", "n")[0] == "integer"
         finally:
             process.kill()
-            process.communicate()
-
-
-def _data(cluster: Cluster, place: int) -> str:
-    args = server_command(cluster.members[place], cluster.members)
-    return args[args.index("--data") + 1]
+            process.wait()
 
 
 class TestDiskFails:

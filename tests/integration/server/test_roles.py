@@ -6,6 +6,7 @@ to cluster version 4. The role for a later data command follows from its flags.
 
 from __future__ import annotations
 
+from itertools import product
 from random import Random
 
 import pytest
@@ -19,7 +20,7 @@ from raftkv.commands.scripts.runtime import STUB_COMMANDS
 from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.versions import V4
 from tests.differential.groups import GROUPS
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.ports import free_layout
 
 LEAST_ROLE = {
@@ -131,9 +132,8 @@ def is_refused(reply):
     )
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    made = Cluster(free_layout(3, tmp_path_factory.mktemp("roles")), requirepass="root", fsync="no", eventual=9)
+def with_a_user_per_role(folder, nodes):
+    made = Cluster(free_layout(nodes, folder), **SHORT_SEGMENTS, requirepass="root", fsync="no", eventual=9)
     try:
         made.start_all()
         made.wait_ready()
@@ -143,6 +143,17 @@ def cluster(tmp_path_factory):
         yield made
     finally:
         kill_cluster(made)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    yield from with_a_user_per_role(tmp_path_factory.mktemp("roles"), 3)
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory):
+    """One node, for the checks in which no command is forwarded."""
+    yield from with_a_user_per_role(tmp_path_factory.mktemp("roles"), 1)
 
 
 def connect(cluster, place, role, database=0):
@@ -212,10 +223,27 @@ def test_unauthenticated_clients_run_no_data_command(cluster):
             check("nobody", DATA, way(connection, list(map(minimal_argv, DATA))))
 
 
-@pytest.mark.parametrize("role", ROLES[1:])
-@pytest.mark.parametrize("where", ["leader", "follower", "eventual"])
-def test_data_commands(cluster, role, where):
-    place = cluster.leader() if where == "leader" else cluster.follower()
+FIRST_COMBINATIONS = {
+    ("leader", "readonly"),
+    ("leader", "admin"),
+    ("follower", "readonly"),
+    ("follower", "readwrite"),
+    ("eventual", "readonly"),
+    ("eventual", "readwrite"),
+}
+"""Each path both refuses and accepts writes in ``make test``."""
+
+
+@pytest.mark.parametrize(
+    ("where", "role"),
+    [
+        pytest.param(*pair, marks=() if pair in FIRST_COMBINATIONS else pytest.mark.soak)
+        for pair in product(("leader", "eventual", "follower"), ROLES[1:])
+    ],
+)
+def test_data_commands(request, role, where):
+    cluster = request.getfixturevalue("cluster" if where == "follower" else "alone")
+    place = cluster.follower() if where == "follower" else 0
     with connect(cluster, place, role, 9 * (where == "eventual")) as connection:
         commands = harmless(role, DATA)
         for way in (one_by_one, pipelined, inline, behind_a_read, in_transactions, in_a_session):
@@ -236,12 +264,14 @@ def test_data_commands(cluster, role, where):
 def test_server_commands(cluster, role):
     place, commands = cluster.follower(), [command for command in COMMANDS if command.scope == "server"]
 
-    def alone(*rows):
+    def on_a_new_connection(*rows):
         with connect(cluster, place, role) as connection:
             return pipelined(connection, rows)[-1]
 
-    check(role, harmless(role, commands), [alone(minimal_argv(item)) for item in harmless(role, commands)])
-    check(role, commands, [alone(["MULTI"], minimal_argv(command)) for command in commands])
+    check(
+        role, harmless(role, commands), [on_a_new_connection(minimal_argv(item)) for item in harmless(role, commands)]
+    )
+    check(role, commands, [on_a_new_connection(["MULTI"], minimal_argv(command)) for command in commands])
 
 
 def test_readonly_user_cannot_change_the_state(cluster):

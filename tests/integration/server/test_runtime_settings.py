@@ -14,7 +14,7 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from chaos.trouble import FailingDisk, JumpingClock
 from raftkv.config import CLUSTER_WIDE, SETTINGS
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.integration.web import ApiClient
 from tests.integration.wire import OK, PONG, Wire, resp
 from tests.ports import free_layout, free_ports
@@ -83,7 +83,7 @@ class Node:
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
     folder = tmp_path_factory.mktemp("settings")
-    cluster = Cluster(free_layout(1, folder), disk_reserve_bytes=0, disk_high_bytes="1024gb")
+    cluster = Cluster(free_layout(1, folder), **SHORT_SEGMENTS, disk_reserve_bytes=0, disk_high_bytes="1024gb")
     parts = SimpleNamespace(
         api=ApiClient(*free_ports(1)), disk=FailingDisk(folder / "disk"), clock=JumpingClock(folder / "clock")
     )

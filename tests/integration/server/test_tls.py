@@ -356,7 +356,7 @@ def test_a_renewed_certificate_is_served_and_connections_stay(secured, authority
 
 
 def test_a_killed_leader_is_replaced_and_catches_up_from_a_snapshot(secured, load_on):
-    load = load_on(secured)
+    load = load_on(secured, clients=6)
     away = secured.leader()
     secured.kill(away)
     load.wait_acknowledged(200)

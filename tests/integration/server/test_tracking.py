@@ -11,13 +11,15 @@ from redis.cache import CacheConfig
 from redis.connection import CacheProxyConnection
 
 from tests.integration.wire import OK, Wire
+from tests.repetition import in_soak, scaled
 
 KEYS = [f"k{number}" for number in range(20)]
 
 
 @pytest.mark.parametrize("place", ["leader", "follower"])
+@pytest.mark.parametrize("steps", [300, in_soak(scaled(1200))])
 @pytest.mark.skipif(redis.VERSION < (6,), reason="the cache of redis-py 5 does not work where hiredis is installed")
-def test_caching_client_converges_to_the_current_values(shared_cluster, wait_until, monkeypatch, place):
+def test_caching_client_converges_to_the_current_values(shared_cluster, wait_until, monkeypatch, place, steps):
     """redis-py's own cache reads from one node while other clients write to all nodes."""
     monkeypatch.setattr(
         CacheProxyConnection, "MIN_ALLOWED_VERSION", "7.0.0"
@@ -28,7 +30,7 @@ def test_caching_client_converges_to_the_current_values(shared_cluster, wait_unt
     with redis.Redis(
         port=shared_cluster.ports[reads_at], protocol=3, decode_responses=True, cache_config=CacheConfig()
     ) as reader:
-        for number in range(600):
+        for number in range(steps):
             key = rng.choice(KEYS)
             if rng.random() < 0.4:
                 rng.choice(writers).set(key, number, px=rng.choice([None, 50]))

@@ -17,7 +17,7 @@ from raftkv.admin.resp import encode
 from raftkv.client import RaftKV
 from raftkv.errors import AuthError, PartialError
 from tests.forks import FORKS
-from tests.integration.conftest import kill_cluster
+from tests.integration.conftest import SHORT_SEGMENTS, kill_cluster
 from tests.ports import free_layout
 
 TOKEN = "7" * 64
@@ -27,7 +27,14 @@ TOKEN = "7" * 64
 def three(tmp_path_factory):
     folder = tmp_path_factory.mktemp("users")
     (folder / "users.acl").write_text("user first on >chosen role:readonly\n")
-    made = Cluster(free_layout(3, folder), requirepass="root", aclfile=folder / "users.acl", faults="yes", eventual=1)
+    made = Cluster(
+        free_layout(3, folder),
+        **SHORT_SEGMENTS,
+        requirepass="root",
+        aclfile=folder / "users.acl",
+        faults="yes",
+        eventual=1,
+    )
     try:
         made.start_all()
         made.wait_ready()

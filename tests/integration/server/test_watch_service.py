@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
@@ -12,7 +13,9 @@ import pytest
 from chaos.cluster import wait_until
 from raftkv.client import AsyncRaftKV, ClosedError, RaftKV, ResponseError
 from raftkv.errors import NoLeaderError
+from tests.forks import AFTER_IMPORTS
 from tests.integration.wire import OK, Wire
+from tests.repetition import in_soak
 
 
 def next_message(wire):
@@ -65,12 +68,13 @@ def test_every_node_pushes_the_same_changes_and_rejects_invalid_arguments(shared
         wire.close()
 
 
-def test_no_change_is_lost_or_repeated_while_nodes_are_killed_and_hang(cluster):
-    seen, enough = [], []
+@pytest.mark.parametrize("pace_s", [0.02, in_soak(0)])
+def test_no_change_is_lost_or_repeated_while_nodes_are_killed_and_hang(cluster, pace_s):
+    seen, enough = [], threading.Event()
 
     def count():
         with RaftKV(cluster.addresses, deadline_s=60) as writer:
-            while not enough:
+            while not enough.wait(pace_s):
                 writer.pipeline().incr("n").set("other", 1).incr("n").execute()
             return int(writer.get("n"))
 
@@ -97,7 +101,7 @@ def test_no_change_is_lost_or_repeated_while_nodes_are_killed_and_hang(cluster):
                 catch_up()
                 cluster.heal()
         finally:
-            enough.append(True)
+            enough.set()
         seen += islice(changes, counted.result() - len(seen))
         assert [int(change.value) for change in seen] == list(range(1, counted.result() + 1))
         with client.changes("n", after=0) as again:
@@ -189,7 +193,7 @@ def test_partitioned_node_ends_the_watch(make_cluster):
         assert next_message(wire)[2].startswith(b"CLUSTERDOWN")
 
 
-BREAKS = """
+BREAKS = f"""{AFTER_IMPORTS}
 import raftkv.commands
 from raftkv.commands.registry import TABLE
 object.__setattr__(TABLE[b"LCS"], "function", lambda _context, _argv: 1 / 0)
