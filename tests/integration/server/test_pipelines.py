@@ -5,6 +5,7 @@ server.
 from __future__ import annotations
 
 import shutil
+from collections import Counter
 from collections.abc import Iterator
 from random import Random
 
@@ -12,6 +13,7 @@ import pytest
 
 from tests.differential.groups import GROUPS
 from tests.differential.harness import LOCK_SCRIPTS, redis_server, replies_match
+from tests.differential.resp import WireReply
 from tests.integration.wire import Wire, resp
 from tests.repetition import in_soak, scaled
 
@@ -45,6 +47,14 @@ def _pieces(rng: Random) -> list[Piece]:
     return rng.choice((pings, pings[:1] * count, commands, commands, mixed))
 
 
+def _only_alpha_ties_differ(argv: list[bytes], found: WireReply, expected: WireReply) -> bool:
+    """Redis' SORT ALPHA compares elements only up to their first NUL byte, and orders ties arbitrarily."""
+    if b"ALPHA" not in map(bytes.upper, argv) or not found[0] == expected[0] == "array":
+        return False
+    ours, theirs = ([(item or b"").partition(b"\0")[0] for _, item in reply[1]] for reply in (found, expected))
+    return ours == theirs and Counter(found[1]) == Counter(expected[1])
+
+
 def _send_split(wire: Wire, pipeline: bytes, cuts: list[int]) -> None:
     for start, stop in zip([0, *cuts], [*cuts, len(pipeline)], strict=True):
         wire.send(pipeline[start:stop])
@@ -70,4 +80,5 @@ def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto
             _send_split(reference, pipeline, [])
             for number, (argv, _) in enumerate(pieces):
                 found, expected = node.read(), reference.read()
-                assert replies_match(argv, found, expected), (pieces[: number + 1][-5:], found, expected)
+                matches = replies_match(argv, found, expected) or _only_alpha_ties_differ(argv, found, expected)
+                assert matches, (pieces[: number + 1][-5:], found, expected)
