@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chaos.checkers.linearizability import check
 from chaos.history import Operation
+from chaos.trouble import FailingDisk
 from tests.forks import AFTER_IMPORTS
 from tests.integration.load_checks import check_load
-from tests.repetition import in_soak, scaled
+from tests.repetition import scaled
 
 SKEW_MS = (0, -2000, 2000)
 CLOCK = """
@@ -25,18 +27,22 @@ from raftkv.store.keyspace import Keyspace
 
 Keyspace.observe_expiry = lambda self, at_ms: None
 """
+SLOW_SYNC_S = 0.02
+"""A key can reappear only if it expires while a write to it is in flight. A slow disk makes that frequent."""
 
 
-def start(make_cluster: Any, patch: str = "") -> Any:
-    cluster = make_cluster(start=False)
+def start(make_cluster: Any, folder: Path, sync_s: float, patch: str = "") -> Any:
+    cluster, disk = make_cluster(start=False), FailingDisk(folder / "disk")
     for place, apart_ms in enumerate(SKEW_MS):
-        cluster.start_patched(place, AFTER_IMPORTS + CLOCK.format(apart_ms=apart_ms) + patch)
+        cluster.start_patched(place, AFTER_IMPORTS + disk.patch + CLOCK.format(apart_ms=apart_ms) + patch)
     cluster.wait_ready()
     for place, apart_ms in enumerate(SKEW_MS):
         with cluster.connect(place) as connection:
             before = time.time()
             seconds, microseconds = map(int, connection.request("TIME"))
             assert before - 0.01 <= seconds + microseconds / 1e6 - apart_ms / 1000 <= time.time(), "no skew"
+    if sync_s:
+        disk.inject(f"slow-sync {sync_s}")
     return cluster
 
 
@@ -55,9 +61,11 @@ def transfer_leadership(cluster: Any) -> None:
         connection.call("RAFT.TRANSFER", f"n{(leader + 1) % 3 + 1}")
 
 
-@pytest.mark.parametrize("wanted", [300, in_soak(scaled(3000))])
-def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, wanted):
-    cluster = start(make_cluster)
+@pytest.mark.parametrize(
+    ("wanted", "sync_s"), [(300, SLOW_SYNC_S), pytest.param(scaled(3000), 0, marks=pytest.mark.soak)]
+)
+def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, tmp_path, wanted, sync_s):
+    cluster = start(make_cluster, tmp_path, sync_s)
     load = load_on(cluster, clients=12, expiring=1.0)
     while count_ttls(load.recorder.operations()) < wanted:
         transfer_leadership(cluster)
@@ -65,10 +73,10 @@ def test_all_clients_observe_expiry_in_the_same_order(make_cluster, load_on, wan
     check_load(cluster, load)
 
 
-def test_checker_detects_injected_clock_based_reads(make_cluster, load_on):
-    cluster = start(make_cluster, READS_BY_THE_CLOCK)
+def test_checker_detects_injected_clock_based_reads(make_cluster, load_on, tmp_path):
+    cluster = start(make_cluster, tmp_path, SLOW_SYNC_S, READS_BY_THE_CLOCK)
     load = load_on(cluster, clients=12, expiring=1.0)
     while count_ttls(operations := load.recorder.operations()) < 1500 and not check(operations).violations:
-        load.wait_acknowledged(200)
+        load.wait_acknowledged(100)
     load.stop()
     assert check(load.recorder.operations()).violations, "keys reappeared, but the checker did not detect it"

@@ -21,12 +21,16 @@ SOCKET_S = 90.0
 LINK_BYTES = 64 * MIB
 """Unsent bytes on one link (``BUFFER_BYTES_MAX``)."""
 SMALLER_BUFFERS = """
+import ctypes
+
 from raftkv.consensus import replication
 from raftkv.consensus.transport import lanes
 
 lanes.BUFFER_BYTES_MAX //= {divisor}
 replication.WINDOW_BYTES //= {divisor}
 replication.APPEND_BYTES_MAX //= {divisor}
+if {divisor} > 1:  # malloc returns freed blocks to the system from 32 MiB on (M_MMAP_THRESHOLD)
+    ctypes.CDLL(None).mallopt(-3, (32 << 20) // {divisor})
 """
 PACE_S = 0.05
 

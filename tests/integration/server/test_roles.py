@@ -217,21 +217,13 @@ def harmless(role, commands):
     return [command for command in commands if not (command.wire_name in DISRUPTIVE and may(role, command))]
 
 
-def test_unauthenticated_clients_run_no_data_command(cluster):
-    with connect(cluster, cluster.follower(), "nobody") as connection:
-        for way in (one_by_one, pipelined, inline, behind_a_read, in_transactions):
-            check("nobody", DATA, way(connection, list(map(minimal_argv, DATA))))
-
-
 FIRST_COMBINATIONS = {
     ("leader", "readonly"),
-    ("leader", "admin"),
-    ("follower", "readonly"),
-    ("follower", "readwrite"),
     ("eventual", "readonly"),
-    ("eventual", "readwrite"),
+    ("eventual", "admin"),
+    ("follower", "readwrite"),
 }
-"""Each path both refuses and accepts writes in ``make test``."""
+"""``make test`` runs every role, and a role that is refused some commands on every path."""
 
 
 @pytest.mark.parametrize(
@@ -258,6 +250,12 @@ def test_data_commands(request, role, where):
         for way in (pipelined, in_a_session):
             check(role, called, way(connection, scripts))
         check(role, called, pipelined(connection, [["MULTI"], *scripts, ["EXEC"]])[-1])
+
+
+def test_unauthenticated_clients_run_no_data_command(cluster):
+    with connect(cluster, cluster.follower(), "nobody") as connection:
+        for way in (one_by_one, pipelined, inline, behind_a_read, in_transactions):
+            check("nobody", DATA, way(connection, list(map(minimal_argv, DATA))))
 
 
 @pytest.mark.parametrize("role", ROLES)
