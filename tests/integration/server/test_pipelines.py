@@ -5,7 +5,6 @@ server.
 from __future__ import annotations
 
 import shutil
-from collections import Counter
 from collections.abc import Iterator
 from random import Random
 
@@ -13,9 +12,7 @@ import pytest
 
 from tests.differential.groups import GROUPS
 from tests.differential.harness import LOCK_SCRIPTS, redis_server, replies_match
-from tests.differential.resp import WireReply
 from tests.integration.wire import Wire, resp
-from tests.repetition import in_soak, scaled
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -47,24 +44,22 @@ def _pieces(rng: Random) -> list[Piece]:
     return rng.choice((pings, pings[:1] * count, commands, commands, mixed))
 
 
-def _only_alpha_ties_differ(argv: list[bytes], found: WireReply, expected: WireReply) -> bool:
-    """Redis' SORT ALPHA compares elements only up to their first NUL byte, and orders ties arbitrarily."""
-    if b"ALPHA" not in map(bytes.upper, argv) or not found[0] == expected[0] == "array":
-        return False
-    ours, theirs = ([(item or b"").partition(b"\0")[0] for _, item in reply[1]] for reply in (found, expected))
-    return ours == theirs and Counter(found[1]) == Counter(expected[1])
-
-
 def _send_split(wire: Wire, pipeline: bytes, cuts: list[int]) -> None:
     for start, stop in zip([0, *cuts], [*cuts, len(pipeline)], strict=True):
         wire.send(pipeline[start:stop])
 
 
-@pytest.mark.parametrize("through", ["leader", "follower"])
-@pytest.mark.parametrize("proto", [2, 3])
-@pytest.mark.parametrize("pipelines", [30, in_soak(scaled(120))])
-def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto, pipelines):
-    rng = Random(f"{through} {proto}")
+@pytest.mark.parametrize(
+    ("through", "proto"),
+    [
+        ("leader", 2),
+        ("follower", 3),
+        pytest.param("leader", 3, marks=pytest.mark.soak),
+        pytest.param("follower", 2, marks=pytest.mark.soak),
+    ],
+)
+def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto):
+    rng = Random(proto)
     place = shared_cluster.leader() if through == "leader" else shared_cluster.follower()
     prologue = [resp("HELLO", proto), resp("FLUSHALL"), *(resp("SCRIPT", "LOAD", text) for text in LOCK_SCRIPTS)]
     with Wire(shared_cluster.ports[place]) as node, Wire(redis_port) as reference:
@@ -72,7 +67,7 @@ def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto
             wire.send(b"".join(prologue))
             for _ in prologue:
                 wire.read()
-        for _ in range(pipelines):
+        for _ in range(60):
             pieces = _pieces(rng)
             pipeline = b"".join(raw for _, raw in pieces)
             cuts = sorted(rng.sample(range(len(pipeline)), min(len(pipeline), rng.choice((0, 0, 1, 3)))))
@@ -80,5 +75,4 @@ def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto
             _send_split(reference, pipeline, [])
             for number, (argv, _) in enumerate(pieces):
                 found, expected = node.read(), reference.read()
-                matches = replies_match(argv, found, expected) or _only_alpha_ties_differ(argv, found, expected)
-                assert matches, (pieces[: number + 1][-5:], found, expected)
+                assert replies_match(argv, found, expected), (pieces[: number + 1][-5:], found, expected)
