@@ -49,8 +49,15 @@ def _send_split(wire: Wire, pipeline: bytes, cuts: list[int]) -> None:
         wire.send(pipeline[start:stop])
 
 
-@pytest.mark.parametrize("through", ["leader", "follower"])
-@pytest.mark.parametrize("proto", [2, 3])
+@pytest.mark.parametrize(
+    ("through", "proto"),
+    [
+        ("leader", 2),
+        ("follower", 3),
+        pytest.param("leader", 3, marks=pytest.mark.soak),
+        pytest.param("follower", 2, marks=pytest.mark.soak),
+    ],
+)
 def test_pipeline_replies_match_redis(shared_cluster, redis_port, through, proto):
     rng = Random(proto)
     place = shared_cluster.leader() if through == "leader" else shared_cluster.follower()
