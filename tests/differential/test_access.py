@@ -22,6 +22,7 @@ from raftkv.store.keyspace import Database, Keyspace
 from tests.differential.groups import GROUPS
 from tests.differential.harness import redis_server
 from tests.differential.resp import Connection
+from tests.repetition import scaled, soak_after
 
 SIMPLE_RULES = b"""
     on off nopass resetpass reset allkeys resetkeys allchannels resetchannels allcommands nocommands clearselectors
@@ -94,7 +95,7 @@ def test_rules_may_name_every_command_that_redis_has(redis):
             assert str(refused.value) == expected
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", soak_after(1, range(scaled(3))))
 def test_acl_decisions_match_redis(redis, seed):
     rng, user, name, verdicts = Random(seed), User(), b"u%d" % seed, []
     for _ in range(80):

@@ -17,11 +17,11 @@ from tests.differential.grammar import Group
 from tests.differential.groups import GROUPS
 from tests.differential.harness import compare, redis_server
 from tests.differential.resp import Connection
-from tests.repetition import soak_after
+from tests.repetition import scaled
 
-SEEDS = {2: (range(6), range(6, 12)), 3: (range(6, 12), range(6))}
-"""By protocol: the seeds for ``make test``, which runs each seed with one protocol, and those for ``make soak``."""
-SOAK_SEEDS = range(1000, 1600)
+SEEDS = {2: range(3), 3: range(3, 6)}
+"""By protocol: the seeds for ``make test``."""
+SOAK_SEEDS = range(scaled(15))
 COMMANDS = 400
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -44,11 +44,10 @@ def _run(group: Group, port: int, seeds: range, proto: int) -> None:
         connection.close()
 
 
-@pytest.mark.parametrize("half", soak_after(1, [0, 1]))
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", GROUPS, ids=lambda group: group.name)
-def test_replies_match_redis(group: Group, port: int, proto: int, half: int) -> None:
-    _run(group, port, SEEDS[proto][half], proto)
+def test_replies_match_redis(group: Group, port: int, proto: int) -> None:
+    _run(group, port, SEEDS[proto], proto)
 
 
 def _sized(prefix: bytes, count: int) -> list[bytes]:

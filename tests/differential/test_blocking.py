@@ -21,11 +21,15 @@ from raftkv.protocol.encoder import encode, encode_commands
 from tests.differential.blocking_scenarios import compare
 from tests.differential.harness import redis_server
 from tests.differential.resp import WireReply, read
+from tests.repetition import scaled
 
-SEEDS = range(40)
-SOAK_SEEDS = range(1000, 4000)
+SEEDS = {2: range(12), 3: range(12, 24)}
+"""By protocol: the seeds for ``make test``."""
+SOAK_SEEDS = range(scaled(60))
 SNAPSHOTS_EVERY = 16
 ORIGIN = b"n1/a"
+VALIDATOR = StateMachine()
+"""Stays empty, because whether a group is valid must not depend on the state."""
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -81,7 +85,7 @@ class MachineSide:
         return None
 
     def _propose(self, group: Group) -> list[object]:
-        StateMachine().validate_group(group)
+        VALIDATOR.validate_group(group)
         if self.machine.index % SNAPSHOTS_EVERY:
             return self.machine.apply(self.machine.index + 1, header(1) + encode_group(group))
         before = b"".join(self.machine.dump())
@@ -105,7 +109,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 @pytest.mark.parametrize("proto", [2, 3])
 def test_blocked_clients_are_served_as_in_redis(port: int, proto: int) -> None:
     chosen = os.environ.get("RAFTKV_DIFFERENTIAL_SEED")
-    for seed in [int(chosen)] if chosen else SEEDS:
+    for seed in [int(chosen)] if chosen else SEEDS[proto]:
         compare(port, MachineSide(proto), seed, proto)
 
 

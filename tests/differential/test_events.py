@@ -18,13 +18,14 @@ from raftkv.store.keyspace import Keyspace
 from tests.differential.groups import GROUPS, STREAMS
 from tests.differential.harness import redis_server
 from tests.integration.wire import Wire
+from tests.repetition import in_soak, scaled
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 EXCLUDED = frozenset({b"SPOP", b"EVALSHA", b"BITFIELD"})
 """Excluded commands: SPOP is random, EVALSHA runs no script here, and Redis emits no event when BITFIELD only extends a
 string.
 """
-SEEDS = range(6)
+SEEDS = (range(3), in_soak(range(3, 3 + scaled(3))))
 PLAIN_STREAMS = replace(
     STREAMS,
     templates=(
@@ -84,11 +85,12 @@ def drain_events(listener, client):
 @pytest.mark.parametrize(
     "group", [PLAIN_STREAMS if group is STREAMS else group for group in GROUPS], ids=lambda group: group.name
 )
-def test_keyspace_events_match_redis(group, port):
+@pytest.mark.parametrize("seeds", SEEDS, ids=str)
+def test_keyspace_events_match_redis(group, port, seeds):
     with Wire(port) as client, Wire(port) as listener:
         client.do("CONFIG", "SET", "notify-keyspace-events", "EA")
         listener.do("PSUBSCRIBE", "*")
-        for seed in SEEDS:
+        for seed in seeds:
             client.do("FLUSHALL")
             client.do("SELECT", 0)
             subject = Subject()

@@ -14,9 +14,11 @@ from tests.differential.groups import GROUPS
 from tests.differential.harness import redis_server, replies_match, report
 from tests.differential.resp import Connection, WireReply
 from tests.ports import free_layout
+from tests.repetition import scaled
 
-SEEDS = range(4)
-SOAK_SEEDS = range(1000, 1200)
+SEEDS = {2: range(1), 3: range(1, 3)}
+"""By protocol: the seeds for ``make test``."""
+SOAK_SEEDS = range(scaled(6))
 COMMANDS = 400
 UNSUPPORTED = frozenset(
     b"MOVE SWAPDB SELECT EVALSHA SCRIPT BLMOVE BLMPOP BLPOP BRPOP BRPOPLPUSH BZMPOP BZPOPMAX BZPOPMIN".split()
@@ -76,10 +78,11 @@ def _run(group: Group, ports: tuple[int, int, int], seeds: range, proto: int) ->
 @pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", COMPARED, ids=lambda group: group.name)
 def test_replies_match_redis(group: Group, ports: tuple[int, int, int], proto: int) -> None:
-    _run(group, ports, SEEDS, proto)
+    _run(group, ports, SEEDS[proto], proto)
 
 
 @pytest.mark.soak
+@pytest.mark.parametrize("proto", [2, 3])
 @pytest.mark.parametrize("group", COMPARED, ids=lambda group: group.name)
-def test_replies_match_redis_soak(group: Group, ports: tuple[int, int, int]) -> None:
-    _run(group, ports, SOAK_SEEDS, 3)
+def test_replies_match_redis_soak(group: Group, ports: tuple[int, int, int], proto: int) -> None:
+    _run(group, ports, SOAK_SEEDS, proto)

@@ -32,6 +32,7 @@ from raftkv.store.stream import Stream, id_text
 from tests.differential import old_rdb
 from tests.differential.harness import START_TIMEOUT_S
 from tests.ports import free_ports
+from tests.repetition import scaled, soak_after
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -425,7 +426,7 @@ def run_random_history(client: redis.Redis, rng: Random) -> None:
             client.bgrewriteaof()
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", soak_after(3, range(scaled(8))))
 def test_random_aof_history_imports_as_redis_loads_it(tmp_path: Path, seed: int) -> None:
     """Import the append-only files, with or without an RDB preamble, after many of their keys have expired."""
     rng = Random(seed)

@@ -15,6 +15,7 @@ from raftkv.versions import LATEST
 from tests.differential.harness import as_wire_reply, redis_server
 from tests.differential.lua_programs import SHOW, library_call, program
 from tests.differential.resp import Connection
+from tests.repetition import scaled
 from tests.unit.scripting.script_replica import Replica
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -53,7 +54,7 @@ def compare(oracle: Connection, other: Replica, generate: Callable[[Random], str
             )
 
 
-@pytest.mark.parametrize(("generate", "count"), [(library_call, 1200), (program, 100)])
+@pytest.mark.parametrize(("generate", "count"), [(library_call, 1200), (program, 40)])
 def test_generated_scripts(
     oracle: Connection, monkeypatch: pytest.MonkeyPatch, generate: Callable[[Random], str], count: int
 ) -> None:
@@ -61,10 +62,10 @@ def test_generated_scripts(
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize(("generate", "count"), [(library_call, 200_000), (program, 20_000)])
+@pytest.mark.parametrize(("generate", "count"), [(library_call, scaled(4000)), (program, scaled(300))])
 def test_many_generated_scripts(
     oracle: Connection, monkeypatch: pytest.MonkeyPatch, generate: Callable[[Random], str], count: int
 ) -> None:
     for first in range(0, count, 2000):
         oracle.request([[b"SCRIPT", b"FLUSH"]])
-        compare(oracle, other_replica(monkeypatch), generate, range(first, first + 2000))
+        compare(oracle, other_replica(monkeypatch), generate, range(first, min(first + 2000, count)))

@@ -10,6 +10,7 @@ import pytest
 
 from tests.differential.harness import compare, redis_server
 from tests.differential.resp import Connection
+from tests.repetition import scaled, soak_after
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 
@@ -39,7 +40,7 @@ def test_ids_keep_increasing_when_the_clock_is_behind(connection: Connection) ->
     compare(connection, [row.split() for row in rows], proto=3, label="ids")
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", soak_after(2, range(scaled(6))))
 def test_approximate_trimming_matches_redis(connection: Connection, seed: int) -> None:
     """Trimming removes whole nodes, so node boundaries must match Redis for any content, including deleted entries."""
     rng = Random(seed)

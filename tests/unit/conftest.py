@@ -1,8 +1,34 @@
 from __future__ import annotations
 
+import gc
 import logging
 
 import pytest
+from hypothesis import is_hypothesis_test, settings
+
+from tests.forks import FORKS
+from tests.unit.examples import SOAKING, examples
+
+settings.register_profile("unit", max_examples=examples(100))
+settings.load_profile("unit")
+
+
+def pytest_itemcollected(item):
+    """Let ``make soak`` select the Hypothesis tests too, since they try more examples there."""
+    if SOAKING and (is_hypothesis_test(item.obj) or item.get_closest_marker("hypothesis")):
+        item.add_marker(pytest.mark.soak)
+
+
+def pytest_collection_finish():
+    """Exempt the modules and the collected tests from garbage collection, which would visit them at each full pass."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _fork_servers_closed():
+    yield
+    FORKS.close()
 
 
 @pytest.fixture(autouse=True)

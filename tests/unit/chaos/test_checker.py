@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from chaos.checkers import linearizability
 from chaos.checkers.linearizability import check
 from chaos.history import NEVER, Operation, Recorder, load, pair
+from tests.unit.examples import examples
 
 
 class HistoryBuilder:
@@ -287,7 +288,7 @@ def valid_histories(draw: st.DrawFn, model: str) -> list[Operation]:
 
 
 @pytest.mark.parametrize("model", ["register", "counter", "list"])
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(data=st.data())
 def test_history_of_a_correct_store_is_accepted(model: str, data: st.DataObject):
     verdict = check(data.draw(valid_histories(model)))
@@ -295,7 +296,7 @@ def test_history_of_a_correct_store_is_accepted(model: str, data: st.DataObject)
 
 
 @pytest.mark.parametrize("model", ["counter", "list"])
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(data=st.data())
 def test_an_acknowledged_write_that_the_last_read_misses_is_caught(model: str, data: st.DataObject):
     operations = data.draw(valid_histories(model))
@@ -340,7 +341,7 @@ def ttl_histories(draw: st.DrawFn) -> list[Operation]:
     return history.read(100, 101, value if due == float("inf") else None).operations
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100), deadline=None)
 @given(ttl_histories())
 def test_history_of_a_correct_store_with_ttls_is_accepted(operations: list[Operation]):
     verdict = check(operations)

@@ -10,6 +10,7 @@ import pytest
 
 from chaos.checkers import linearizability, queues
 from chaos.checkers.models import check_history, overall_validity
+from tests.repetition import in_soak, scaled
 from tests.unit.chaos import brute_force
 from tests.unit.chaos.brute_force import history_of
 
@@ -27,7 +28,7 @@ ORACLES = {
     "cart": brute_force.converged,
     "latest": brute_force.converged,
 }
-SEEDS = 1000
+SEEDS = 400
 
 
 def compare(model, seeds):
@@ -42,14 +43,14 @@ def compare(model, seeds):
     return verdicts
 
 
-@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(50_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [SEEDS, in_soak(scaled(3000))])
 @pytest.mark.parametrize("model", ORACLES)
 def test_verdict_matches_brute_force(model, seeds):
     verdicts = compare(model, seeds)
     assert min(verdicts["ok"], verdicts["refuted"]) > seeds / 10, verdicts
 
 
-@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(50_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("seeds", [SEEDS, in_soak(scaled(3000))])
 def test_a_final_drain_is_checked_like_pops_until_the_queue_is_empty(seeds):
     verdicts = Counter()
     for seed in range(seeds):

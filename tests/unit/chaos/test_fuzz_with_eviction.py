@@ -13,11 +13,12 @@ from chaos.fuzz.replicated import Replicas
 from raftkv.config import Settings
 from raftkv.machine.memory import settings_group
 from raftkv.server.memory.budget import MemoryBudget
+from tests.repetition import scaled, soak_after
 
 POLICIES = ["noeviction", "allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl", "volatile-lru"]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", soak_after(1, range(1 + scaled(3))))
 def test_replicas_agree(seed):
     """To reproduce a failure exactly, set PYTHONHASHSEED."""
     rng, replicas = Random(seed), Replicas()

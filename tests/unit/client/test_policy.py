@@ -22,6 +22,7 @@ from raftkv.client.policy import (
 from raftkv.errors import AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of, other, read, write
+from tests.unit.examples import examples
 
 LOST = ConnectionLostError("gone")
 SILENT = NoAnswerError("slow")
@@ -479,7 +480,7 @@ class Counter:
 faults = st.sampled_from(["refused", "unreachable", "lost before", "lost after", "unknown after", None, 0, 1, 2, 3])
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.lists(st.integers(1, 5), min_size=1, max_size=6), st.lists(faults, max_size=30))
 def test_every_write_happens_exactly_once(pipelines, schedule):
     driver, counter = PolicyDriver(deadline_s=1000), Counter()

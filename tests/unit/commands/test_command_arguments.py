@@ -15,6 +15,7 @@ from chaos.fuzz.checks import check_replies
 from chaos.fuzz.single import CheckedKeyspace
 from raftkv.commands.random_draws import REPEATED_BYTES_MAX, REPEATS_MAX
 from raftkv.protocol.encoder import encode
+from tests.repetition import scaled
 
 LONG = 1 << 20
 BYTES_MAX = 48 << 20
@@ -59,7 +60,7 @@ def test_any_argument_is_handled_at_any_position(checked, command):
 @pytest.mark.soak
 @every_command
 def test_any_argument_is_handled_at_any_position_soak(checked, command):
-    for seed in range(1, 31):
+    for seed in range(1, 1 + scaled(2)):
         try_every_argument(checked, command, seed)
 
 

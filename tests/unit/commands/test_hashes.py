@@ -15,6 +15,7 @@ from raftkv.commands.registry import Context, lookup
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import OK, Pairs, Reply
 from raftkv.store.keyspace import Keyspace
+from tests.unit.examples import examples
 
 KEYSPACE = Keyspace()
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -261,7 +262,7 @@ CHANGES = st.lists(st.tuples(st.booleans(), st.integers(0, 400)), max_size=60)
 
 
 @given(stay=st.integers(100, 200), changes=st.lists(CHANGES, max_size=80), count=st.sampled_from([1, 7, 40]))
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 def test_scan_returns_every_field_that_is_present_throughout(
     stay: int, changes: list[list[tuple[bool, int]]], count: int
 ) -> None:

@@ -25,6 +25,7 @@ from raftkv.store.rdb import writer
 from raftkv.store.value_types.json import JSON
 from tests.unit.commands.json_nodes import NAMES, VALUES, Node
 from tests.unit.eventual import eventual_nodes
+from tests.unit.examples import examples
 
 START = {"n": 1, "s": "é", "t": True, "a": [1, 1.0, True], "o": {"n": 0.5, "a": []}}
 ABSENT = object()
@@ -145,7 +146,7 @@ WRITES = (
 )
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=examples(100), deadline=None, derandomize=True)
 @given(st.dictionaries(NAMES, VALUES, min_size=2), PATHS, VALUES, PATHS, st.permutations(WRITES))
 def test_text_and_tree_forms_agree_and_memory_survives_a_snapshot(node, start, path, value, other, writes):
     node.store("text", start)
@@ -170,7 +171,7 @@ def merged(target, patch):
     return {name: item for name, item in new.items() if patch.get(name, ABSENT) is not None}
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=examples(60), deadline=None, derandomize=True)
 @given(VALUES, VALUES)
 def test_merge_follows_rfc_7396(node, target, patch):
     node.store("k", target, tree=True)

@@ -27,6 +27,7 @@ from raftkv.store.stream import BLOCK_ENTRIES, ID_MAX, ID_MIN, Stream, id_of, id
 from raftkv.store.value_types.streams import STREAM
 from raftkv.store.value_types.streams.rdb_writer import node
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock
+from tests.unit.examples import examples
 
 words = st.lists(st.sampled_from((b"f", b"g", b"", b"7", b"v" * 200)), min_size=2, max_size=2)
 ids = st.integers(0, 400).map(lambda number: id_of(number // 3, number % 3))
@@ -42,7 +43,7 @@ steps = st.lists(
 
 
 # ------------------------------------------------------------------ entries
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(steps, ids, ids, st.integers(0, 250))
 def test_a_stream_is_a_sorted_list_of_entries(changes, low, high, count):
     stream, model, last, added = Stream(), {}, 0, 0
@@ -142,7 +143,7 @@ def test_c_and_python_write_the_same_nodes():
 
 
 # ------------------------------------------------------------------ groups
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3 * CHUNK_ROWS)), max_size=60), st.integers(0, 800))
 def test_rows_stay_in_the_order_of_their_ids(changes, start):
     model = {id_of(number, 0): b"old" for number in range(0, 2 * CHUNK_ROWS, 2)}

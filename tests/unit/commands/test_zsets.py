@@ -19,6 +19,7 @@ from raftkv.store.sets import IndexedSet
 from raftkv.store.zset import ZSet
 from tests.differential.harness import compare, redis_server
 from tests.differential.resp import Connection, WireReply
+from tests.unit.examples import examples
 
 KEYSPACE = Keyspace()
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -276,7 +277,7 @@ def test_error_changes_nothing(line: str, error: str) -> None:
         st.binary(min_size=1, max_size=3), st.sampled_from([0.0, 1.0, 2.0]), min_size=1, max_size=200
     )
 )
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=examples(40))
 def test_replies_do_not_depend_on_history(scores: dict[bytes, float]) -> None:
     """Replies are the same regardless of insertion order and of whether an earlier read built the index."""
     answers = []

@@ -13,6 +13,7 @@ from persistence.wal import Log, LogOptions
 from raftkv.consensus.journal import NOTHING_KEPT
 from raftkv.consensus.snapshots.compaction import LIVE_S, CompactionPolicy, Retention
 from tests.unit.consensus.fake_core import FakeCore
+from tests.unit.examples import examples
 
 RECORD = 40 + 100
 """Bytes on disk of an entry of 100 bytes."""
@@ -115,7 +116,7 @@ def test_a_snapshot_is_due_by_bytes_or_entries(fields, due):
     assert bool(asked) == due
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 @given(
     st.lists(st.tuples(st.integers(1, 400), st.booleans()), min_size=1, max_size=60),
     st.integers(0, 30_000),

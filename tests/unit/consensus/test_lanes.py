@@ -20,6 +20,7 @@ from raftkv.consensus.transport.messages import (
     SnapshotChunk,
     Vote,
 )
+from tests.unit.examples import examples
 
 SMALL = b"x" * 100
 LARGE = b"x" * (5 * FRAGMENT_BYTES)
@@ -176,7 +177,7 @@ def test_a_small_bulk_frame_never_overtakes_a_large_one(loop):
     assert link.queued_bytes == 0
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 @given(
     st.lists(st.sampled_from(["vote", "small", "large", "read", "turn"]), max_size=60),
     st.integers(1, 3 * FRAGMENT_BYTES),

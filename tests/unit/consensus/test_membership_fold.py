@@ -18,6 +18,7 @@ from raftkv.consensus.membership.manager import Membership
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.transport.messages import Entry
 from tests.unit.consensus.fake_core import FakeCore
+from tests.unit.examples import examples
 
 FIRST = Configuration.of(["n1", "n2", "n3"])
 NO_OP = b"\x01"
@@ -165,7 +166,7 @@ class Node(RuleBasedStateMachine):
 
 
 TestNode = Node.TestCase
-TestNode.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestNode.settings = settings(max_examples=examples(60), stateful_step_count=40, deadline=None)
 
 
 def test_listeners_are_notified_of_the_configuration_in_effect():

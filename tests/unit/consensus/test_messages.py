@@ -71,6 +71,7 @@ def wire(message):
     return b"".join(encode(message))
 
 
+@pytest.mark.hypothesis
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_every_message_survives_the_wire(kind):
     @settings(deadline=None)

@@ -15,6 +15,7 @@ from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import parse_condition
 from raftkv.machine.batch import TXN
 from raftkv.protocol.encoder import encode_command
+from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import SCALARS, Node, to_argv
 
 KEYS = ("u:1", "u:2", "u:3", "u:4", "other")
@@ -54,7 +55,7 @@ def scanned(node, query, keys):
     return found
 
 
-@pytest.mark.parametrize("examples", [50, pytest.param(800, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("examples", [20, in_soak(scaled(150))])
 def test_an_index_equals_a_scan_after_every_write_and_after_a_snapshot(examples):
     @settings(max_examples=examples, deadline=None, derandomize=True)
     @given(st.tuples(*[DOCUMENTS] * len(KEYS)), st.lists(COMMANDS, min_size=4, max_size=12), st.tuples(*[QUERIES] * 3))

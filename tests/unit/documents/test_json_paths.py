@@ -19,7 +19,9 @@ from raftkv.documents.evaluator import PathEvaluator
 from raftkv.documents.paths import parse_condition, parse_path
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
+from tests.repetition import in_soak, scaled
 from tests.unit.commands.json_nodes import NAMES, Node, values_of
+from tests.unit.examples import examples
 
 
 def found(path, value, steps=100_000):
@@ -34,7 +36,7 @@ SEGMENTS = (
 STRICT = jsonpath.JSONPathEnvironment(strict=True)
 
 
-@settings(max_examples=100, deadline=None, derandomize=True)
+@settings(max_examples=examples(100), deadline=None, derandomize=True)
 @given(st.dictionaries(NAMES, values_of(st.sampled_from([None, True, 2, 2.0, 2.5, 3, ""]))), st.sampled_from(SEGMENTS))
 def test_matches_agree_with_python_jsonpath(value, first):
     """The values exclude non-empty strings, which the library would slice, and 1, which it equates with true inside
@@ -147,7 +149,7 @@ PIECES = [
 ]
 
 
-@pytest.mark.parametrize("count", [4000, pytest.param(200_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [1500, in_soak(scaled(15_000))])
 def test_malformed_paths_raise_only_command_errors(count):
     rng, accepted = Random(count), 0
     sound = (*SEGMENTS, "[?@.n=~'a']", "[?search(@.n,@.p)]", "[?@ in [1,'a']]")

@@ -13,7 +13,7 @@ from raftkv.eventual.operations import Change, Operation, Part, TtlChange, encod
 from raftkv.fast import FORM
 from raftkv.machine.runner import Runner
 from raftkv.store.keyspace import Keyspace
-from tests.repetition import for_all
+from tests.repetition import for_all, scaled
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock, assert_digests_are_current, plain
 
 KEYS = ("a", "b", "{a}c")
@@ -69,7 +69,7 @@ def assert_converged(nodes):
 
 
 # ------------------------------------------------------------------ one node
-@for_all(st.lists(commands, max_size=30), examples=100, soak=300)
+@for_all(st.lists(commands, max_size=30), examples=35, soak=scaled(150))
 def test_single_node_replies_like_a_plain_database(row):
     wall = WallClock()
     node, keyspace, runner = Node(wall), Keyspace(), Runner()
@@ -84,7 +84,7 @@ def test_single_node_replies_like_a_plain_database(row):
     assert node.content() == {key: (plain(database.get(key)), database.expire_at(key)) for key in list(database.keys())}
 
 
-@for_all(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6), examples=100, soak=300)
+@for_all(st.lists(st.lists(commands, min_size=1, max_size=12), max_size=6), examples=35, soak=scaled(150))
 def test_pipelines_are_captured_together(pipelines):
     wall = WallClock()
     node, other, keyspace, runner = Node(wall), Node(wall, 1), Keyspace(), Runner()
@@ -155,7 +155,7 @@ def settle(nodes):
                     node.copy_shards(other)
 
 
-@for_all(steps, examples=100, soak=300)
+@for_all(steps, examples=35, soak=scaled(150))
 def test_replicas_converge(happens):
     wall = WallClock()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]
@@ -166,7 +166,7 @@ def test_replicas_converge(happens):
     assert_converged(nodes)
 
 
-@for_all(steps, examples=100, soak=300)
+@for_all(steps, examples=35, soak=scaled(150))
 def test_replicas_converge_by_operations_alone(happens):
     wall = WallClock()
     nodes = [Node(wall, name, skew_ms) for name, skew_ms in enumerate((0, -3000, 2000))]

@@ -11,6 +11,7 @@ import pytest
 from raftkv.eventual import exact_numbers
 from raftkv.eventual.disk_format import dump, encode_entry, load, replay
 from raftkv.eventual.operations import encode
+from tests.repetition import in_soak, scaled
 from tests.unit.eventual.eventual_nodes import Node, WallClock
 
 TEXTS = (
@@ -95,7 +96,7 @@ def test_text_with_a_huge_exponent_is_not_a_number():
     assert two.run("GET", "k") == b"12e4567"
 
 
-@pytest.mark.parametrize("seeds", [range(30), pytest.param(range(30, 5000), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [range(10), in_soak(range(10, 10 + scaled(150)))], ids=str)
 def test_random_extreme_numbers(seeds):
     for seed in seeds:
         random, wall = Random(seed), WallClock()

@@ -15,6 +15,7 @@ from raftkv.commands.registry import TABLE
 from raftkv.fast import plain
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
+from tests.unit.examples import examples
 
 compiled = pytest.importorskip("raftkv.fast._fast", reason="no compiler was there when this was installed")
 ROOM = 1 << 28
@@ -35,7 +36,7 @@ anything = st.one_of(
 )
 
 
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 @given(anything, st.integers(0, 20), st.integers(0, 5), st.integers(0, 4), st.integers(0, 12))
 @example(b"*1\r\n$1\r\n", 0, 5, 5, 5)
 @example(b"*2\r\n$1\r\nk\r\n", 0, 5, 5, 5)
@@ -51,7 +52,7 @@ def test_c_and_python_parse_any_bytes_alike(data, at, most, words_max, word_byte
     assert encode_commands(commands) == data[at:end]
 
 
-@settings(max_examples=400)
+@settings(max_examples=examples(400))
 @given(
     anything
     | st.lists(st.sampled_from([b"PING\r\n", b"*1\r\n$4\r\nPING\r\n", b"*1\r\n$4\r\nping\r\n"]), max_size=4).map(

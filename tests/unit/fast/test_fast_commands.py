@@ -14,6 +14,7 @@ from raftkv.commands.registry import TABLE, Context
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import FAST_REPLY_BYTES_MAX
+from tests.repetition import scaled, soak_after
 from tests.unit.fast.fast_twins import NOW_MS, ROOM, Twins, play_bytes
 
 if fast.FORM != "c":
@@ -53,7 +54,7 @@ def test_each_command_runs_without_falling_back():
 
 
 # ------------------------------------------------------------------ equivalence with the general path
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", soak_after(4, range(scaled(12))))
 def test_random_commands_match_the_general_path(seed):
     Twins().play(Random(seed), 25)
 

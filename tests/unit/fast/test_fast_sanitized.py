@@ -1,6 +1,6 @@
 """Fuzzes the C extension under AddressSanitizer and UndefinedBehaviorSanitizer, which abort on an invalid access.
 
-Runs only in ``make soak``, for RAFTKV_FUZZ_SECONDS (default 60) of CPU time.
+Runs only in ``make soak``, for RAFTKV_FUZZ_SECONDS (default: 30 times the scale) of CPU time.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.repetition import scaled
+
 ROOT = Path(__file__).resolve().parents[3]
-SECONDS = int(os.environ.get("RAFTKV_FUZZ_SECONDS", "60"))
+SECONDS = int(os.environ.get("RAFTKV_FUZZ_SECONDS", scaled(30)))
 FLAGS = [
     "-std=c11",
     "-O1",

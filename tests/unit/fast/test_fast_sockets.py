@@ -14,6 +14,7 @@ from raftkv.commands.registry import TABLE
 from raftkv.fast import plain
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
+from tests.unit.examples import examples
 
 FORMS = [plain, fast]
 READS, ANY = (0, 2, False), (1, 3, True)
@@ -60,7 +61,7 @@ class ClientSockets:
 
 
 @pytest.mark.parametrize("form", FORMS)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(
     arrived=st.lists(st.tuples(sent, st.sampled_from(LANES), st.booleans()), min_size=1, max_size=12),
     direct=st.booleans(),

@@ -9,6 +9,7 @@ import pytest
 from raftkv.machine import blocked_clients
 from raftkv.machine.batch import OPEN, Group, SessionRequest
 from raftkv.versions import LATEST, V4
+from tests.repetition import in_soak, scaled
 from tests.unit.machine.test_blocked_clients import BlockingHarness
 
 ABANDONED, RETRY = 1, 2
@@ -146,7 +147,8 @@ def run_random_attempts(seed, version):
     return sorted(pushed), sorted([*delivered, *stage.queue()])
 
 
-def test_no_order_of_attempts_loses_or_duplicates_an_element():
-    for seed in range(150):
+@pytest.mark.parametrize("seeds", [range(50), in_soak(range(50, 50 + scaled(150)))], ids=str)
+def test_no_order_of_attempts_loses_or_duplicates_an_element(seeds):
+    for seed in seeds:
         pushed, found = run_random_attempts(seed, LATEST)
         assert found == pushed, f"seed {seed}"

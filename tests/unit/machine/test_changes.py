@@ -10,6 +10,7 @@ from raftkv.machine.changes import ChangeCollector, Interest, InterestIndex
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import type_name
+from tests.unit.examples import examples
 
 KEYS = st.sampled_from(["p:1", "p:2", "k", "k2", "other"])
 FORMS = (
@@ -63,7 +64,7 @@ def test_each_command_of_an_entry_is_a_change_of_its_own():
     }
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=examples(60), deadline=None, derandomize=True)
 @given(st.lists(st.tuples(st.sampled_from([PLAIN, TXN]), st.lists(COMMANDS, min_size=1, max_size=4)), max_size=12))
 def test_copy_built_from_the_changes_equals_an_unobserved_replica(entries):
     (machine, changes), replica, copy = observed(), StateMachine(collect_replies=False), {}

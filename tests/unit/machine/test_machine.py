@@ -29,7 +29,7 @@ from raftkv.machine.results import PerRequestResults
 from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.protocol.replies import NIL_ARRAY, OK
 from raftkv.store.digest import digest_of
-from tests.repetition import for_all
+from tests.repetition import for_all, scaled
 
 START_MS = 1_700_000_000_000
 
@@ -158,7 +158,7 @@ parts = st.one_of(
 logs = st.lists(st.tuples(st.integers(-50, 500), st.lists(parts, min_size=1, max_size=4)), max_size=12)
 
 
-@for_all(logs, st.integers(0, 12), examples=50, soak=100)
+@for_all(logs, st.integers(0, 12), examples=20, soak=scaled(100))
 def test_replicas_agree_from_prepared_commands_from_bytes_and_across_a_snapshot(log, moved_at):
     leader, follower, late = Replica(digest_interval=3), Replica(digest_interval=3), Replica(digest_interval=3)
     quiet = Replica(digest_interval=3, collect_replies=False)

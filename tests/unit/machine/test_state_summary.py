@@ -10,6 +10,7 @@ from raftkv.errors import InvariantError
 from raftkv.machine.batch import OPEN, PLAIN, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.summary import StateSummary
+from tests.unit.examples import examples
 
 
 def machine_of(index, stamp_ms, keys, sessions):
@@ -21,7 +22,7 @@ def machine_of(index, stamp_ms, keys, sessions):
     return machine
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=examples(60), deadline=None, derandomize=True)
 @given(
     index=st.integers(1, 2**64 - 1),
     stamp_ms=st.integers(0, 2**62),

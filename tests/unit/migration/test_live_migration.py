@@ -24,6 +24,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.rdb import writer
 from raftkv.store.rdb.reader import UnsupportedError
+from tests.unit.examples import examples
 
 LINES = [
     "INCR a", "INCR b", "SETNX b 5", "DEL a b", "DEL a ours", "PEXPIREAT a 1500", "PEXPIREAT l 1500", "PEXPIRE a 9000",
@@ -58,7 +59,7 @@ class Unreliable(Target):
         return replies
 
 
-@settings(deadline=None, max_examples=40)
+@settings(deadline=None, max_examples=examples(40))
 @given(
     st.lists(
         st.tuples(

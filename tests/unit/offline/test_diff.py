@@ -25,6 +25,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.summary import StateSummary
 from raftkv.offline import backup as backups
 from raftkv.offline.diff import DiffCounts, differences
+from tests.unit.examples import examples
 
 NOW = 1_700_000_000_000
 WORDS = st.sampled_from([b"a", b"b", b"c", b""])
@@ -77,7 +78,7 @@ def model(machine):
     return found
 
 
-@settings(max_examples=40, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(40), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(a=STATES, b=STATES)
 def test_differences_are_those_that_commands_show(a, b):
     one, other = machine_of(*a), machine_of(*b)

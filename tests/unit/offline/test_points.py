@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import errno
 import random
+from copy import deepcopy
+from functools import cache
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -40,8 +42,9 @@ from raftkv.offline.points import (
     parse_time,
 )
 from raftkv.offline.restore import new_cluster_id, restore
+from tests.unit.examples import examples
 
-PROPERTY = settings(max_examples=25, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+PROPERTY = settings(max_examples=examples(25), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 KEYS = [b"a", b"b", b"c", b"{a}d"]
 
 
@@ -155,7 +158,13 @@ def test_every_point_of_an_archive_matches_a_replay_of_the_log(data):
 
 
 def small():
-    """Build an archive of thirty entries 10 ms apart, and a backup taken at the tenth."""
+    """Return a disk with an archive of thirty entries 10 ms apart and a backup taken at the tenth, and the entries."""
+    disk, entries = _small()
+    return deepcopy(disk), list(entries)
+
+
+@cache
+def _small():
     groups = [[encode_group(Group(PLAIN, 0, 1, resp(b"SET", b"k%d" % at, b"v")))] for at in range(30)]
     entries = history([(10, group) for group in groups])
     disk = Disk()

@@ -28,6 +28,8 @@ from raftkv.consensus.replica import CompactionPolicy, Replica
 from raftkv.consensus.snapshots.manager import NO_OP
 from raftkv.errors import ConfigError, RaftKVError
 from raftkv.offline.recover import StoppedNode
+from tests.forks import FORKS
+from tests.unit.examples import examples
 
 ROOT = Path(__file__).resolve().parents[3]
 OLD, NEW = "c-old", "c-new"
@@ -126,7 +128,7 @@ def test_the_newest_configuration_may_be_in_the_snapshot_only():
     assert examine(log, meta).configuration.removed == ("disk2", "disk3")
 
 
-@settings(deadline=None, max_examples=60)
+@settings(deadline=None, max_examples=examples(60))
 @given(st.integers(0, 10_000), st.integers(1, 40), st.booleans())
 def test_inspection_changes_nothing_and_sees_what_a_start_would_find(seed, cut_at, closed):
     disk = Disk()
@@ -506,7 +508,7 @@ def test_power_cut_at_every_file_operation(name):
     expected = expected_of(shape)
     steps = steps_of(shape)
     assert steps.count("rename identity.part identity") == 2
-    seen = set()
+    seen, checked = set(), set()
     for step in range(1, len(steps) + 1):
         for seed in range(8):
             disk = Disk()
@@ -517,7 +519,10 @@ def test_power_cut_at_every_file_operation(name):
             disk.power_cut(seed)
             state = identity_of(disk)
             seen.add(state.get("next_cluster_id", "") + "/" + state["cluster_id"])
-            check_interrupted(disk, expected)
+            left = frozenset(disk.dirs), frozenset((path, bytes(inode.content)) for path, inode in disk.names.items())
+            if left not in checked:  # many power cuts leave the same files
+                checked.add(left)
+                check_interrupted(disk, expected)
     assert seen == {f"/{OLD}", f"{NEW}/{OLD}", f"/{NEW}"}
 
 
@@ -537,7 +542,11 @@ def test_every_file_operation_may_fail(name, fault):
 
 
 # ------------------------------------------------------------- command line
-def raftkv(*args, stdin=subprocess.DEVNULL):
+def raftkv(*args):
+    return FORKS.run("recover", *args)
+
+
+def raftkv_reading(stdin, *args):
     return subprocess.run(
         [sys.executable, "-m", "raftkv", "recover", *args],
         cwd=ROOT,
@@ -585,7 +594,7 @@ def test_without_a_confirmation_nothing_is_done(data):
 def test_on_a_terminal_the_old_cluster_id_is_typed(data, typed, code):
     ours, theirs = os.openpty()
     os.write(ours, f"{typed}\n".encode())
-    done = raftkv("--data", data, "--force-new-cluster", stdin=theirs)
+    done = raftkv_reading(theirs, "--data", data, "--force-new-cluster")
     os.close(ours)
     os.close(theirs)
     assert done.returncode == code, done.stderr

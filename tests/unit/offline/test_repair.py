@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 from shutil import rmtree
 
@@ -21,8 +20,8 @@ from raftkv.consensus.snapshots.manager import NO_OP
 from raftkv.errors import RaftKVError
 from raftkv.offline.recover import StoppedNode as Survivor
 from raftkv.offline.repair import DAMAGED_DIRS_KEPT, StoppedNode, examine, known_members, require_other_voter
+from tests.forks import FORKS
 
-ROOT = Path(__file__).resolve().parents[3]
 THREE = Configuration.of(Member(f"n{item}", f"h{item}:1", f"disk{item}") for item in (1, 2, 3))
 OPTIONS = LogOptions(segment_bytes=64 << 10, preallocate=False, salt=1)
 
@@ -246,16 +245,8 @@ def test_the_next_start_knows_the_peer_addresses(tmp_path):
 
 
 # ------------------------------------------------------------------ raftkv repair
-def repair(path: Path, *args: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", "repair", str(path), *args],
-        cwd=ROOT,
-        input=stdin,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+def repair(path: Path, *args: str) -> subprocess.CompletedProcess[str]:
+    return FORKS.run("repair", str(path), *args)
 
 
 def test_the_command_reports_damage_and_repairs_only_with_confirmation(tmp_path):
@@ -265,7 +256,7 @@ def test_the_command_reports_damage_and_repairs_only_with_confirmation(tmp_path)
     assert (sound.returncode, "nothing that n1 needs is damaged" in sound.stderr) == (2, True)
     assert {item: item.read_bytes() for item in before} == before
     file, offset = damage_entry(path, 7)
-    dry_run = repair(path, "--json", stdin="")
+    dry_run = repair(path, "--json")
     assert dry_run.returncode == 1
     report = json.loads(dry_run.stdout)
     assert (report["done"], report["damage"][0]["file"], report["damage"][0]["offset"]) == (False, file, offset)

@@ -23,9 +23,10 @@ from persistence.errors import (
 from persistence.points import plan_restore, prune, restore_ranges, verify
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from tests.unit.commands.in_memory import InMemory, damaged
+from tests.unit.examples import examples
 
 ARCHIVE = "/a"
-FUZZ = settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=examples(200), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 
 def entry(index, term=1, payload=None):

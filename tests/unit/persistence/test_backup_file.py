@@ -14,8 +14,9 @@ from persistence.errors import CorruptBackupError, CorruptionError, CorruptSnaps
 from persistence.files import OsFiles
 from persistence.snapshots import SnapshotMeta, SnapshotStore
 from tests.unit.commands.in_memory import InMemory, damaged
+from tests.unit.examples import examples
 
-FUZZ = settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=examples(200), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 CONTENT = random.Random(3).randbytes(700_000) + b"again and again " * 40_000
 
 

@@ -69,12 +69,13 @@ from raftkv.store.rdb.reader import ImportedFileError
 from tests.differential import old_rdb
 from tests.differential.test_import import old_file
 from tests.unit.eventual.eventual_nodes import Node, WallClock
+from tests.unit.examples import examples
 from tests.unit.server.test_blocked_clients import Leader
 
 EXAMPLES = int(os.environ.get("RAFTKV_FUZZ_EXAMPLES", "0"))
 """The number of random examples per test (`make fuzz`). With 0, each test runs a small fixed set."""
 FUZZ = settings(
-    max_examples=EXAMPLES or 60,
+    max_examples=EXAMPLES or examples(60),
     deadline=None,
     derandomize=not EXAMPLES,
     suppress_health_check=list(HealthCheck),
@@ -580,6 +581,7 @@ def test_aof(mutation):
 
 
 @pytest.mark.parametrize("decode", [encodings.ziplist, encodings.listpack, encodings.intset, encodings.zipmap])
+@pytest.mark.hypothesis
 def test_packed(decode: Callable[[bytes], list[bytes]]):
     words = [b"f", b"-5000", b"12", b"x" * 70, b"70000000000", b"y" * 300]
     valid = {

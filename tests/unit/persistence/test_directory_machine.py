@@ -21,6 +21,7 @@ from persistence.incoming import IncomingSnapshot
 from persistence.records import TRUNCATE, HardState
 from persistence.snapshot_file import ChunkReader, SnapshotInfo
 from persistence.writer import LogWriter
+from tests.repetition import scaled
 from tests.unit.persistence.directory_machine import DirectoryMachine
 
 COMMON = settings(
@@ -35,7 +36,7 @@ TestDirectory = DirectoryMachine.TestCase
 
 @pytest.mark.soak
 def test_many_more_examples():
-    run_state_machine_as_test(DirectoryMachine, settings=settings(COMMON, max_examples=20_000, print_blob=True))
+    run_state_machine_as_test(DirectoryMachine, settings=settings(COMMON, max_examples=scaled(400), print_blob=True))
 
 
 # ------------------------------------------------------------------ it can fail

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from chaos.disk import SURVIVALS, Call, Disk, Killed, PowerCut
 from persistence.files import LockHeldError, OsFiles
+from tests.unit.examples import examples
 
 OLD, NEW = b"o" * 2000, b"n" * 2000
 
@@ -255,7 +256,7 @@ def run_step(files, root, step):
 
 
 @given(steps=st.lists(STEP, max_size=12))
-@settings(max_examples=150, deadline=None, derandomize=True)
+@settings(max_examples=examples(150), deadline=None, derandomize=True)
 def test_without_faults_it_is_like_the_real_one(tmp_path_factory, steps):
     root = str(tmp_path_factory.mktemp("disk"))
     disk, real = Disk(), OsFiles()

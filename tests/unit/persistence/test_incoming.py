@@ -14,10 +14,11 @@ from persistence import snapshots as snapshots_module
 from persistence.errors import CorruptSnapshotError, SnapshotError
 from persistence.snapshot_file import SEAL_BYTES
 from persistence.snapshots import SnapshotMeta, SnapshotStore, snapshot_name
+from tests.unit.examples import examples
 
 HERE, THERE = "/here", "/there"
 CHUNK = 64
-FUZZ = settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=examples(150), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 
 @pytest.fixture(autouse=True)

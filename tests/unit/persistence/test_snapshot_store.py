@@ -17,9 +17,10 @@ from persistence.errors import CorruptSnapshotError, SnapshotError
 from persistence.files import OsFiles
 from persistence.snapshot_file import FOOTER
 from persistence.snapshots import CHUNK_BYTES, SnapshotInfo, SnapshotMeta, SnapshotStore, snapshot_name
+from tests.unit.examples import examples
 
 DIRECTORY = "/snapshots"
-FUZZ = settings(max_examples=120, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=examples(120), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 
 def noise(size, seed=1):

@@ -19,6 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from chaos.disk import Disk, PowerCut
 from persistence.errors import LogFailedError
 from persistence.wal import Log, LogOptions
+from tests.unit.examples import examples
 
 DIRECTORY = "/log"
 OPTIONS = LogOptions(segment_bytes=8192, cache_bytes=3000, preallocate=True, compress_bytes_min=256)
@@ -207,7 +208,11 @@ class LogMachine(RuleBasedStateMachine):
 
 
 LogMachine.TestCase.settings = settings(
-    max_examples=120, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck), derandomize=True
+    max_examples=examples(120),
+    stateful_step_count=30,
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
+    derandomize=True,
 )
 TestLogMachine = LogMachine.TestCase
 

@@ -17,6 +17,7 @@ from persistence.records import ENTRY, FLAG_LZ4, HEADER_BYTES, body_of, decode_a
 from persistence.recovery import LoadedSegment
 from persistence.segment import DATA_START, decode_segment_header, marker_of, segment_name, segment_number, walk
 from persistence.wal import Log, LogOptions
+from tests.unit.examples import examples
 from tests.unit.persistence.small_log import SMALL, contents, fill
 
 
@@ -228,7 +229,7 @@ def disk_with(files):
     return disk
 
 
-FUZZ = settings(max_examples=150, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+FUZZ = settings(max_examples=examples(150), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 
 
 @FUZZ

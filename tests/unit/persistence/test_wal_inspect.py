@@ -17,6 +17,7 @@ from persistence.inspect import BusyLogError, Gap, look, records
 from persistence.records import ENTRY
 from persistence.segment import DATA_START
 from persistence.wal import Log, LogOptions
+from tests.repetition import scaled, soak_after
 
 SMALL = LogOptions(segment_bytes=12288, salt=1 << 50)
 
@@ -202,7 +203,7 @@ def write_more(log: Log, rng: Random) -> None:
     log.sync()
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", soak_after(8, range(scaled(30))))
 def test_a_log_that_is_being_written_is_never_called_damaged(seed):
     disk = Disk()
     log = filled(Path("/log"), close=False, disk=disk)

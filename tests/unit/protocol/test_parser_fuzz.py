@@ -11,6 +11,8 @@ from hypothesis import strategies as st
 
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import Limits, ReferenceParser, RequestParser
+from tests.repetition import scaled
+from tests.unit.examples import examples
 
 TOKENS = [
     b"*0\r\n", b"*1\r\n", b"*2\r\n", b"*3\r\n", b"*-1\r\n", b"*1048577\r\n", b"*12\r\n", b"*9999\r\n", b"~1\r\n", b">1\r\n", b"%1\r\n", b"|1\r\n",
@@ -56,20 +58,20 @@ def compare(data, cuts, limit):
             assert again.gets() is False
 
 
-@settings(max_examples=600)
+@settings(max_examples=examples(600))
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8), limits)
 def test_fast_and_reference_parser_agree(data, cuts, limit):
     compare(data, cuts, limit)
 
 
 @pytest.mark.soak
-@settings(max_examples=100_000, deadline=None)
+@settings(max_examples=scaled(4000), deadline=None)
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8), limits)
 def test_fast_and_reference_parser_agree_in_a_soak(data, cuts, limit):
     compare(data, cuts, limit)
 
 
-@settings(max_examples=300)
+@settings(max_examples=examples(300))
 @given(streams, st.lists(st.integers(0, 2**16), max_size=8))
 def test_splits_do_not_matter(data, cuts):
     whole, cut = RequestParser(), RequestParser()

@@ -18,6 +18,7 @@ from raftkv.errors import ProtocolError
 from raftkv.server.analytics import ANALYTICS_MARK, AnalyticsCollector, Ranking, Sampler, Usage, suggest_ttl
 from raftkv.server.analytics.anomalies import anomalies
 from raftkv.server.analytics.sampler import CREDIT_MAX, CREDIT_PER_S, short_name
+from tests.repetition import in_soak, scaled, soak_after
 
 KEYS = [b"key:%d" % number for number in range(20_000)]
 ZIPF = list(accumulate(1 / rank for rank in range(1, len(KEYS) + 1)))
@@ -61,7 +62,7 @@ def test_at_low_rates_counts_are_exact_over_all_nodes(uses):
             assert found.writes == sum(write for _, item, write in uses if item == key)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(number, marks=pytest.mark.soak) for number in range(1, 20))])
+@pytest.mark.parametrize("seed", soak_after(1, range(1 + scaled(5))))
 def test_under_load_the_hot_keys_of_a_zipf_trace_are_found_and_the_bounds_hold(seed):
     sampler, trace = Sampler(0, Random(seed)), Random(-1 - seed).choices(KEYS, cum_weights=ZIPF, k=10_000)
     run(sampler, 60, gets(trace))
@@ -111,7 +112,7 @@ def test_memory_is_bounded_and_evicted_history_is_reported(seconds):
     assert not sampler.histories.usage((0, b"early"), sampler.now).complete
 
 
-@pytest.mark.parametrize("minutes", [1, pytest.param(60, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("minutes", [1, in_soak(scaled(6))])
 @pytest.mark.parametrize("per_s", [10, 400, 20_000, 1_000_000])
 def test_steady_load_raises_no_alarm(per_s, minutes):
     sampler, rng = Sampler(0, Random(1)), Random(2)

@@ -32,6 +32,7 @@ from raftkv.server.client_state.requests import PendingGroup, PendingRequest
 from raftkv.server.writes import forwarding as forwarding_module
 from raftkv.server.writes.forwarding import Forwarder
 from raftkv.versions import V3
+from tests.unit.examples import examples
 
 SET = [b"SET", b"k", b"v"]
 
@@ -439,7 +440,7 @@ def test_a_transaction_that_did_not_run_gets_a_nil_reply():
     assert got == [(NIL_ARRAY, None)]
 
 
-@settings(deadline=None, max_examples=300)
+@settings(deadline=None, max_examples=examples(300))
 @given(st.sampled_from([forwarded(GOOD, GOOD), *MALFORMED.values()]), st.data())
 def test_any_message_is_accepted_or_is_a_protocol_error(start, data):
     damaged = bytearray(start)

@@ -11,6 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from raftkv.store import zset as zset_module
 from raftkv.store.zset import CHUNK, LAZY_MAX, LexRange, ScoreRange, ZSet
+from tests.unit.examples import examples
 
 MEMBERS = st.binary(max_size=2)
 SCORES = st.sampled_from([-math.inf, -2.5, -0.0, 0.0, 1.0, 1.5, 3.0, math.inf])
@@ -136,7 +137,7 @@ class AgainstSorting(RuleBasedStateMachine):
         assert all(self.zset.score(member) == score for member, score in ordered)
 
 
-AgainstSorting.TestCase.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)
+AgainstSorting.TestCase.settings = settings(max_examples=examples(60), stateful_step_count=25, deadline=None)
 
 
 class TestAgainstSorting(AgainstSorting.TestCase):
@@ -148,7 +149,7 @@ class TestAgainstSorting(AgainstSorting.TestCase):
 
 
 @given(members=st.sets(MEMBERS, max_size=40), wanted=LEX_RANGES, reverse=st.booleans(), skip=st.integers(0, 50))
-@settings(deadline=None, max_examples=150)
+@settings(deadline=None, max_examples=examples(150))
 def test_lexical_range_of_one_score(members: set[bytes], wanted: LexRange, reverse: bool, skip: int) -> None:
     zset = ZSet((member, 7.0) for member in members)
     start, stop = zset.span_of_members(wanted, reverse=reverse, skip=skip)

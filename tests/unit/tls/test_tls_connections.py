@@ -29,6 +29,7 @@ from raftkv.util.clock import SystemClock
 from tests.certificates import DOMAIN, MemoryTlsClient, client_context, node_files, node_tls
 from tests.ports import free_ports
 from tests.unit.consensus.linked import LOOPBACK, Member, acceptor, members, on_loop
+from tests.unit.examples import examples
 
 GET = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n"
 
@@ -62,7 +63,7 @@ class Pair:
         return data
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=examples(40), deadline=None)
 @given(
     sizes=st.lists(st.sampled_from([0, 1, 100, 16_384, 16_385, 32_769, 200_000]), max_size=5),
     version=st.sampled_from([ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3]),
