@@ -25,6 +25,7 @@ from raftkv.server.writes.proposer import (
     digest_group,
     tick_group,
 )
+from raftkv.versions import LATEST
 
 WALL_MS = 1_700_000_000_000
 
@@ -130,7 +131,7 @@ def test_a_preface_comes_first_and_never_goes_to_another_leader():
     world.proposer.governor = SimpleNamespace(preface=lambda _: ([full_group(full=True)] * 2, lambda: over.append(1)))
     world.add(request)
     world.run_loop()
-    assert (world.entries[0][1], keys_of(world.entries[0])) == (4, [[b"FULL"], [b"FULL"], [b"a"]])
+    assert (world.entries[0][1], keys_of(world.entries[0])) == (LATEST, [[b"FULL"], [b"FULL"], [b"a"]])
     world.fail(NoLeaderError("deposed"))
     assert (world.refused, over) == ([[request]], [1])
 
