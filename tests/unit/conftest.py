@@ -19,8 +19,12 @@ def pytest_itemcollected(item):
         item.add_marker(pytest.mark.soak)
 
 
-def pytest_collection_finish():
-    """Exempt the modules and the collected tests from garbage collection, which would visit them at each full pass."""
+@pytest.fixture(autouse=True, scope="module")
+def _old_objects_frozen():
+    """Exempt the modules and the collected tests from garbage collection, which would visit them at each full pass.
+
+    This is repeated for each file, because simulations and some tests unfreeze all objects.
+    """
     gc.collect()
     gc.freeze()
 

@@ -148,12 +148,20 @@ def within(module: str, package: str) -> bool:
     return module == package or module.startswith(package + ".")
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ``ast.walk``, but skips expressions, which are most of a tree and contain no statement."""
+    for block in ("body", "handlers", "cases", "orelse", "finalbody"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from statements(child)
+
+
 @cache
 def imports(source: Source) -> list[tuple[int, str]]:
     """(line, dotted name) of everything imported, also inside functions and for types only."""
     found: list[tuple[int, str]] = []
     package = source.module if source.path.endswith("__init__.py") else source.module.rpartition(".")[0]
-    for node in ast.walk(source.tree):
+    for node in statements(source.tree):
         if isinstance(node, ast.Import):
             found += ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -210,12 +218,14 @@ def purity(source: Source) -> Iterator[str]:
 
 def paths(source: Source) -> Iterator[str]:
     for number, line in enumerate(source.text.splitlines(), 1):
-        if MACHINE_PATH.search(line):
+        if "/" in line and MACHINE_PATH.search(line):
             yield f"{source.path}:{number}: a path of one machine"
 
 
 def reasons(source: Source) -> Iterator[str]:
     for number, line in enumerate(source.text.splitlines(), 1):
+        if "#" not in line:
+            continue
         for pattern, form in (
             (NOQA, r":\s*[A-Z]+[0-9]+(?:\s*,\s*[A-Z]+[0-9]+)*\s+--\s+\S"),
             (TYPE_IGNORE, r"\[[\w, -]+\]\s*#\s*\S"),  # mypy takes nothing but a comment behind it
@@ -229,6 +239,7 @@ def reasons(source: Source) -> Iterator[str]:
 RULES: Final[tuple[Rule, ...]] = (layers, server_layers, owners, purity, paths, reasons)
 
 
+@cache
 def python_files() -> list[Source]:
     found = []
     for root in PYTHON_ROOTS:
