@@ -242,10 +242,10 @@ class _ForgetfulClock(HybridClock):
 _receive_strings = store.Store.receive_strings
 
 
-def _receive_without_observing(self: store.Store, *args: Any) -> Any:
+def _receive_without_observing(self: store.Store, records: list[bytes], at: int, known: Any, latest_ms: int) -> Any:
     """Keep the fast path for received strings from advancing the clock, as :class:`_ForgetfulClock` does elsewhere."""
     before = self.clock.time
-    received = _receive_strings(self, *args)
+    received = _receive_strings(self, records, at, known, latest_ms)
     self.clock.time = before
     return received
 
