@@ -15,7 +15,7 @@ from raftkv.util.setting_types import MIB
 from raftkv.versions import LATEST
 from tests.differential.test_import import running
 from tests.integration.conftest import SMALL
-from tests.integration.eventual.test_eventual import wait_served
+from tests.integration.eventual.nodes import wait_served
 from tests.integration.server.test_redis_replicas import caught_up, following
 from tests.repetition import in_soak
 
