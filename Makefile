@@ -116,7 +116,7 @@ all-tests: $(INSTALLED)
 # The two installations each use one core and wait for downloads, so they run side by side.
 setup: system-packages ## install everything that the tests need
 	@$(MAKE) --no-print-directory docker-dependencies & docker=$$!; \
-	$(MAKE) --no-print-directory $(INSTALLED) && tests/setup/helm.sh; python=$$?; wait $$docker && exit $$python
+	$(MAKE) --silent --no-print-directory $(INSTALLED) && tests/setup/helm.sh; python=$$?; wait $$docker && exit $$python
 
 # Unless BASE names a base image, this target builds one, which requires root.
 docker-dependencies:

@@ -27,6 +27,8 @@ from tests.ports import free_ports
 ROOT: Final = Path(__file__).resolve().parents[2]
 NODES: Final = ("n1", "n2", "n3")
 OWN_VARIABLES: Final = ("RAFTKV_REQUIREPASS", "RAFTKV_PEER_SECRET", "BIND", "CLIENT_HOST")
+BUILD_ARGUMENTS: Final = ("PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "PIP_TRUSTED_HOST", "PIP_CERT")
+"""These are always passed, as in ``tests/setup/docker.sh``, so that the build uses the layers that it has cached."""
 
 
 def run(*words: str, env: dict[str, str] | None = None) -> str:
@@ -67,6 +69,7 @@ class Compose:
         ports = free_ports(3 * len(NODES))
         self.ports = dict(zip(NODES, ports, strict=False))
         self.env = {name: value for name, value in os.environ.items() if name not in OWN_VARIABLES}
+        self.env = dict.fromkeys(BUILD_ARGUMENTS, "") | self.env
         self.env |= {"IMAGE": "raftkv-test"} | {f"{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
         self.env |= {f"{name.upper()}_HTTP_PORT": str(port) for name, port in zip(NODES, ports[3:6], strict=True)}
         self.env |= {f"{name.upper()}_API_PORT": str(port) for name, port in zip(NODES, ports[6:], strict=True)}

@@ -19,8 +19,9 @@ for candidate in $(type -ap docker); do
     break
   fi
 done
+# An empty argument and a missing one have different cache keys. The tests also pass each of these.
 arguments=()
 for name in BASE PIP_INDEX_URL PIP_EXTRA_INDEX_URL PIP_TRUSTED_HOST PIP_CERT; do
-  [ -z "${!name:-}" ] || arguments+=(--build-arg "$name")
+  arguments+=(--build-arg "$name=${!name:-}")
 done
 "$client" build --quiet --target dependencies "${arguments[@]}" --file docker/Dockerfile . >/dev/null
