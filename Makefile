@@ -58,8 +58,8 @@ bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
 soak: setup ## run the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
-	@RAFTKV_SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak --numprocesses $(WORKERS)
-	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD)
+	@RAFTKV_SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SPREAD)
+	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD) --timeout 600
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
@@ -108,10 +108,10 @@ unit: $(INSTALLED)
 	@$(BIN)/python -m pytest tests/unit
 
 # Cluster tests spend much time waiting, so one extra worker runs simulations meanwhile (tests/conftest.py).
-SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient --timeout 600
+SPREAD = --numprocesses $$(($(WORKERS) + 1)) --patient
 
 all-tests: $(INSTALLED)
-	@$(BIN)/python -m pytest $(SPREAD)
+	@$(BIN)/python -m pytest $(SPREAD) --timeout 600
 
 # The two installations each use one core and wait for downloads, so they run side by side.
 setup: system-packages ## install everything that the tests need

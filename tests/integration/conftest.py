@@ -2,7 +2,7 @@
 directory.
 
 ``cluster`` is a fresh three-node cluster, and ``make_cluster(nodes=5, fsync="no")`` starts a custom one.
-``shared_cluster`` is reused for the whole run, and is healed and emptied before each test. Nodes are numbered from 0.
+``shared_cluster`` is reused by consecutive tests, and is healed and emptied before each test. Nodes are numbered from 0.
 Tests always wait for a condition, with a deadline. The nodes' logs are shown when a test fails.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -29,7 +30,7 @@ from tests.ports import free_layout
 # ------------------------------------------------------------------------ fixtures
 CLUSTERS: pytest.StashKey[list[Cluster]] = pytest.StashKey()
 SHORT_SEGMENTS: Final = {"segment_bytes": "8mb"}
-"""A new node fills a log segment with zeros. ``shared_cluster`` and the soak tests keep the default size."""
+"""A new node fills a log segment with zeros. The soak tests keep the default size."""
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -234,10 +235,9 @@ SHARED: pytest.StashKey[Cluster] = pytest.StashKey()
 @pytest.fixture(scope="session")
 def session_cluster(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Cluster]:
     """The cluster behind ``shared_cluster``, which is the fixture that tests should use."""
-    cluster = pytestconfig.stash[SHARED] = Cluster(free_layout(3, tmp_path_factory.mktemp("shared")))
+    cluster = pytestconfig.stash[SHARED] = Cluster(free_layout(3, tmp_path_factory.mktemp("shared")), **SHORT_SEGMENTS)
     try:
-        cluster.start_all()
-        cluster.wait_ready()
+        cluster.heal()
         yield cluster
     finally:
         kill_cluster(cluster)
@@ -249,6 +249,7 @@ def shared_cluster(session_cluster: Cluster, request: pytest.FixtureRequest) -> 
     """Three nodes that all tests share: up, serving and empty at the start of each."""
     request.node.stash.setdefault(CLUSTERS, []).append(session_cluster)
     session_cluster.heal()
+    wait_for_version(session_cluster)
     with session_cluster.connect(session_cluster.leader()) as connection:
         connection.request("FLUSHALL")
     return session_cluster
@@ -270,10 +271,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    """Stop the shared cluster before a file that does not use it, to free the CPU. ``heal`` restarts it if needed."""
+    """Stop the shared cluster before a file that does not use it, to free the CPU.
+
+    ``heal`` restarts it if needed. Its data is deleted, because replaying the log would cost more than a new cluster.
+    """
     shared = item.config.stash.get(SHARED, None)
     if shared is not None and nextitem is not None and nextitem.path not in {item.path, *SHARING_FILES}:
         kill_cluster(shared)
+        for member in shared.members:
+            shutil.rmtree(member.data, ignore_errors=True)
 
 
 @pytest.hookimpl(wrapper=True)
