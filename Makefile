@@ -58,7 +58,7 @@ bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
 soak: setup ## run the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
-	@RAFTKV_SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SPREAD)
+	@SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SPREAD)
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD) --timeout 600
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some

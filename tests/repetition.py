@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis.strategies import SearchStrategy
 
-SOAK_SCALE = float(os.environ.get("RAFTKV_SOAK_SCALE", "1"))
+SOAK_SCALE = float(os.environ.get("SOAK_SCALE", "1"))
 
 
 def scaled(count: int) -> int:

@@ -6,7 +6,7 @@ import os
 
 from tests.repetition import scaled
 
-SOAKING = "RAFTKV_SOAK_SCALE" in os.environ
+SOAKING = "SOAK_SCALE" in os.environ
 """Whether this is the run of ``make soak`` that selects the long tests."""
 EXAMPLES_MIN = 20
 
