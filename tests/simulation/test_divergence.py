@@ -232,9 +232,18 @@ def test_the_simulation_notices_when_nothing_is_repaired(monkeypatch):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("diverges", [False, True])
-@pytest.mark.parametrize("profile", [name for name, profile in PROFILES.items() if not profile.mixed])
+@pytest.mark.parametrize(
+    ("profile", "diverges"),
+    [
+        (name, diverges)
+        for name, profile in PROFILES.items()
+        for diverges in (False, True)
+        if not profile.mixed and not (diverges and profile.maxmemory)
+    ],
+)
 def test_every_profile(profile, diverges):
-    """Mixed-version profiles are left out: they need their own kind of member, and digests need version 4."""
+    """Mixed-version profiles need their own kind of member. The checker of the memory profiles compares the replicas
+    after every entry, so it would report the injected divergence itself.
+    """
     for seed in range(1, 1 + scaled(1)):
         assert not run(seed, profile, 3 if seed % 4 else 5, diverges=diverges).violation, seed
