@@ -95,7 +95,13 @@ class DivergenceSimulation(Simulation):
         self.scheduler.after(DIVERGE_GAP_S * 2 * self._divergence_rng.random(), self._diverge)
 
     def _diverged(self) -> list[str]:
-        return [item for item in self.ids if self.members[item].machine.keyspace[0].raw(STRAY_KEY)]
+        """Return the replicas with the extra key. If snapshots have copied it to all, return those whose value differs
+        from the most common one.
+        """
+        values = {item: self.members[item].machine.keyspace[0].raw(STRAY_KEY) for item in self.ids}
+        found = list(values.values())
+        right = max(found, key=found.count) if all(found) and self._copied() else None
+        return [item for item, value in values.items() if value != right]
 
     def _drain(self) -> None:
         """Wait until every diverged replica is repaired, and raise Violation if that takes too long.
@@ -107,8 +113,6 @@ class DivergenceSimulation(Simulation):
         deadline = self.scheduler.now + REPAIRED_WITHIN_S
         while diverged := self._diverged():
             healthy = [item for item in self.ids if item not in diverged]
-            if not healthy and self._copied():
-                break
             if self.scheduler.now >= deadline:
                 raise Violation("digest", f"{', '.join(diverged)} diverged and was not repaired")
             for member in map(self.members.__getitem__, diverged):
