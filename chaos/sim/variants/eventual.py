@@ -358,9 +358,12 @@ class _Run:
         world.wall.ms += (
             2 * JUMP_MS
         )  # later than any skewed clock, so no timestamp is refused and all nodes see the same keys as expired
+        # A full sync sends one tiny chunk per step, and each member may have to merge one from each of the others.
+        full_sync_s = self.counted / world.limits.chunk_cells * STEP_S
+        within_s = DRAIN_S + len(world.names) ** 2 * full_sync_s
         while not self._has_converged():
-            if world.now - healed > DRAIN_S:
-                raise Violation("differ", f"members differ {DRAIN_S:g} s after all links were healed")
+            if world.now - healed > within_s:
+                raise Violation("differ", f"members differ {within_s:.0f} s after all links were healed")
             world.settle(0.5)
         self.result.recovery_s = world.now - healed
         self._final_check()
