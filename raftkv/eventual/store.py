@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeAlias, cast
 
@@ -491,18 +492,26 @@ class Store:
                 setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
                 replica = replica_of(setter) if type(setter) is bytes else b""
                 if replica == self.clock.replica:
-                    view.delete(key)
+                    self._delete_expired(number, key)
                 else:
                     if replica not in view.overdue:
                         view.overdue[replica] = OverdueKeys()
                     view.overdue[replica].keys.append((at_ms, key))
             for replica, overdue in list(view.overdue.items()):
-                left = _remove_overdue(view, overdue, until_ms, left)
+                left = _remove_overdue(view, overdue, until_ms, left, partial(self._delete_expired, number))
                 if not overdue.keys:
                     del view.overdue[replica]
             if view.changed_keys:
                 found += self.capture_changes(number)
         return found, not left
+
+    def _delete_expired(self, number: int, key: bytes) -> None:
+        view = self.views[number]
+        try:
+            view.delete(key)
+        except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
+            view.changed_keys.pop(key, None)
+            self.quarantine(number, key, error)
 
     def next_generation(self) -> int:
         """Close the current batch of :attr:`tombstones` and return the batch's number, or 0 if the batch is empty.
@@ -568,7 +577,9 @@ class Store:
         return None
 
 
-def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int) -> int:
+def _remove_overdue(
+    view: EventualDatabase, overdue: OverdueKeys, until_ms: int, left: int, delete: Callable[[bytes], None]
+) -> int:
     """Delete expired keys on behalf of a stalled replica.
 
     Normally the replica that set a key's TTL deletes the key. ``overdue`` holds the expired keys that one such replica
@@ -581,7 +592,7 @@ def _remove_overdue(view: EventualDatabase, overdue: OverdueKeys, until_ms: int,
             overdue.progress_ms = until_ms
         elif max(at_ms, 0 if overdue.taken_over else overdue.progress_ms) <= until_ms - EXPIRY_TAKEOVER_MS:
             overdue.taken_over = True
-            view.delete(key)
+            delete(key)
         else:
             break
         keys.popleft()

@@ -234,6 +234,23 @@ def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, 
     assert two.run("MGET", "k", "{k}a", "{k}b") == [None, b"new", b"new"]
 
 
+def test_an_exception_while_a_key_expires_costs_only_that_key(monkeypatch, reports):
+    world = EventualSimulation(1)
+    one = world.members["n1"]
+    for key in ("broken", "fine"):
+        one.run("SET", key, "v", "PX", 50)
+    with monkeypatch.context() as patch:
+        inject(
+            patch, EventualDatabase, "touch", lambda view, key: view is one.store.views[DATABASE] and key == b"broken"
+        )
+        world.settle(0.5)
+    assert reports == [b"broken"]
+    one.run("DEL", "broken")
+    world.settle(1)
+    assert_healthy(world)
+    assert one.content() == {}
+
+
 # ------------------------------------------------------------------ anywhere
 SITES = (
     (contents, "visible_value"),
