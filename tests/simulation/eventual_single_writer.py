@@ -170,10 +170,14 @@ def _inject_fault(world, writer):
 
 
 def drain(world):
-    """Connect all members and wait until they have received the same operations."""
+    """Connect all members and wait until they have applied the same operations.
+
+    A version vector advances when the merge of a full sync begins, so the merges must also have finished.
+    """
     for _ in range(500):
         world.settle(0.02)
-        if all(member.store.seen == world.members["n1"].store.seen for member in world.members.values()):
+        seen = world.members["n1"].store.seen
+        if all(member.store.seen == seen and not member.exchange._applying for member in world.members.values()):
             return
     raise AssertionError("the members do not converge")
 
