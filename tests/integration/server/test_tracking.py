@@ -39,6 +39,7 @@ def test_caching_client_converges_to_the_current_values(shared_cluster, wait_unt
         writers[0].mset(dict.fromkeys(KEYS[:10], "last"))
         wait_until(lambda: all(reader.get(key) == writers[0].get(key) for key in KEYS), "nothing stale is kept")
         assert reader.get_cache().size > 0
+        reader.get(KEYS[0])  # redis-py drops a reply if the key's invalidation arrives just before it
         calls = writers[reads_at].info("commandstats")["cmdstat_get"]["calls"]
         assert reader.get(KEYS[0]) == "last"
         assert writers[reads_at].info("commandstats")["cmdstat_get"]["calls"] == calls, (
