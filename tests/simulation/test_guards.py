@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from chaos.sim.faults.guards import GUARDS, switched_off
-from chaos.sim.profiles import PROFILES
+from chaos.sim.profiles import PROFILES, Profile
 from chaos.sim.simulation import simulate
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "consensus.md"
@@ -20,13 +20,16 @@ class Case:
     """``seeds`` are tried until one shows a violation of one of ``kinds``. Slow searches start at a seed that does."""
 
     guard: str
-    profile: str
+    profile: str | Profile
     seeds: range
     kinds: tuple[str, ...]
     nodes: int = 3
 
 
+SHORT_CHURN = replace(PROFILES["churn"], storm_s=2.0, calm_s=0.5, clients=1, think_s=0.1)
+"""Only the last fault of a run can leave a node behind, so many short runs find more than a few long ones."""
 QUICK = (
+    Case("term-notice", SHORT_CHURN, range(7, 100), ("left behind", "no progress"), nodes=5),
     Case("fsync", "blackout", range(1, 4), ("acknowledged too early", "vote too early", "term lost")),
     Case("follower-durability", "blackout", range(1, 4), ("acknowledged too early",)),
     Case("vote-sync", "blackout", range(1, 4), ("vote too early", "vote doubled", "term lost")),
@@ -52,7 +55,6 @@ QUICK = (
 )
 SLOW = (
     Case("acknowledged-term", "minority", range(1, 81), ("commit without a majority", "lost write"), nodes=5),
-    Case("term-notice", "churn", range(1, 41), ("left behind", "no progress"), nodes=5),
     Case("read-majority", "crowd", range(1, 61), ("stale read",)),
 )
 
