@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from random import Random
 from typing import Final
 
@@ -77,7 +78,8 @@ class DivergenceSimulation(Simulation):
         """Set up the simulation. If ``diverges`` is false, no replica is corrupted, and the run checks that no node
         falsely reports a divergence.
         """
-        super().__init__(seed, profile, nodes)
+        # A leader that has diverged must give up its leadership.
+        super().__init__(seed, replace(profile, steady_leader=False) if diverges else profile, nodes)
         self._divergence_rng = Random(f"{self.label}/divergence")  # noqa: S311 -- seeded on purpose
         self._victims = self._divergence_rng.sample(self.ids, (nodes - 1) // 2) if diverges else []
         self.scheduler.after(DIVERGE_GAP_S, self._diverge)
