@@ -283,7 +283,8 @@ class BlockedClients:
                 if first.reply is None:
                     self._replace_in_queues(blocked)
             elif first.reply is not None:
-                # A member that has applied this index and lacks the reply forgets that the reply was delivered.
+                # Members keep a delivery announcement until they have applied its index. With the first attempt's older
+                # index, a lagging member would drop this attempt's announcement and later put the element back.
                 blocked.reply_index = self.index
         elif answer is None:
             return False
