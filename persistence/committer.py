@@ -46,6 +46,8 @@ class Committer:
         self._requested = False
         self._sync_requested = False
         self._written = False
+        self._synced_at = time.monotonic()
+        self._unsynced = False
         self._stopping = False
         # A binary semaphore. Signalling it costs the appending thread far less than a Condition would.
         self._wake = threading.Lock()
@@ -90,28 +92,35 @@ class Committer:
         self._preallocator.stop()
 
     def _run(self) -> None:
-        synced_at = time.monotonic()
-        unsynced = False
+        log, always = self._log, self._fsync == "always"
         while not self._stopping:
-            timeout_s = max(0.0, synced_at + EVERYSEC_S - time.monotonic()) if unsynced else -1
-            requested = self._wake.acquire(timeout=timeout_s)
-            self._requested = self._requested and not requested
-            # Clear the request before the group commit takes the buffered records, so that no later request is lost.
-            forced, self._sync_requested = self._sync_requested, False
-            overdue = unsynced and time.monotonic() >= synced_at + EVERYSEC_S
-            sync = self._fsync == "always" or forced or overdue
-            if sync:
-                self._written = False  # cleared before the group commit, so that later writes request another sync
-            self._log.run_round(sync=sync)
-            if sync:
-                synced_at = time.monotonic()
-            unsynced = self._fsync == "everysec" and not sync
-            if self._log.failed is not None:
-                self._on_failed(self._log.failed)
+            if always:
+                self._wake.acquire()
+                self._requested = False  # before the round takes the buffered records, so that no request is lost
+                log.run_round(sync=True)
+            else:
+                self._run_unsynced_round()
+            if log.failed is not None:
+                self._on_failed(log.failed)
                 return
-            self._on_durable(self._log.durable_sequence)
-            self._log.retire_segments()
+            self._on_durable(log.durable_sequence)
+            log.retire_segments()
             self._preallocator.request()
+
+    def _run_unsynced_round(self) -> None:
+        """Wait for a request and run a round that syncs only if that was requested, or is due with fsync=everysec."""
+        timeout_s = max(0.0, self._synced_at + EVERYSEC_S - time.monotonic()) if self._unsynced else -1
+        requested = self._wake.acquire(timeout=timeout_s)
+        self._requested = self._requested and not requested
+        # Clear the request before the round takes the buffered records, so that no later request is lost.
+        forced, self._sync_requested = self._sync_requested, False
+        sync = forced or (self._unsynced and time.monotonic() >= self._synced_at + EVERYSEC_S)
+        if sync:
+            self._written = False  # cleared before the round, so that later writes request another sync
+        self._log.run_round(sync=sync)
+        if sync:
+            self._synced_at = time.monotonic()
+        self._unsynced = self._fsync == "everysec" and not sync
 
 
 class Preallocator:

@@ -175,11 +175,12 @@ class OsFile:
 
     def pwrite(self, buffers: Sequence[Buffer], offset: int, *, sync: bool = False) -> None:
         # Writing and syncing in one system call also releases the GIL once instead of twice.
-        single_call = sync and _DSYNC != 0 and len(buffers) <= IOV_BUFFERS_MAX
-        flags = _DSYNC if single_call else 0
+        if sync and _DSYNC and len(buffers) <= IOV_BUFFERS_MAX:
+            self._pwritev(buffers, offset, _DSYNC)
+            return
         for start in range(0, len(buffers), IOV_BUFFERS_MAX):
-            offset = self._pwritev(buffers[start : start + IOV_BUFFERS_MAX], offset, flags)
-        if sync and not single_call:
+            offset = self._pwritev(buffers[start : start + IOV_BUFFERS_MAX], offset, 0)
+        if sync:
             os.fdatasync(self._fd)
 
     def _pwritev(self, buffers: Sequence[Buffer], offset: int, flags: int) -> int:

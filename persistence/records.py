@@ -168,12 +168,13 @@ class Compressor:
     SKIPPED_AFTER_FAILURE = 15
 
     def __init__(self, bytes_min: int) -> None:
-        self._bytes_min = bytes_min
+        self.bytes_min = bytes_min or BODY_BYTES_MAX + 1
+        """The size of the smallest body that is compressed."""
         self._skip = 0
 
     def compress(self, body: bytes) -> bytes | None:
         """Return the lz4 block, or None if ``body`` should be stored uncompressed."""
-        if not self._bytes_min or len(body) < self._bytes_min:
+        if len(body) < self.bytes_min:
             return None
         if self._skip:
             self._skip -= 1

@@ -168,7 +168,8 @@ class Log:
     @property
     def durable_index(self) -> int:
         """Highest index such that this log's entries up to it are durable; 0 if none is."""
-        return self._index_of(self._durable)
+        sequence, index = self._durable
+        return index if sequence >= self._rewind_sequence else min(index, self._rewind_floor)
 
     @property
     def synced_sequence(self) -> int:
@@ -178,10 +179,7 @@ class Log:
     @property
     def synced_index(self) -> int:
         """The highest index up to which entries are synced and survive a power cut, regardless of ``options.fsync``."""
-        return self._index_of(self._synced)
-
-    def _index_of(self, reached: tuple[int, int]) -> int:
-        sequence, index = reached
+        sequence, index = self._synced
         return index if sequence >= self._rewind_sequence else min(index, self._rewind_floor)
 
     @property
@@ -351,7 +349,8 @@ class Log:
         """
         slot = low - self._cache_first
         if slot >= 0:
-            return _bounded(self._cache[slot : slot + count], bytes_max)
+            cached = self._cache[slot : slot + count]
+            return cached if count <= ENTRIES_MIN else _bounded(cached, bytes_max)
         high = min(low + count, self.last_index + 1)
         found: list[Entry] = []
         left = bytes_max
@@ -470,9 +469,10 @@ class Log:
         with self._round:
             if self.failed is not None or self._closed:
                 return
-            items = self._take()
             self._in_flight = False
-            self._guarded(self._write_and_sync if sync else self._write_only, items)
+            self._write_buffered(sync=sync)
+            if sync and self._committer is None:
+                self._guarded(self._writer.retire_segments)
 
     def write_now(self) -> bool:
         """Write the buffered records on the appending thread, which is cheaper than waking the group-commit thread.
@@ -486,7 +486,7 @@ class Log:
         try:
             if self.failed is not None or self._closed or self._in_flight or not self._writer.has_room(self._pending):
                 return False
-            self._guarded(self._write_only, self._take())
+            self._write_buffered(sync=False)
         finally:
             self._round.release()
         if self._committer is not None:
@@ -511,17 +511,16 @@ class Log:
         del self._pending[:count]
         return items
 
-    def _write_and_sync(self, items: list[LogItem]) -> None:
-        self._writer.write(items, sync=True)
-        self._publish()
-        if self._committer is None:
-            self._writer.retire_segments()
-
-    def _write_only(self, items: list[LogItem]) -> None:
-        self._writer.write(items, sync=False)
-        if self._writer.must_sync:
-            self._writer.sync()
-        self._publish()
+    def _write_buffered(self, *, sync: bool) -> None:
+        writer = self._writer
+        try:
+            writer.write(self._take(), sync=sync)
+            if writer.must_sync:
+                writer.sync()
+        except Exception as error:  # noqa: BLE001 -- after any failure the state on disk is unknown
+            self._fail(error)
+        else:
+            self._publish()
 
     def _sync_written(self) -> None:
         self._writer.sync()
@@ -529,19 +528,23 @@ class Log:
         self._writer.retire_segments()
 
     def _publish(self) -> None:
-        self._durable = (self._writer.written, self._writer.state.last_index)
-        if self._writer.all_synced:
+        writer = self._writer
+        self._durable = (writer.written, writer.state.last_index)
+        if not writer.unsynced:
             self._synced = self._durable
 
-    def _guarded(self, step: Callable[..., None], *args: object) -> None:
+    def _guarded(self, step: Callable[[], None]) -> None:
         if self.failed is not None:
             return
         try:
-            step(*args)
+            step()
         except Exception as error:  # noqa: BLE001 -- after any failure the state on disk is unknown
-            failure = LogFailedError(f"the log in {self.directory} failed and must be opened again: {error}")
-            failure.__cause__ = error
-            self.failed = failure
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        failure = LogFailedError(f"the log in {self.directory} failed and must be opened again: {error}")
+        failure.__cause__ = error
+        self.failed = failure
 
     # -- the committer ------------------------------------------------------------------------------------------
 

@@ -89,7 +89,8 @@ class LogWriter:
         self._segment_bytes = segment_bytes
         self._compressor = compressor
         self._round_start = segments[-1].end
-        self._unsynced = False
+        self.unsynced = False
+        """Whether some written records have not been synced."""
         self.has_deletable = False
         """Whether compaction may have made some segments obsolete."""
         self._buffers: list[Buffer] = []
@@ -124,17 +125,12 @@ class LogWriter:
         """Return the segments that compaction has not made obsolete."""
         return [segment for segment in self.segments if segment.number >= self.state.first_segment]
 
-    @property
-    def all_synced(self) -> bool:
-        """Whether every written record has been synced."""
-        return not self._unsynced
-
     def write(self, items: Sequence[LogItem], *, sync: bool) -> None:
         """Write ``items`` in order; with ``sync`` they, and all before them, are durable on return."""
-        if items and self._should_roll_early:
+        if not self._preallocated and items and self._should_roll_early:
             self._roll()
         for item in items:
-            if isinstance(item, ControlRecord):
+            if type(item) is ControlRecord:
                 self._put_control(item)
             else:
                 self._put_entry(*item)
@@ -161,15 +157,15 @@ class LogWriter:
 
     def sync(self) -> None:
         """Make everything written so far durable."""
-        if self._unsynced:
+        if self.unsynced:
             self.segments[-1].file.fdatasync()
-            self._unsynced = False
+            self.unsynced = False
         self._round_start = self._offset
         self.must_sync = False
 
     def retire_segments(self) -> None:
         """Recycle or delete obsolete segments, but only once everything is synced."""
-        if not self.has_deletable or self._unsynced:
+        if not self.has_deletable or self.unsynced:
             return
         self.has_deletable = False
         while self.segments[0].number < self.state.first_segment:
@@ -192,17 +188,12 @@ class LogWriter:
             segment.file.close()
 
     def _put_entry(self, payload: bytes, index: int, term: int) -> None:
-        block = self._compressor.compress(payload)
-        if block is None:
-            self._put(ENTRY, 0, term, index, payload, len(payload))
-            stored_bytes = len(payload)
-        else:
-            self._put(ENTRY, FLAG_LZ4, term, index, block, len(payload))
-            stored_bytes = len(block)
+        compressor = self._compressor
+        block = compressor.compress(payload) if len(payload) >= compressor.bytes_min else None
+        flags, stored = (0, payload) if block is None else (FLAG_LZ4, block)
+        offset = self._put(ENTRY, flags, term, index, stored, len(payload))
         segment = self.segments[-1]
-        self._pending_positions.append(
-            (index, term, segment.number, self._offset - HEADER_BYTES - stored_bytes, stored_bytes)
-        )
+        self._pending_positions.append((index, term, segment.number, offset, len(stored)))
         segment.index_max = index
         self.state.apply_entry(index, term)
 
@@ -240,50 +231,50 @@ class LogWriter:
             return newest
         return next((segment.number for segment in self.segments if segment.index_max >= index), newest)
 
-    def _put(self, kind: int, flags: int, term: int, index: int, stored: bytes, raw_bytes: int) -> None:
+    def _put(self, kind: int, flags: int, term: int, index: int, stored: bytes, raw_bytes: int) -> int:
+        """Buffer a record, and return its offset in the newest segment."""
         size = HEADER_BYTES + len(stored)
         if self._offset + size > self._segment_bytes and self._offset > DATA_START:
             self._roll()
-        marker = self.segments[-1].marker
-        header = encode_header(marker, self._offset - self._round_start, kind, flags, term, index, stored, raw_bytes)
-        self._buffers.append(header)
+        offset, marker = self._offset, self.segments[-1].marker
+        self._buffers.append(
+            encode_header(marker, offset - self._round_start, kind, flags, term, index, stored, raw_bytes)
+        )
         if stored:
             self._buffers.append(stored)
-        self._offset += size
+        self._offset = offset + size
+        return offset
 
     def _flush(self, *, sync: bool) -> None:
         if self._buffers:
             segment = self.segments[-1]
             # A synchronous write makes only its own bytes durable. If earlier writes are unsynced, sync the whole file.
-            covers_all = sync and not self._unsynced
-            self._write_out(segment, sync=covers_all)
+            covers_all = sync and not self.unsynced
+            try:
+                segment.file.pwrite(self._buffers, segment.end, sync=covers_all)
+            except OSError as error:
+                if not self._spares.reserve.release_if_full(error, "a write to the log"):
+                    raise
+                # The retry is safe even if the sync is what failed, because it dirties every page that the sync
+                # covered again.
+                segment.file.pwrite(self._buffers, segment.end, sync=covers_all)
             segment.end = self._offset
-            self._unsynced = not covers_all
+            self.unsynced = not covers_all
             self._buffers = []
-        pending, self._pending_positions = self._pending_positions, []
-        with self._positions.lock:
+        positions, pending, self._pending_positions = self._positions, self._pending_positions, []
+        with positions.lock:
             for position in pending:
-                self._positions.add(*position)
-            self._positions.sequence = self.written
-
-    def _write_out(self, segment: Segment, *, sync: bool) -> None:
-        try:
-            segment.file.pwrite(self._buffers, segment.end, sync=sync)
-        except OSError as error:
-            if not self._spares.reserve.release_if_full(error, "a write to the log"):
-                raise
-            # The retry is safe even if the sync is what failed, because it dirties every page that the sync covered
-            # again.
-            segment.file.pwrite(self._buffers, segment.end, sync=sync)
+                positions.add(*position)
+            positions.sequence = self.written
 
     def _roll(self) -> None:
         """Start the next segment. Sync the current segment first, because recovery assumes that a segment with a
         successor is durable.
         """
         self._flush(sync=False)
-        if self._unsynced:
+        if self.unsynced:
             self.segments[-1].file.fdatasync()
-            self._unsynced = False
+            self.unsynced = False
         self.segments.append(begin_segment(self._spares, self.segments[-1], self.state))
         self._offset = self._round_start = DATA_START
         self._preallocated = self._is_preallocated()

@@ -68,18 +68,16 @@ def injected(bug: InjectedBug) -> Iterator[None]:
 
 
 # -- the log
-_write_and_sync = Log._write_and_sync
+_write_buffered = Log._write_buffered
 
 
-def _acknowledge_first(self: Any, items: list[Any]) -> None:
-    self._writer.written += len(items)
-    self._durable = (self._writer.written, self.last_index)
-    self._writer.written -= len(items)
-    _write_and_sync(self, items)
+def _acknowledge_first(self: Any, *, sync: bool) -> None:
+    self._durable = (self._writer.written + len(self._pending), self.last_index)
+    _write_buffered(self, sync=sync)
 
 
 def _count_without_sync(self: Any) -> None:
-    self._unsynced = False
+    self.unsynced = False
     self._round_start = self._offset
     self.must_sync = False
 
@@ -156,7 +154,7 @@ INJECTED_BUGS: Final = {
         _cut_before_it_is_saved,
     ),
     "acknowledge-first": InjectedBug(
-        "entries count as durable before they are written", "log", Log, "_write_and_sync", _acknowledge_first
+        "entries count as durable before they are written", "log", Log, "_write_buffered", _acknowledge_first
     ),
     "count-without-sync": InjectedBug(
         "a group commit round counts as durable without its fsync", "log", LogWriter, "sync", _count_without_sync
