@@ -23,9 +23,11 @@ import sys
 import time
 import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 from unittest import mock
+
+from msgspec import structs
 
 from persistence.wal import LogOptions
 from raftkv.commands.registry import Argv, Context
@@ -116,7 +118,7 @@ def _compare_indices(self: AppendGuard, peer: str, message: AppendEntries) -> No
     new = [entry for entry in message.entries if entry[1] > log.last_index]
     prev = message.prev_index + len(message.entries) - len(new)
     if prev > message.prev_index and log.term_at(message.prev_index) == message.prev_term:
-        message = replace(message, entries=new, prev_index=prev, prev_term=log.term_at(prev) or 0)
+        message = structs.replace(message, entries=new, prev_index=prev, prev_term=log.term_at(prev) or 0)
     _compare(self, peer, message)
 
 

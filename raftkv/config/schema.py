@@ -370,6 +370,14 @@ class SettingsSchema:
         "Interval between the heartbeats of an idle leader.",
         unit="milliseconds",
     )
+    spare_follower_delay_ms: int = _setting(
+        5,
+        Integer(0, 1000),
+        "Under load, followers that a majority does not need get new entries in one batch per this interval (at most "
+        "heartbeat_ms), which saves CPU time and syncs. A stalled follower delays writes once by this long. 0 sends "
+        "every entry to all followers at once.",
+        unit="milliseconds",
+    )
     read_lease: bool = _setting(
         False,
         YesNo(),

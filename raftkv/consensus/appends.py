@@ -14,6 +14,7 @@ commits only entries that have been checked against that leader's log (figure 2,
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.consensus.core import Core
@@ -34,8 +35,8 @@ class AppendGuard:
         self._core = core
         self._election = election
         self._durability = durability
-        self._replying_to: tuple[int, int] | None = None
-        self._replying_prev_index = 0
+        self._replying_to: AppendEntries | None = None
+        """The append that the engine is handling."""
         self._last_accepted = ("", -1, 0)
         """The leader, term and sequence number of the last accepted message."""
 
@@ -47,7 +48,7 @@ class AppendGuard:
         if term < core.term:
             core.wire.send(peer, TermNotice(core.term))
             return False
-        if term == core.term and core.engine.is_leader:
+        if core.is_leader and term == core.term:
             core.halt(f"two leaders in term {term}: this node and {peer}")
             return False
         self._election.on_leader_contact()
@@ -62,7 +63,7 @@ class AppendGuard:
         core = self._core
         if self.accept_leader(peer, message.term):
             self._last_accepted = (peer, message.term, message.sequence)
-            self.follow(peer, message.term, max(core.committed, min(message.commit, core.log.last_index)))
+            self.follow(peer, message.term, min(message.commit, core.log.last_index))
             core.wire.send(peer, self._heartbeat_reply(message.term, message.sequence))
 
     def _heartbeat_reply(self, term: int, sequence: int) -> AppendReply:
@@ -82,21 +83,18 @@ class AppendGuard:
         """Check an AppendEntries against the local log, keep matching entries, and pass only new entries to
         pysyncobj.
         """
-        if not self.accept_leader(peer, message.term):
-            return
-        self._replying_to = (message.term, message.sequence)
-        self._last_accepted = (peer, message.term, message.sequence)
-        self._replying_prev_index = message.prev_index
-        try:
+        if self.accept_leader(peer, message.term):
+            self._last_accepted = (peer, message.term, message.sequence)
             self._compare(peer, message)
-        finally:
-            self._replying_to = None
 
     def _compare(self, peer: str, message: AppendEntries) -> None:
-        core, log = self._core, self._core.log
-        prev, prev_term = message.prev_index, message.prev_term
-        entries: list[Entry] = list(message.entries)
+        core = self._core
+        log, prev, prev_term, entries = core.log, message.prev_index, message.prev_term, message.entries
+        if prev == log.last_index and prev_term == log.last_term and message.term == core.term:
+            self._extend(peer, message, entries)  # nothing overlaps, so there is nothing more to compare
+            return
         committed = core.committed
+        entries = list(entries)
         if prev + len(entries) <= committed:
             self._acknowledge(peer, message, committed)
             return
@@ -124,11 +122,16 @@ class AppendGuard:
         if log.last_index > prev:
             core.count("conflict_truncations")
         elif message.term == core.term:  # the entries extend the log without a conflict
-            for payload, index, term in entries:
-                core.journal.add(payload, index, term)
-            self._acknowledge(peer, message, entries[-1][1])
+            self._extend(peer, message, entries)
             return
         self._to_engine(peer, message, prev, prev_term, entries, min(message.commit, entries[-1][1]))
+
+    def _extend(self, peer: str, message: AppendEntries, entries: Sequence[Entry]) -> None:
+        """Append ``entries`` to a log that matches the leader's up to its end, and acknowledge them."""
+        core = self._core
+        for entry in entries:
+            core.journal.add(*entry)
+        self._acknowledge(peer, message, core.log.last_index)
 
     def _acknowledge(self, peer: str, message: AppendEntries, verified: int) -> None:
         """Accept ``peer`` as leader and acknowledge the log up to index ``verified``, which is known to match the
@@ -137,11 +140,15 @@ class AppendGuard:
         The commit index advances to the leader's, but not beyond ``verified``.
         """
         self.follow(peer, message.term, min(message.commit, verified))
-        self.send(peer, verified + 1, reset=False, success=True)
+        self._durability.reply(peer, AppendReply(message.term, message.sequence, verified + 1, False, True))
 
     def follow(self, peer: str, term: int, commit: int) -> None:
-        """Pass the term, leader and commit index to pysyncobj, as an AppendEntries without entries."""
-        self._core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": commit})
+        """Accept ``peer`` as the leader of ``term``, and raise the commit index to ``commit``, which is in the log."""
+        core = self._core
+        if term != core.term or peer != core.engine.leader_id:
+            core.deliver(peer, {"type": "append_entries", "term": term, "commit_index": commit})
+        elif commit > core.committed:
+            core.committed = commit
 
     def _to_engine(
         self, peer: str, message: AppendEntries, prev: int, prev_term: int, entries: list[Entry], commit: int
@@ -154,21 +161,23 @@ class AppendGuard:
             "prevLogIdx": prev,
             "prevLogTerm": prev_term,
         }
-        self._core.deliver(peer, delivered)
+        self._replying_to = message
+        try:
+            self._core.deliver(peer, delivered)
+        finally:
+            self._replying_to = None
 
     def send(self, peer: str, next_index: int, *, reset: bool, success: bool) -> bool:
-        """Reply to the AppendEntries being handled. The reply is held until the log is durable."""
-        if self._replying_to is None:
+        """Send pysyncobj's reply to the AppendEntries that it is handling, once the log is durable."""
+        message = self._replying_to
+        if message is None:
             return False
-        term, sequence = self._replying_to
-        if reset and not success:
+        if reset and not success and next_index == message.prev_index:
             next_index = self._skip_conflicting_term(next_index)
-        return self._durability.reply(peer, AppendReply(term, sequence, next_index, reset, success))
+        return self._durability.reply(peer, AppendReply(message.term, message.sequence, next_index, reset, success))
 
     def _skip_conflicting_term(self, next_index: int) -> int:
         log = self._core.log
-        if next_index != self._replying_prev_index:
-            return next_index
         term, committed = log.term_at(next_index), self._core.committed
         while next_index - 1 > committed and log.term_at(next_index - 1) == term:
             next_index -= 1

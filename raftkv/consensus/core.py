@@ -35,6 +35,10 @@ class Timing:
     """A leader whose log sync has been stalled for this long transfers leadership. 0 disables the check."""
     read_lease: bool = False
     """Whether a leader may serve reads under a lease, without a quorum round (:mod:`raftkv.consensus.reads.lease`)."""
+    spare_delay_s: float = 0.0
+    """The interval between appends to a follower that the quorum does not need, at most ``heartbeat_s``
+    (:mod:`raftkv.consensus.replication`).
+    """
 
 
 @dataclass(slots=True)
@@ -55,6 +59,15 @@ class Core:
     rng: Random
     engine: Engine = field(init=False)
     transport: EngineTransport = field(init=False)
+    term: int = 0
+    """The current term. The engine stores its term, commit index and applied index in this object, because every
+    message needs them.
+    """
+    committed: int = 0
+    """The highest index known to be committed. It is never below ``applied``."""
+    applied: int = 0
+    is_leader: bool = False
+    """Whether this node considers itself the leader and has not halted."""
     learners: tuple[str, ...] = ()
     """The other non-voting members, sorted."""
     is_voter: bool = True
@@ -86,6 +99,7 @@ class Core:
     def halt(self, reason: str) -> None:
         """Stop acknowledging, committing and voting permanently. Only the first reason is kept."""
         self.halted = self.halted or reason
+        self.is_leader = False
         self.changed = True
 
     def count(self, what: str) -> None:
@@ -129,35 +143,6 @@ class Core:
     def is_sole_voter(self) -> bool:
         """Whether this node is the only voter, in which case locally durable entries are committed."""
         return self.is_voter and not self.peers
-
-    @property
-    def term(self) -> int:
-        term: int = self.engine.raftCurrentTerm
-        return term
-
-    @property
-    def is_leader(self) -> bool:
-        return self.engine.is_leader and not self.halted
-
-    @property
-    def wants_tick(self) -> bool:
-        """Whether :meth:`Replica.tick` has work to do now. If not, the caller need not tick after a message and can
-        wait for the timer.
-        """
-        return self.changed or self.may_commit or (self.committed > self.applied and not self.apply_paused)
-
-    @property
-    def committed(self) -> int:
-        """Highest index known to be committed here."""
-        engine = self.engine
-        commit: int = engine.raftCommitIndex
-        applied: int = engine.raftLastApplied
-        return commit if commit > applied else applied  # noqa: FURB136 -- called twice per message; max() is slower
-
-    @property
-    def applied(self) -> int:
-        applied: int = self.engine.raftLastApplied
-        return applied
 
     def is_majority(self, others: int) -> bool:
         """Return whether this node plus ``others`` other voters form a majority of the voters."""

@@ -55,6 +55,8 @@ class DurabilityGuard:
         harmless, because it is equivalent to a term change while the reply is on the network.
         """
         core, held = self._core, self._held
+        if not held:  # whoever holds a reply back later also requests another sync
+            return True
         with self._release_lock:
             durable = core.log.durable_sequence
             while held and held[0][0] <= durable:
@@ -88,9 +90,10 @@ class DurabilityGuard:
         if self._term != core.term:
             self._term = core.term
             self._acked.clear()
-        self._acked[peer] = max(match_index, self._acked.get(peer, 0))
-        if peer in core.peers:  # a learner's acknowledgements count once it is promoted
-            self._update_match_index(peer)
+        if match_index >= self._acked.get(peer, 0):
+            self._acked[peer] = match_index
+            if peer in core.peers:  # a learner's acknowledgements count once it is promoted
+                self._update_match_index(peer)
 
     def forget(self, peer: str) -> None:
         """Discard the acknowledgements of a removed member, which are meaningless if it rejoins."""
@@ -107,15 +110,11 @@ class DurabilityGuard:
 
     def _update_match_index(self, peer: str) -> None:
         core = self._core
-        acked = self._acked[peer]
-        counted = min(acked, core.log.durable_index)
-        if counted < acked:
+        engine, counted = core.engine, self._acked[peer]
+        if counted > core.log.durable_index:
             core.awaits_disk = True
-            counted = min(acked, core.log.durable_index)  # a sync may have finished before the flag was set
-        if counted < core.engine.noop_index:
-            # No entry of this term is covered, so nothing can commit. pysyncobj would scan every entry up to
-            # ``counted`` to find that out.
-            return
-        if counted > core.engine.raftCommitIndex:
-            core.may_commit = True
-        core.engine.advance_match_index(peer, counted)
+            counted = min(counted, core.log.durable_index)  # a sync may have finished before the flag was set
+        # Without an entry of this term nothing can commit, and pysyncobj would scan the log to find that out.
+        if counted >= engine.noop_index and counted > engine.match_index[peer]:
+            engine.match_index[peer] = counted
+            core.may_commit |= counted > core.committed

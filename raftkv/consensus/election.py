@@ -28,6 +28,7 @@ class ElectionGuard:
         self._core = core
         self._contact = self._silent_since = core.monotonic() if core.log.last_index else -1e9
         self._deadline: float | None = None
+        self._timeout_s = self._random_timeout_s()
         self._pre_vote_term = 0
         self._pre_votes: set[str] = set()
         self._votes: set[tuple[int, str]] = set()
@@ -40,10 +41,10 @@ class ElectionGuard:
     # ------------------------------------------------------------ time
     def on_leader_contact(self) -> None:
         """Record a valid message from the current term's leader."""
-        self._contact = self._silent_since = self._core.monotonic()
+        self._contact = self._silent_since = now = self._core.monotonic()
+        self._deadline = now + self._timeout_s
         self.leader_timed_out = False
         self._pre_vote_term = 0
-        self.restart_timer()
 
     def discount_pause(self, seconds: float, now: float) -> None:
         """Extend the election timers by ``seconds``, during which this node was paused and could not receive
@@ -54,10 +55,13 @@ class ElectionGuard:
             self._deadline = min(now + self._core.timing.election_max_s, self._deadline + seconds)
 
     def restart_timer(self) -> None:
-        """Restart the election timer with a random timeout."""
+        """Restart the election timer with a new random timeout."""
+        self._timeout_s = self._random_timeout_s()
+        self._deadline = self._core.monotonic() + self._timeout_s
+
+    def _random_timeout_s(self) -> float:
         timing = self._core.timing
-        span = timing.election_max_s - timing.election_min_s
-        self._deadline = self._core.monotonic() + timing.election_min_s + span * self._core.rng.random()
+        return timing.election_min_s + (timing.election_max_s - timing.election_min_s) * self._core.rng.random()
 
     @property
     def deadline(self) -> float:
@@ -104,6 +108,10 @@ class ElectionGuard:
             return
         if (message.last_term, message.last_index) >= (core.log.last_term, core.log.last_index):
             core.wire.send(peer, PreVoteGranted(message.term))
+        elif core.is_majority(1) and peer in core.peers:
+            # The candidate lags, as a spare follower does under load, and its vote is enough to elect this node. So
+            # campaign now instead of when this node's own timer expires. In a larger group that could split the vote.
+            self._deadline = core.monotonic()
 
     def on_pre_vote_granted(self, peer: str, message: PreVoteGranted) -> None:
         if self._pre_vote_term == message.term and peer in self._core.peers:

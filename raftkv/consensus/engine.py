@@ -7,7 +7,7 @@ This package supplies the log, replication (:mod:`raftkv.consensus.replication`)
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,11 +15,13 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
+from raftkv.consensus.journal import SLICE_BYTES_MAX, SLICE_ENTRIES_MAX
 from raftkv.consensus.seams import NullPoller
+from raftkv.consensus.transport.messages import Entry
 from raftkv.replicator import Role
 
 if TYPE_CHECKING:
-    from raftkv.consensus.journal import JournalAdapter
+    from raftkv.consensus.core import Core
 
 logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # the guards log the useful events, with context
 
@@ -86,47 +88,59 @@ def _unused(*_: object) -> None:
     raise AssertionError
 
 
+class _Node(str, Node):  # noqa: SLOT000 -- Node has a __dict__
+    """A member, as the engine sees it. It hashes and compares as its id, so an id can index the engine's tables."""
+
+
+class _Voters(set[Node]):
+    """The engine's other voters. They iterate in order, so that the order of messages does not depend on hashing."""
+
+    def __iter__(self) -> Iterator[Node]:
+        return iter(sorted(super().__iter__()))
+
+
 class _Nodes(dict[str, Node]):
     """Maps node ids to the engine's Node objects, creating each on first use."""
 
     def __missing__(self, peer: str) -> Node:
-        node = self[peer] = Node(peer)
+        node = self[peer] = _Node(peer)
         return node
 
 
 class Engine(SyncObj):
     """One member's Raft state, as a subclass of pysyncobj's ``SyncObj``. The constructor takes two callbacks.
 
-    ``send_entries()`` is called on every tick to replicate the log. ``apply(index, entry)`` applies a committed entry,
-    and returns False if the replica has paused instead of applying the entry.
+    ``send_entries()`` is called on every tick to replicate the log. ``apply(entry)`` applies a committed entry, and
+    returns False if the replica has paused instead of applying the entry.
     """
 
+    is_leader = False
+    """Whether this node considers itself the leader. Unlike ``Core.is_leader``, this stays true after a halt."""
+    leader_id = ""
+    """The leader that this node follows (itself when it leads); empty if none is known."""
+    noop_index = 0
+    """The index of the no-op entry of the last term in which this node was leader, or 0 if it never was."""
+
     def __init__(
-        self,
-        node_id: str,
-        others: Iterable[str],
-        conf: SyncObjConf,
-        journal: JournalAdapter,
-        transport: EngineTransport,
-        apply: Callable[[int, bytes], bool],
-        send_entries: Callable[[], None],
+        self, core: Core, conf: SyncObjConf, apply: Callable[[Entry], bool], send_entries: Callable[[], None]
     ) -> None:
+        self._core = core
         self._apply_entry = apply
         self._send_entries = send_entries
-        self._journal = journal
-        self._log = journal.log
         self.applying = (-1, 0)
         """(term, commit index) as of the last entries that were applied, or are being applied."""
-        self.may_apply: Callable[[], bool] = lambda: True
         self.nodes = _Nodes()
         snapshot_file = conf.fullDumpFile
-        conf.journalFile = journal
-        super().__init__(Node(node_id), [self.nodes[peer] for peer in sorted(others)], conf, transport=transport)
+        conf.journalFile = core.journal
+        super().__init__(_Node(core.node_id), [self.nodes[peer] for peer in core.peers], conf, transport=core.transport)
         conf.fullDumpFile = None if snapshot_file == "none" else snapshot_file
         self._poller = NullPoller()
-        self._connect = transport.connected
+        self.last_response: dict[str, float] = self._SyncObj__lastResponseTime
+        """The time of each voter's last reply to this leader, for check-quorum."""
+        self.match_index: dict[str, int] = self._SyncObj__raftMatchIndex
+        """What each voter has acknowledged to this leader, up to what is durable here."""
         for node in self.nodes.values():
-            self._connect(node)  # the transport tracks reachability; the engine treats all nodes as connected
+            core.transport.connected(node)  # the links track reachability; the engine treats all nodes as connected
 
     def use_serializer(self, serializer: object) -> None:
         """Replace the engine's snapshot code."""
@@ -138,7 +152,7 @@ class Engine(SyncObj):
 
     def skip_to(self, index: int) -> None:
         """Continue applying after ``index``, the last entry of a snapshot that has replaced the state machine."""
-        self._SyncObj__raftLastApplied = index
+        self._set_applied(index)
 
     def use_voters(self, others: Iterable[str], now: float) -> None:
         """Tell pysyncobj which other nodes are voters. This bypasses pysyncobj's own membership changes, which are
@@ -149,9 +163,9 @@ class Engine(SyncObj):
         self._SyncObj__updateClusterConfiguration(voters)
         for node in voters:
             if node not in before:
-                self._connect(node)
+                self._core.transport.connected(node)
                 # Check-quorum counts recent replies, and a new voter has had no chance to reply yet.
-                self._SyncObj__lastResponseTime[node] = now
+                self.last_response[node] = now
 
     # ------------------------------------------------------------ called by the engine
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802 -- mangled name of the engine's method
@@ -166,49 +180,52 @@ class Engine(SyncObj):
         queue is unused.
         """
 
+    # ------------------------------------------------------------ the engine's variables
+    # The guards read these for every message and the engine rarely changes them. They are therefore stored in plain
+    # attributes, which the engine reaches through properties.
+    def _set_term(self, term: int) -> None:
+        self._core.term = term
+
+    def _set_committed(self, index: int) -> None:
+        self._core.committed = max(index, self._core.applied)
+
+    def _set_applied(self, index: int) -> None:
+        self._core.applied = index
+        self._set_committed(self._core.committed)  # a snapshot holds only committed entries
+
+    def _set_state(self, state: int) -> None:
+        self._state, self.is_leader = state, state == _LEADER
+        self._core.is_leader = self.is_leader and not self._core.halted
+
+    def _set_leader(self, node: Node | None) -> None:
+        self._leader, self.leader_id = node, "" if node is None else node.id
+
+    def _set_voters(self, nodes: set[Node]) -> None:
+        self._voters = _Voters(nodes)
+
+    def _set_noop_index(self, index: int | None) -> None:
+        self.noop_index = index or 0
+
+    _SyncObj__raftCurrentTerm = property(attrgetter("_core.term"), _set_term)
+    _SyncObj__raftCommitIndex = property(attrgetter("_core.committed"), _set_committed)
+    _SyncObj__raftLastApplied = property(attrgetter("_core.applied"), _set_applied)
+    _SyncObj__raftState = property(attrgetter("_state"), _set_state)
+    _SyncObj__raftLeader = property(attrgetter("_leader"), _set_leader)
+    _SyncObj__otherNodes = property(attrgetter("_voters"), _set_voters)
+    _SyncObj__noopIDx = property(lambda self: self.noop_index or None, _set_noop_index)
+
     # ------------------------------------------------------------ called by the guards
-    # Read for every message, so these override the engine's properties with versions that avoid a Python call.
-    raftCurrentTerm = property(attrgetter("_SyncObj__raftCurrentTerm"))  # noqa: N815 -- the engine's name
-    raftCommitIndex = property(attrgetter("_SyncObj__raftCommitIndex"))  # noqa: N815 -- the engine's name
-    raftLastApplied = property(attrgetter("_SyncObj__raftLastApplied"))  # noqa: N815 -- the engine's name
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this node considers itself the leader."""
-        return bool(self._SyncObj__raftState == _LEADER)
-
     @property
     def is_about_to_campaign(self) -> bool:
         """Whether an election was triggered that begins at the next tick."""
         return bool(self._SyncObj__raftElectionDeadline == 0)
 
-    @property
-    def leader_id(self) -> str:
-        """The leader that this node follows (itself when it leads); empty if none is known."""
-        leader = self._getLeader()
-        return "" if leader is None else str(leader.id)
-
-    @property
-    def noop_index(self) -> int:
-        """The index of the no-op entry of the last term in which this node was leader, or 0 if it never was."""
-        return int(self._SyncObj__noopIDx or 0)
-
-    def record_contact(self, peer: str, now: float) -> None:
-        """Record a reply from the voter ``peer`` for check-quorum."""
-        self._SyncObj__lastResponseTime[self.nodes[peer]] = now
-
     def discount_pause(self, seconds: float, now: float) -> None:
         """Extend the check-quorum timers by ``seconds``, during which this node was paused and could not receive
         replies.
         """
-        last_response = self._SyncObj__lastResponseTime
-        for node, when in last_response.items():
-            last_response[node] = min(now, when + seconds)
-
-    def advance_match_index(self, peer: str, index: int) -> None:
-        """Raise the match index of the voter ``peer`` to ``index``."""
-        node, matches = self.nodes[peer], self._SyncObj__raftMatchIndex
-        matches[node] = max(matches[node], index)
+        for node, when in self.last_response.items():
+            self.last_response[node] = min(now, when + seconds)
 
     def commit(self) -> None:
         """On a leader, commit the highest entry that a majority holds, if it is of this term (Raft paper, figure 2).
@@ -217,25 +234,27 @@ class Engine(SyncObj):
         elected with a long uncommitted log.
         """
         if self.is_leader:
-            matches = sorted(self._SyncObj__raftMatchIndex[node] for node in self.otherNodes)
-            held = matches[len(matches) // 2] if matches else self._log.durable_index
-            if held > self.raftCommitIndex and self._log.term_at(held) == self.raftCurrentTerm:
-                self._SyncObj__raftCommitIndex = held
+            core = self._core
+            matches = sorted(map(self.match_index.__getitem__, core.peers))
+            held = matches[len(matches) // 2] if matches else core.log.durable_index
+            if held > core.committed and core.log.term_at(held) == core.term:
+                core.committed = held
 
     def apply(self) -> None:
-        """Apply committed entries, stopping early if the ``may_apply`` callback returns False because the replica has
-        paused apply. The next call continues with the first unapplied entry.
+        """Apply committed entries, up to about :data:`SLICE_BYTES_MAX` bytes or until the replica pauses apply. The
+        next call continues with the first unapplied entry.
         """
-        applied, commit = self.raftLastApplied, self.raftCommitIndex
-        if commit > applied and self.may_apply():
-            self.applying = (self.raftCurrentTerm, commit)
-            for payload, index, _ in self._journal.entries_after(applied, commit - applied):
-                if not self._apply_entry(index, payload):
+        core = self._core
+        count = core.committed - core.applied
+        if count > 0 and not core.apply_paused:
+            self.applying = (core.term, core.committed)
+            for entry in core.log.entries(core.applied + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX):
+                if not self._apply_entry(entry):
                     return
-                self._SyncObj__raftLastApplied = index
-                if not self.may_apply():
+                core.applied = entry[1]
+                if core.apply_paused:
                     return
 
     def role(self) -> Role:
         """Return "leader", "follower" or "candidate"."""
-        return _ROLES[int(self.getStatus()["state"])]
+        return _ROLES[self._state]

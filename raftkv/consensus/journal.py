@@ -67,6 +67,8 @@ class WriteAheadLog(Protocol):
     def bytes_on_disk(self) -> int: ...
     @property
     def entry_count(self) -> int: ...
+    @property
+    def buffered_count(self) -> int: ...
     def bytes_from(self, index: int) -> int: ...
     def first_within(self, size: int) -> int: ...
     def append(self, index: int, term: int, payload: bytes) -> None: ...
@@ -129,12 +131,6 @@ class JournalAdapter(Journal):
             return log.entry(log.last_index + 1 + item)
         return self._first_entry() if item == 0 else log.entry(self.view_first + item)
 
-    def entries_after(self, index: int, count: int) -> list[Entry]:
-        """Return up to ``count`` entries after ``index``, limited to about :data:`SLICE_BYTES_MAX` bytes."""
-        if count == 1:
-            return [self.log.entry(index + 1)]
-        return self.log.entries(index + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX)
-
     def _first_entry(self) -> Entry:
         """Return the first log entry that pysyncobj can see.
 
@@ -147,14 +143,14 @@ class JournalAdapter(Journal):
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         log = self.log
-        if log.last_index and idx != log.last_index + 1:
+        if not log.last_index:
+            self.view_first = idx
+        elif idx != log.last_index + 1:
             msg = f"gap in the log: entry {idx} after {log.last_index}"
             raise InvariantError(msg)
         if term < log.last_term:
             msg = f"terms decrease in the log: entry {idx} of term {term} follows one of term {log.last_term}"
             raise InvariantError(msg)
-        if not log.last_index:
-            self.view_first = idx
         log.append(idx, term, command)
         if command[0] != REGULAR:
             self.on_control_entry(idx, command)

@@ -8,7 +8,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from random import Random, SystemRandom
-from threading import Event, Thread
+from threading import Lock, Thread
 from typing import Final, Protocol
 
 from persistence.apply_progress import ApplyProgress
@@ -19,11 +19,12 @@ from raftkv.consensus.membership.configuration import Configuration, Member
 from raftkv.consensus.outcomes import Cause
 from raftkv.consensus.repair.rebuild import Machine
 from raftkv.consensus.replica import Replica
+from raftkv.consensus.replication import TIMER_SLACK_S
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
 from raftkv.consensus.snapshots.manager import Store, Writer
 from raftkv.consensus.snapshots.sender import Info
 from raftkv.consensus.transport.links import Links, NodeIdentity, PeerInfo
-from raftkv.consensus.transport.messages import Application, Message
+from raftkv.consensus.transport.messages import Application
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.replicator import (
     Applied,
@@ -40,10 +41,6 @@ from raftkv.util.clock import Clock
 
 TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while it has work in progress. An idle member ticks once per heartbeat interval."""
-TIMER_SLACK_S: Final = 0.001
-"""The event loop rounds delays to milliseconds, and a tick that comes early would find nothing due."""
-COMMIT_NOTICE_S: Final = 0.002
-"""The delay before the leader announces a new commit index that no append has carried to the followers."""
 UNKNOWN_PEER: Final = PeerInfo()
 
 
@@ -67,10 +64,8 @@ class RaftNode:
     """The write failure of another log on this node, if that caused the halt."""
     on_log_failed: Callable[[Exception], None] | None = None
     """Called once, after the replica has stopped because its log cannot be written."""
-    _announced_commit = 0
-    """The commit index that has been announced to every reachable follower."""
     _reported_attempt = 0.0
-    _tick_scheduled = _reads_scheduled = _is_idle = _stopped = False
+    _tick_scheduled = _is_idle = _stopped = False
 
     def __init__(
         self,
@@ -135,26 +130,28 @@ class RaftNode:
         self.on_link: list[Callable[[str, bool], None]] = []
         """Called when a connection to or from a peer opens (True) or closes (False). Replies may be lost on close."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._commit_timer: asyncio.TimerHandle | None = None
+        self._flush_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._snapshot_waiters: deque[Callable[[int, RaftKVError | None], None]] = deque()
         self._reported_halt = self._snapshot_error = ""
-        self._stop_heartbeats = Event()
+        self._running = Lock()
+        """Held from start to stop. The heartbeat thread sleeps on it, which costs less than waiting for an Event."""
 
     def _connect(self) -> None:
         """Connect the callbacks of the links, the replica and this node."""
         self.links.admission = membership = self.replica.membership
-        self.links.on_message = self._on_message
+        self.links.on_message = self.replica.receive
+        self.links.on_read = self._advance
         self.links.on_link = self._on_link
         self.links.on_inbound = self._notify_link
-        self.links.on_bytes = self._on_bytes
+        self.links.on_bytes = self.replica.replication.record_contact
         membership.on_change = self._on_configuration
         membership.on_peer_rejected = self.links.drop
         membership.on_readmission_blocked = self._on_readmission_blocked
         self.replica.replication.on_left = self._set_members
         self._set_members()
         self.replica.on_leader_change = self._on_leader_change
-        self.replica.on_reads = self._schedule_reads
+        self.replica.replication.on_flush_due = self._start_flush_timer
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
@@ -185,19 +182,21 @@ class RaftNode:
         self.replica.tick()
         await self.links.start(*self._listen)
         self._on_timer()
+        self._running.acquire()
         Thread(target=self._run_heartbeats, args=(cpu_time,), name="pulse", daemon=True).start()
 
     def _run_heartbeats(self, cpu_time: Callable[[], float]) -> None:
-        while not self._stop_heartbeats.wait(self._timing.heartbeat_s):
+        while not self._running.acquire(timeout=self._timing.heartbeat_s):
             self.replica.heartbeat.beat(cpu_time(), self.links.send_threadsafe)
 
     async def stop(self) -> None:
         """Close the links and the log. Call :meth:`transfer_leadership` first, or the peers wait for an election
         timeout.
         """
+        if self._running.locked() and not self._stopped:
+            self._running.release()
         self._stopped = True
-        self._stop_heartbeats.set()
-        for timer in (self._timer, self._commit_timer):
+        for timer in (self._timer, self._flush_timer):
             if timer is not None:
                 timer.cancel()
         await self.links.stop()
@@ -222,39 +221,22 @@ class RaftNode:
         self._is_idle = idle_s > busy_s
         self._timer = self._loop.call_later(max(busy_s, idle_s), self._on_timer)
 
+    def _start_flush_timer(self, delay_s: float) -> None:
+        assert self._loop is not None  # the node has started
+        if not self._stopped:
+            self._flush_timer = self._loop.call_later(delay_s, self.replica.flush)
+
     def _schedule_tick(self) -> None:
         if not self._tick_scheduled and self._loop is not None:
             self._tick_scheduled = True
-            self._loop.call_soon(self._process_batch)
+            self._loop.call_soon(self._tick)
             if self._is_idle:
                 self._start_timer()
 
-    def _process_batch(self) -> None:
-        """Commit and apply log entries, once all peer messages of this event loop iteration have been handled. If other
-        Raft state has changed too, run a full tick instead.
-
-        Applying entries sends replies, and clients respond with new requests. Those requests are read before the next
-        log entry is built, so they are batched into it.
-        """
-        if self.replica.core.changed or self._stopped:
-            self._tick()
-            return
-        self._tick_scheduled = False
-        self.replica.advance()
-        if self.replica.core.wants_tick:
+    def _advance(self) -> None:
+        """Commit and apply entries and complete reads, after a peer's messages or a sync of the log."""
+        if not self._stopped and self.replica.advance():
             self._schedule_tick()
-        self._schedule_commit_notice()
-
-    def _schedule_reads(self) -> None:
-        if not self._reads_scheduled and self._loop is not None:
-            self._reads_scheduled = True
-            self._loop.call_soon(self._pump_reads)
-            if self._is_idle:
-                self._start_timer()  # a tick repeats the probe if a follower does not answer
-
-    def _pump_reads(self) -> None:
-        self._reads_scheduled = False
-        self.replica.reads.pump()
 
     def _tick(self) -> None:
         self._tick_scheduled = False
@@ -276,44 +258,6 @@ class RaftNode:
             return
         if replica.has_more_to_do:
             self._schedule_tick()  # a long replay proceeds in slices, so that other work can run
-        self._schedule_commit_notice()
-
-    def _schedule_commit_notice(self) -> None:
-        """On the leader, schedule a message that tells followers the new commit index. Followers cannot apply the newly
-        committed entries until they know that index.
-        """
-        core = self.replica.core
-        commit = core.committed
-        if (
-            commit != self._announced_commit
-            and self._commit_timer is None
-            and core.is_leader
-            and self._loop is not None
-        ):
-            self._commit_timer = self._loop.call_later(COMMIT_NOTICE_S, self._announce_commit, commit)
-
-    def _announce_commit(self, commit: int) -> None:
-        """Send the commit index ``commit`` to the followers, unless AppendEntries messages have already carried that
-        index.
-        """
-        self._commit_timer = None
-        replication = self.replica.replication
-        if self.replica.core.is_leader:
-            if not replication.has_announced(commit):
-                replication.announce_commit()
-            if replication.has_announced(commit):
-                self._announced_commit = commit
-            self._schedule_commit_notice()
-
-    def _on_message(self, peer: str, message: Message) -> None:
-        self.replica.receive(peer, message)
-        if self.replica.core.wants_tick:
-            self._schedule_tick()
-        self._schedule_commit_notice()
-
-    def _on_bytes(self, peer: str) -> None:
-        """Treat any data from ``peer`` as evidence that it is alive."""
-        self.replica.replication.record_contact(peer)
 
     def _on_link(self, peer: str, up: bool) -> None:
         if up:
@@ -330,9 +274,7 @@ class RaftNode:
     def _on_durable(self) -> None:
         if not self._stopped:
             self.replica.on_durable()
-            if self.replica.core.wants_tick:
-                self._schedule_tick()
-            self._schedule_commit_notice()
+            self._advance()
 
     def _on_readmission_blocked(self, reason: str) -> None:
         self._report.warning("a damaged member cannot be readmitted", reason=reason)
@@ -427,12 +369,15 @@ class RaftNode:
         return NodeStoppedError(halted) if halted else None
 
     def read_barrier(self, done: ReadReady) -> None:
-        refusal = self.refusal()
-        if refusal is not None:
+        replica = self.replica
+        if not replica.core.is_leader and (refusal := self.refusal()) is not None:
             done(0, refusal)
             return
-        self.replica.reads.barrier(done)
-        self._schedule_reads()
+        replica.reads.barrier(done)
+        if replica.reads.has_work and self._loop is not None:
+            self._loop.call_soon(self._advance)  # not at once, because the caller may be a callback of the replica
+        if self._is_idle:
+            self._start_timer()  # a tick repeats the probe if a follower does not answer
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         repairing = self.replica.membership.repairing

@@ -6,16 +6,18 @@ The contract with the caller follows etcd's raft. Messages and time enter throug
 messages. Messages that depend on durability are held back internally, so the caller may write and send in any order.
 Proposal and read callbacks run at the end of a call, never inside the engine.
 
-Every entry point ends with the same steps: engine tick (commit, apply), snapshots, reads, callbacks.
+While a leader is stable, an entry needs only :meth:`Replica.propose`, :meth:`Replica.receive` and
+:meth:`Replica.advance`. Everything else, such as elections, snapshots and timeouts, happens in :meth:`Replica.tick`.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
+
+from msgspec import Struct
 
 from persistence.apply_progress import ApplyProgress
 from persistence.errors import LogFailedError
@@ -52,6 +54,7 @@ from raftkv.consensus.transport.messages import (
     ApplyStatus,
     DigestReport,
     DigestRequest,
+    Entry,
     Heartbeat,
     Message,
     PreVote,
@@ -79,14 +82,13 @@ COMPACT_CHECK_S: Final = 0.1
 """The interval between checks of the compaction policy."""
 
 
-_READ_MESSAGES: Final = frozenset({ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply})
-"""Messages that affect only reads."""
-_QUIET_MESSAGES: Final = frozenset({AppendEntries, AppendReply, Heartbeat}) | _READ_MESSAGES
+_QUIET_MESSAGES: Final = frozenset(
+    {AppendEntries, AppendReply, Heartbeat, ReadProbe, ReadProbeAck, ReadIndexRequest, ReadIndexReply}
+)
 """Messages whose handlers request a tick only when needed. All other messages trigger a full tick."""
 
 
-@dataclass(slots=True)
-class _Pending:
+class _Pending(Struct):
     index: int
     term: int
     deadline: float
@@ -99,10 +101,6 @@ class Replica:
     on_leader_change: Callable[[str], None] | None = None
     on_applied: Callable[[float], None] | None = None
     """Called with the time in seconds that the state machine took to apply each entry."""
-    on_reads: Callable[[], None] | None = None
-    """Schedules ``reads.pump()`` to run after the other pending input, so that more reads share the next ReadIndex
-    quorum round.
-    """
 
     def __init__(
         self,
@@ -169,7 +167,7 @@ class Replica:
         self._make_engine(journal, snapshot_file if newest else None)
         self._pending: deque[_Pending] = deque()
         self._finished: list[tuple[Applied, object, RaftKVError | None]] = []
-        self._compact_due, self._sync_requested, self._idle_index = 0.0, 0, 0
+        self._compact_due, self._idle_index = 0.0, 0
         self._leader = self._reported_leader = ""
         self._was_leader = False
         self._started = False
@@ -198,11 +196,8 @@ class Replica:
         conf = configuration(
             heartbeat_s=core.timing.heartbeat_s, fallback_s=core.timing.election_max_s, snapshot_file=snapshot_file
         )
-        core.engine = Engine(
-            core.node_id, core.peers, conf, journal, core.transport, self._apply, self.replication.send_all
-        )
+        core.engine = Engine(core, conf, self._apply, self.replication.send_all)
         core.engine.use_serializer(self.snapshots)
-        core.engine.may_apply = lambda: not core.apply_paused
         journal.on_control_entry = self._on_control_entry
         journal.on_truncated = self._on_truncated
         journal.committed = lambda: core.committed
@@ -211,6 +206,7 @@ class Replica:
         membership.propose = self.propose
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
         membership.on_voters = self.reads.voters_changed
+        self.reads.on_remote_read = self.replication.on_read_request
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:
         if payload[0] == CONFIGURATION:
@@ -249,9 +245,7 @@ class Replica:
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from another member.
 
-        If ``core.wants_tick`` is set afterwards, the caller must soon call :meth:`tick`. If ``core.changed`` is false,
-        only committing and applying remain to be done, and the cheaper :meth:`advance` is enough. The caller may
-        deliver many messages before it calls either method.
+        The caller may deliver many messages. It must then call :meth:`advance`.
         """
         core = self.core
         if core.halted or not self._started:
@@ -259,25 +253,20 @@ class Replica:
         if peer in self.membership.rejected_peers:
             core.count("strangers_ignored")
             return
-        self.replication.record_contact(peer)
+        self.replication.contact[peer] = core.monotonic()
         if self.stall.stalled and self.stall.must_drop(message):
             core.count("stalled_ignored")
             return
-        handler = self._handlers.get(type(message))
+        kind = type(message)
+        handler = self._handlers.get(kind)
         if handler is None:
             core.count("messages_ignored")
             return
-        self._guarded(handler, peer, message)
-        if self.transfer.target:
-            core.changed = True
-        self._request_sync()
-        if type(message) in _READ_MESSAGES:
-            if self.on_reads is None:
-                self.reads.pump()
-            else:
-                self.reads.finish()
-                self.on_reads()
-        elif type(message) not in _QUIET_MESSAGES or core.halted:
+        try:
+            handler(peer, message)
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
+        if kind not in _QUIET_MESSAGES or self.transfer.target:
             core.changed = True
 
     def tick(self) -> None:
@@ -287,28 +276,56 @@ class Replica:
         core.changed = core.may_commit = False
         if core.log.failed is not None:
             core.halt(_log_failed(core.log.failed))
-        if not core.halted:
-            self._guarded(self._tick)
+        try:
+            if not core.halted:
+                self._tick()
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
         if core.halted:
             self._fail_pending(Cause.STOPPED_MEANWHILE)
             self.transfer.tick()
-        self.reads.pump()
+        self.reads.tick()
         self.syncing.tick()
-        self._run_callbacks()
+        self._finish_step()
 
-    def advance(self) -> None:
-        """Commit and apply entries, and run the callbacks that are due.
+    def advance(self) -> bool:
+        """Commit and apply entries, and complete the proposals and reads that waited for them. This is the
+        latency-critical part of :meth:`tick`.
 
-        This is the latency-critical part of :meth:`tick`. It may be called instead of :meth:`tick` while
-        ``core.changed`` is false, which means that nothing has happened that needs the rest of a tick.
+        Return True if the caller must soon call :meth:`tick`, because more has happened or remains to be applied.
         """
         core = self.core
-        core.may_commit = False
-        if not core.halted:
-            self._guarded(core.engine.commit)
-            self._guarded(core.engine.apply)
-        self.reads.pump()
-        self._run_callbacks()
+        if core.changed:
+            return True
+        try:
+            if core.may_commit:
+                core.may_commit = False
+                core.engine.commit()
+            if core.committed > core.applied:
+                core.engine.apply()
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
+        self._finish_step()
+        return core.changed or (core.committed > core.applied and not core.apply_paused)
+
+    def _finish_step(self) -> None:
+        """Run the callbacks that are due, and plan to tell the followers of a new commit index."""
+        while self._finished:
+            finished, self._finished = self._finished, []
+            for done, result, error in finished:
+                done(result, error)
+        if self.reads.has_work:
+            self.reads.pump()
+        core, replication = self.core, self.replication
+        if core.committed > replication.commit_when_planned and core.is_leader and not replication.is_flush_planned:
+            replication.plan_flush()
+
+    def flush(self) -> None:
+        """Send what the leader has held back. The caller calls this when ``replication.on_flush_due`` asks for it."""
+        try:
+            self.replication.flush()
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
 
     @property
     def has_more_to_do(self) -> bool:
@@ -334,7 +351,7 @@ class Replica:
 
     def on_durable(self) -> None:
         """Continue the work that was waiting for log entries to become durable on this node's disk. Called after the
-        log has synced.
+        log has synced. The caller must then call :meth:`advance`.
 
         The call is required only if ``core.awaits_disk`` is set, which means that a commit or a client may be waiting
         for the sync, or if the log's sync thread failed to send a delayed AppendEntries reply
@@ -345,9 +362,9 @@ class Replica:
         self.durability.on_durable()
         self.syncing.on_durable()
         # Clear the flag only after reading the log's state, so that a concurrent sync still sends its notification.
-        self.core.awaits_disk = self.core.is_sole_voter or self.durability.awaits_disk or self.syncing.awaits_disk
-        if self.core.may_commit or self.core.is_sole_voter:
-            self.advance()
+        core = self.core
+        core.awaits_disk = core.is_sole_voter or self.durability.awaits_disk or self.syncing.awaits_disk
+        core.may_commit |= core.is_sole_voter
 
     def _tick(self) -> None:
         core = self.core
@@ -381,30 +398,22 @@ class Replica:
         if core.monotonic() >= self._compact_due:
             self._compact_due = core.monotonic() + COMPACT_CHECK_S
             self.retention.tick()
-        self._request_sync()
+        if core.log.buffered_count:
+            core.log.request_sync()
 
-    def _request_sync(self) -> None:
-        """Request one sync for everything written so far, without waking the sync thread twice for the same writes."""
-        log = self.core.log
-        if log.sequence > max(log.durable_sequence, self._sync_requested):
-            self._sync_requested = log.sequence
-            log.request_sync()
+    def _halt(self, error: Exception) -> None:
+        """Halt the node after an unexpected exception, because continuing could lose data or let the state diverge.
 
-    def _guarded(self, work: Callable[..., object], *args: object) -> None:
-        """Run ``work``, and halt the node if it raises, because continuing could lose data or let the state diverge.
-
-        This catches the exceptions that :class:`ApplyRecovery` does not handle. pysyncobj alone would retry a failing
+        These are the exceptions that :class:`ApplyRecovery` does not handle. pysyncobj alone would retry a failing
         command forever (consensus.md, fault 10).
         """
-        try:
-            work(*args)
-        except RaftKVError as error:
-            self.core.halt(str(error))
-        except LogFailedError as error:  # the sync thread detected the failure during ``work``
-            self.core.halt(_log_failed(error))
-        except Exception as error:  # noqa: BLE001 -- continuing after any error could diverge or lose data
-            where = _where(error)
-            self.core.halt(f"{type(error).__name__}: {error} (at {where}, applied index {self.core.applied})")
+        core = self.core
+        if isinstance(error, RaftKVError):
+            core.halt(str(error))
+        elif isinstance(error, LogFailedError):  # the sync thread detected the failure meanwhile
+            core.halt(_log_failed(error))
+        else:
+            core.halt(f"{type(error).__name__}: {error} (at {_where(error)}, applied index {core.applied})")
 
     # ------------------------------------------------------------ the engine's messages
     def _outgoing(self, peer: str, message: EngineMessage) -> bool:
@@ -459,38 +468,42 @@ class Replica:
             except LogFailedError as error:  # checking first would race with the sync thread
                 done(None, Cause.LOG_FAILED.error(error))
                 return
-            deadline = core.monotonic() + core.timing.request_s
-            self._pending.append(_Pending(index, core.term, deadline, done))
-            core.awaits_disk |= core.is_sole_voter
-            self._guarded(self.replication.send_all)  # may read older entries from the disk
-            self._request_sync()
+            self._pending.append(_Pending(index, core.term, core.monotonic() + core.timing.request_s, done))
+            if not core.peers:
+                core.awaits_disk = True
+            try:
+                self.replication.send_all()  # may read older entries from the disk
+            except Exception as error:  # noqa: BLE001 -- halts the node
+                self._halt(error)
+            core.log.request_sync()
 
     @property
     def pending(self) -> int:
         """The number of proposals that have no result yet."""
         return len(self._pending)
 
-    def _apply(self, index: int, entry: bytes) -> bool:
+    def _apply(self, entry: Entry) -> bool:
         """Apply a committed entry on behalf of pysyncobj. Return False if applying is paused and the entry was not
         applied.
         """
+        payload, index, term = entry
         result: object = None
         try:
-            if entry[0] == REGULAR:
-                began = self.core.monotonic()
-                result = self.apply_recovery.apply(index, entry)
+            if payload[0] == REGULAR:
+                monotonic = self.core.monotonic
+                began = monotonic()
+                result = self.apply_recovery.apply(index, payload)
                 if self.on_applied is not None:
-                    self.on_applied(self.core.monotonic() - began)
-            elif entry[0] == CONFIGURATION:
-                result = self.membership.on_applied(index, entry)
-            elif entry[0] == ABORT:
-                self.apply_recovery.apply_abort(index, entry)
+                    self.on_applied(monotonic() - began)
+            elif payload[0] == CONFIGURATION:
+                result = self.membership.on_applied(index, payload)
+            elif payload[0] == ABORT:
+                self.apply_recovery.apply_abort(index, payload)
         except ApplyPausedError:
             return False
         if index == self.verifier.due_index:
             self.verifier.take_digest()
         pending = self._pending
-        term = (self.core.log.term_at(index) or 0) if pending else 0
         # Terms never decrease along the log, so no proposal of an earlier term can be committed after this entry.
         while pending and (pending[0].index <= index or pending[0].term < term):
             one = pending.popleft()
@@ -518,12 +531,6 @@ class Replica:
     def _fail(self, one: _Pending, cause: Cause) -> None:
         self._finished.append((one.done, None, cause.error(self.core.halted)))
 
-    def _run_callbacks(self) -> None:
-        while self._finished:
-            finished, self._finished = self._finished, []
-            for done, result, error in finished:
-                done(result, error)
-
     # ------------------------------------------------------------ leadership
     @property
     def leader_id(self) -> str:
@@ -534,10 +541,7 @@ class Replica:
         a majority is unreachable.
         """
         engine = self.core.engine
-        return self._effective_leader(engine.leader_id, leads=engine.is_leader)
-
-    def _effective_leader(self, leader: str, *, leads: bool) -> str:
-        return "" if self.election.leader_timed_out and not leads else leader
+        return "" if self.election.leader_timed_out and not engine.is_leader else engine.leader_id
 
     def _track_leader(self) -> None:
         core = self.core
@@ -550,7 +554,7 @@ class Replica:
             self.reads.leadership_changed()
             if leader:
                 self.leader_changes += 1
-        known = self._effective_leader(leader, leads=leads)
+        known = self.leader_id
         if known != self._reported_leader:
             self._reported_leader = known
             if self.on_leader_change is not None:

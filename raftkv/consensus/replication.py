@@ -4,6 +4,10 @@
 2). Entries are pipelined optimistically from ``next_index``. A follower whose position is unknown is probed with one
 append at a time, as in etcd's raft.
 
+Only the fastest followers that a majority needs get each entry at once. The *spare* followers get at most one append
+per ``timing.spare_delay_s``, which saves them and the leader most of the work per entry. A spare follower that
+acknowledges an entry before one of the others takes its place, so a stalled follower delays one commit by that interval.
+
 This module works around these pysyncobj defects (consensus.md 1, 12):
 
 * An acknowledgement from an earlier term can raise ``match_index``. Replies now echo (term, sequence), and replies from
@@ -32,6 +36,11 @@ APPEND_BYTES_MAX: Final = 4 * 1024 * 1024
 """The size limit of one append, unless a single entry is larger."""
 SLOWEST_LINK_BYTES_S: Final = 1024 * 1024
 """The slowest assumed link speed. Data in flight is not considered lost while such a link could still be sending it."""
+
+COMMIT_NOTICE_S: Final = 0.002
+"""The delay before the leader announces a new commit index that no append has carried to the followers."""
+TIMER_SLACK_S: Final = 0.001
+"""The event loop rounds delays to milliseconds, so a timer can fire this much too early."""
 
 FIRST_SENT: Final = 2
 """The first log index that is replicated. pysyncobj creates an identical entry 1 on every node, so that entry is never
@@ -68,6 +77,10 @@ class Progress:
     last_progress: float = 0.0
     sent_commit: int = 0
     needs_snapshot: bool = False
+    hold_until: float = 0.0
+    """Until this time, new entries are held back if this is a spare follower."""
+    reading_until: float = 0.0
+    """Until this time, the follower counts as serving linearizable reads, and nothing is held back."""
 
     def restart(self, next_index: int) -> None:
         """Forget what is in flight and probe from ``next_index``."""
@@ -78,7 +91,7 @@ class Progress:
         self.in_flight_bytes = 0
 
 
-def _noop() -> None:
+def _noop(*_: object) -> None:
     return None
 
 
@@ -96,6 +109,13 @@ class Replication:
         self.leaving: tuple[str, ...] = ()
         """Removed members that have not yet learned of their removal."""
         self.on_left: Callable[[], None] = _noop
+        self._fastest: list[str] = []
+        """The voters that form a majority with this leader and get each entry at once."""
+        self.on_flush_due: Callable[[float], object] = _noop
+        """Arranges one call of :meth:`flush` after the given number of seconds."""
+        self.is_flush_planned = False
+        self.commit_when_planned = 0
+        """The commit index when the last call of :meth:`flush` was planned."""
 
     # ------------------------------------------------------------ links
     def link_up(self, peer: str) -> None:
@@ -120,17 +140,28 @@ class Replication:
         core = self._core
         if core.halted:
             return
+        now = core.monotonic()
         if self._term != core.term:
-            self._term = core.term
-            start = core.log.last_index + 1
-            now = core.monotonic()
-            self.progress = {peer: Progress(start, last_progress=now) for peer in core.other_members}
-            self.leaving = ()
-            self._durability.on_elected()
+            self._begin_term(now)
         for peer, progress in self.progress.items():
-            self._send(peer, progress)
+            if now >= progress.hold_until or peer in self._fastest:
+                self._send(peer, progress, now)
+            elif not self.is_flush_planned:
+                self.plan_flush(progress.hold_until - now)
         if self.leaving:
             self._drop_removed()
+
+    def _begin_term(self, now: float) -> None:
+        core = self._core
+        self._term = core.term
+        self.progress = {peer: Progress(core.log.last_index + 1, last_progress=now) for peer in core.other_members}
+        self.leaving = ()
+        self._reset_fastest()
+        self._durability.on_elected()
+
+    def _reset_fastest(self) -> None:
+        peers = self._core.peers
+        self._fastest = list(peers[: (len(peers) + 1) // 2])
 
     def reset_progress(self, peer: str) -> None:
         """Discard the replication progress of ``peer``, because its node id now belongs to a different node or to one
@@ -152,6 +183,7 @@ class Replication:
         self.leaving = tuple(peer for peer in self.progress if peer not in core.other_members)
         for peer in self.leaving:
             self.progress[peer].removed_at = self.progress[peer].removed_at or index
+        self._reset_fastest()
         self._durability.update_match_indexes()
 
     def _drop_removed(self) -> None:
@@ -173,9 +205,9 @@ class Replication:
         is_recent = self._core.monotonic() - self.contact.get(peer, -1e9) < self._core.timing.election_min_s
         return is_recent and peer not in self._down
 
-    def _send(self, peer: str, progress: Progress) -> None:
-        core, log = self._core, self._core.log
-        now = core.monotonic()
+    def _send(self, peer: str, progress: Progress, now: float) -> None:
+        core = self._core
+        log = core.log
         due = now - progress.last_sent >= core.timing.heartbeat_s
         if peer in self._down and not due:
             return
@@ -194,7 +226,8 @@ class Replication:
                 self._append(peer, progress, [], now)
             return
         while progress.next_index <= log.last_index and progress.in_flight_bytes < WINDOW_BYTES:
-            entries = self._next_batch(progress.next_index)
+            index = progress.next_index
+            entries = [log.entry(index)] if index == log.last_index else self._next_batch(index)
             if not self._append(peer, progress, entries, now):
                 return
             due = False
@@ -219,7 +252,7 @@ class Replication:
         core = self._core
         self._sequence += 1
         progress.last_sent = now
-        commit = min(int(core.engine.raftCommitIndex), progress.match_index)
+        commit = min(core.committed, progress.match_index)
         if core.wire.send(peer, Heartbeat(core.term, self._sequence, commit)):
             progress.sent_commit = max(progress.sent_commit, commit)
 
@@ -235,8 +268,6 @@ class Replication:
 
     def _next_batch(self, next_index: int) -> list[tuple[bytes, int, int]]:
         log = self._core.log
-        if next_index == log.last_index:
-            return [log.entry(next_index)]
         count = min(APPEND_ENTRIES_MAX, log.last_index - next_index + 1)
         entries = log.entries(next_index, count, APPEND_BYTES_MAX)
         size = 0
@@ -254,7 +285,7 @@ class Replication:
             core.halt(f"entry {prev} before the one to send to {peer} is missing from the log")
             return False
         self._sequence += 1
-        commit = int(core.engine.raftCommitIndex)
+        commit = core.committed
         sent = core.wire.send(peer, AppendEntries(core.term, self._sequence, commit, prev, prev_term, entries))
         progress.last_sent = now
         if not sent:
@@ -269,30 +300,64 @@ class Replication:
         if entries:
             if not progress.in_flight:
                 progress.last_progress = now
-            size = sum(len(entry[0]) for entry in entries)
-            progress.next_index = entries[-1][1] + 1
-            progress.in_flight.append((entries[-1][1], size))
+            if now >= progress.reading_until:
+                progress.hold_until = now + core.timing.spare_delay_s
+            size = 0
+            for entry in entries:
+                size += len(entry[0])
+            last = prev + len(entries)
+            progress.next_index = last + 1
+            progress.in_flight.append((last, size))
             progress.in_flight_bytes += size
         return True
 
-    def announce_commit(self) -> bool:
-        """Send the new commit index to followers with nothing in flight. Return True if any append was sent."""
-        core = self._core
-        commit = int(core.engine.raftCommitIndex)
-        now = core.monotonic()
-        sent = False
-        for peer, progress in self.progress.items():
-            idle = not (progress.probing or progress.needs_snapshot or progress.in_flight or peer in self._down)
-            if idle and progress.sent_commit < commit and progress.next_index > core.log.first_index:
-                sent |= self._append(peer, progress, [], now)
-        return sent
+    # ------------------------------------------------------------ what is sent late
+    def plan_flush(self, delay_s: float = COMMIT_NOTICE_S) -> None:
+        """Arrange a call of :meth:`flush`. The caller has checked that none is planned."""
+        self.is_flush_planned, self.commit_when_planned = True, self._core.committed
+        self.on_flush_due(delay_s)
 
-    def has_announced(self, commit: int) -> bool:
-        """Return whether ``commit`` has been sent to every follower that is currently accepting entries."""
-        return all(
-            progress.sent_commit >= commit or progress.probing or progress.needs_snapshot or peer in self._down
-            for peer, progress in self.progress.items()
-        )
+    def flush(self) -> None:
+        """Send the entries that were held back from spare followers, and the commit index to the followers that no
+        append has brought it to since this call was planned. Plan another call if anything remains to be sent.
+        """
+        core = self._core
+        self.is_flush_planned = False
+        if not core.is_leader or self._term != core.term:
+            return
+        now, delay_s = core.monotonic(), math.inf
+        for peer, progress in self.progress.items():
+            if not self._accepts_entries(peer, progress):
+                continue
+            if progress.next_index <= core.log.last_index:
+                if progress.hold_until - now > TIMER_SLACK_S:
+                    delay_s = min(delay_s, progress.hold_until - now)
+                    continue
+                self._send(peer, progress, now)
+            elif progress.sent_commit < self.commit_when_planned and not progress.in_flight:
+                self._append(peer, progress, [], now)
+            if progress.sent_commit < core.committed:
+                delay_s = min(delay_s, COMMIT_NOTICE_S)
+        if delay_s < math.inf:
+            self.plan_flush(delay_s)
+
+    def on_read_request(self, peer: str) -> None:
+        """Send ``peer`` all entries and the commit index now, and hold nothing back for a while. It has asked for a
+        read index, and its reads wait until it has applied that index.
+        """
+        core, progress = self._core, self.progress.get(peer)
+        if progress is None or not core.is_leader or self._term != core.term:
+            return
+        now = core.monotonic()
+        progress.hold_until, progress.reading_until = 0.0, now + core.timing.heartbeat_s
+        if self._accepts_entries(peer, progress):
+            self._send(peer, progress, now)
+            if progress.sent_commit < core.committed and not (progress.in_flight or progress.probing):
+                self._append(peer, progress, [], now)
+
+    def _accepts_entries(self, peer: str, progress: Progress) -> bool:
+        is_behind = progress.needs_snapshot or progress.next_index <= self._core.log.first_index
+        return not (progress.probing or is_behind or peer in self._down)
 
     # ------------------------------------------------------------ replies
     def on_reply(self, peer: str, message: AppendReply) -> None:
@@ -313,11 +378,11 @@ class Replication:
             self._forget(peer)
             return
         if peer in core.peers:
-            core.engine.record_contact(peer, core.monotonic())
-        if message.reset and not message.success:
+            core.engine.last_response[peer] = core.monotonic()
+        if message.success:
+            self._advance(peer, progress, message.next_index - 1)
+        elif message.reset:
             self._reset(progress, message)
-        elif message.success:
-            self._advance(peer, progress, message)
 
     def _reset(self, progress: Progress, message: AppendReply) -> None:
         self._core.changed = True
@@ -335,19 +400,31 @@ class Replication:
             return
         progress.restart(message.next_index)
 
-    def _advance(self, peer: str, progress: Progress, message: AppendReply) -> None:
-        acked = message.next_index - 1
-        if acked > self._core.log.last_index:
-            self._core.halt(f"{peer} acknowledged {acked}, beyond this leader's last entry in its own term")
+    def _advance(self, peer: str, progress: Progress, acked: int) -> None:
+        core = self._core
+        if acked > core.log.last_index:
+            core.halt(f"{peer} acknowledged {acked}, beyond this leader's last entry in its own term")
             return
         if progress.probing or progress.in_flight_bytes >= WINDOW_BYTES:
-            self._core.changed = True  # there may be more to send now
-        progress.probing = False
-        if acked > progress.match_index:
-            progress.match_index = acked
-            progress.last_progress = self._core.monotonic()
-        progress.next_index = max(progress.next_index, acked + 1)
+            core.changed = True  # there may be more to send now
+            progress.probing = False
+        if acked >= progress.next_index:
+            progress.next_index = acked + 1
         flight = progress.in_flight
         while flight and flight[0][0] <= acked:
             progress.in_flight_bytes -= flight.popleft()[1]
+        if acked > progress.match_index:
+            progress.match_index = acked
+            progress.last_progress = core.monotonic()
+            if peer not in self._fastest and peer in core.peers:
+                self._replace_slowest(peer, acked)
         self._durability.on_acknowledged(peer, acked)
+
+    def _replace_slowest(self, peer: str, acked: int) -> None:
+        """Let the spare voter ``peer`` take the place of a follower that has acknowledged less."""
+        for place, other in enumerate(self._fastest):
+            progress = self.progress.get(other)
+            if progress is None or progress.match_index < acked:
+                self._fastest[place] = peer
+                self._core.count("fastest_follower_changes")
+                return

@@ -39,18 +39,23 @@ REPLACED: Final = {
     "_poller": "the event loop polls, not the engine",
     "_SyncObj__lastResponseTime": "last reply times, for check-quorum; a new voter starts with a fresh one",
     "_SyncObj__raftMatchIndex": "what each voter acknowledged to this leader, up to what is durable here",
-    "_SyncObj__raftCommitIndex": "commits entries as soon as a majority holds them, without reading each earlier entry",
-    "_SyncObj__raftLastApplied": "entries are applied here",
 }
 """Engine attributes that this package writes."""
 
-READ: Final = {
-    "_SyncObj__raftElectionDeadline": "0 from the trigger of an election until the tick that begins it",
-    "_SyncObj__raftState": "whether this node is the leader",
+REDIRECTED: Final = {
     "_SyncObj__raftCurrentTerm": "the term",
-    "_SyncObj__raftCommitIndex": "the commit index",
+    "_SyncObj__raftCommitIndex": "the commit index, which this package also raises, without waiting for a tick",
+    "_SyncObj__raftLastApplied": "the applied index; entries are applied here",
+    "_SyncObj__raftState": "the role",
+    "_SyncObj__raftLeader": "the leader that this node follows",
+    "_SyncObj__otherNodes": "the other voters",
     "_SyncObj__noopIDx": "the first entry of this leader's term",
 }
+"""Engine attributes that :class:`raftkv.consensus.engine.Engine` turns into properties, to store them where this package
+reads them without a call.
+"""
+
+READ: Final = {"_SyncObj__raftElectionDeadline": "0 from the trigger of an election until the tick that begins it"}
 """Engine attributes that this package reads."""
 
 TRANSPORT_METHODS: Final = {
@@ -79,7 +84,7 @@ def check() -> None:
         raise InvariantError(msg)
     missing = [name for name in (*OVERRIDDEN, *CALLED) if not hasattr(SyncObj, name)]
     attributes = SyncObj.__init__.__code__.co_names  # assigned in __init__, so no instance is needed
-    missing += {name for name in (*REPLACED, *READ) if name not in attributes}
+    missing += {name for name in (*REPLACED, *REDIRECTED, *READ) if name not in attributes}
     missing += [name for name in TRANSPORT_METHODS if not hasattr(Transport, name)]
     missing += [name for name in GLOBALS if not hasattr(syncobj, name)]
     if missing:

@@ -12,6 +12,7 @@
 * :func:`stream_node` encodes a block of a stream as a listpack for RDB files;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
+* :func:`read_frames` decodes the common messages between members;
 * :func:`patch` changes bytes in the middle of a string, and :func:`murmur` and :func:`locate` find the register of an
   element in a HyperLogLog.
 
@@ -45,6 +46,7 @@ try:
         murmur,
         parse,
         patch,
+        read_frames,
         read_sockets,
         run,
         run_each,
@@ -63,6 +65,7 @@ except ImportError:
         murmur,
         parse,
         patch,
+        read_frames,
         read_sockets,
         run,
         run_each,
@@ -87,6 +90,7 @@ __all__ = [
     "murmur",
     "parse",
     "patch",
+    "read_frames",
     "read_sockets",
     "run",
     "run_each",

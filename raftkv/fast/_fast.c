@@ -5,6 +5,7 @@
  * that a client chose, and anything uncommon is left untouched for Python. */
 #include "commands.h"
 #include "eventual.h"
+#include "frames.h"
 #include "listpacks.h"
 #include "sockets.h"
 #include "values.h"
@@ -388,6 +389,7 @@ static PyMethodDef FUNCTIONS[] = {
     {"stream_node", stream_node, METH_O, NULL},
     {"read_sockets", read_sockets, METH_VARARGS, NULL},
     {"write_replies", write_replies, METH_VARARGS, NULL},
+    {"read_frames", (PyCFunction)(void (*)(void))read_frames, METH_FASTCALL, NULL},
     {"patch", patch, METH_VARARGS, NULL},
     {"murmur", murmur, METH_VARARGS, NULL},
     {"locate", locate, METH_VARARGS, NULL},

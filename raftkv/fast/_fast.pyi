@@ -6,6 +6,7 @@ from raftkv.fast.plain import locate as locate
 from raftkv.fast.plain import murmur as murmur
 from raftkv.fast.plain import parse as parse
 from raftkv.fast.plain import patch as patch
+from raftkv.fast.plain import read_frames as read_frames
 from raftkv.fast.plain import read_sockets as read_sockets
 from raftkv.fast.plain import run as run
 from raftkv.fast.plain import run_each as run_each

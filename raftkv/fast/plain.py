@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Self, TypeAlias
 
@@ -299,6 +300,16 @@ def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tup
 
 
 # ------------------------------------------------------------------ values
+def read_frames(_data: bytes, _layouts: Mapping[int, tuple[Callable[..., Any], bytes]], /) -> tuple[list[Any], int]:
+    """Decode leading frames of a peer connection. Return their messages and the offset of the first other frame.
+
+    ``_layouts`` maps a kind of frame to its message class and fields: ``Q`` is a number and ``?`` a flag. The last field
+    may be ``s``, the rest of the frame, or ``*``, log entries that follow the index in the fourth field. Decoding stops
+    at a frame that is incomplete, malformed or of another kind. This version leaves all frames to the caller.
+    """
+    return [], 0
+
+
 def patch(strings: dict[bytes, Any], key: bytes, size: int, parts: list[tuple[int, bytes]]) -> int:
     """Write ``parts`` at their offsets into the string at ``key``, and return the string's length.
 

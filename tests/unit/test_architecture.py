@@ -31,7 +31,7 @@ MAY_IMPORT: Final = {
     "raftkv.protocol": "errors util fast",
     "raftkv.scripting": "errors protocol",
     "raftkv.client": "errors protocol tls",
-    "raftkv.consensus": "errors util replicator tls",
+    "raftkv.consensus": "errors util fast replicator tls",
     "raftkv.store": "errors util fast protocol documents",
     "raftkv.commands": "errors util protocol documents store scripting",
     "raftkv.access": "errors fast protocol commands",

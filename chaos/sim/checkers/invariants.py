@@ -15,14 +15,7 @@ from raftkv.consensus.transport.messages import AppendEntries, AppendReply, Mess
 COMPARED_MAX: Final = 2000
 """How many of the newest committed entries a new leader's log is compared with."""
 
-_checked_state: Final = attrgetter(
-    "engine._SyncObj__raftCurrentTerm",
-    "engine._SyncObj__raftState",
-    "engine._SyncObj__raftCommitIndex",
-    "engine._SyncObj__raftLastApplied",
-    "log.last_index",
-    "halted",
-)
+_checked_state: Final = attrgetter("term", "engine.is_leader", "committed", "applied", "log.last_index", "halted")
 """Reads, in one call, all the core state that :meth:`InvariantChecker.after_step` checks, since it runs very often."""
 
 

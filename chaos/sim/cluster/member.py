@@ -36,7 +36,7 @@ from raftkv.consensus.membership.configuration import Member as Peer
 from raftkv.consensus.repair.integrity import UnsoundError, check_intact, open_intact_log
 from raftkv.consensus.replica import Replica
 from raftkv.consensus.snapshots.compaction import CompactionPolicy
-from raftkv.consensus.transport.messages import Application, Message
+from raftkv.consensus.transport.messages import Application, Entry, FrameReader, Message, encode
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import DIGEST, Group, encode_group, header
 from raftkv.machine.machine import StateMachine
@@ -48,7 +48,6 @@ from raftkv.versions import LATEST
 TICK_S: Final = 0.02
 COALESCE_S: Final = 0.0001
 """The delay between a message and the next tick, so that one tick covers all messages that arrive meanwhile."""
-COMMIT_NOTICE_S: Final = 0.002
 LONG_COMMAND_S: Final = (0.3, 4.0)
 """The range of durations of a long command."""
 DIGEST_INTERVAL: Final = 64
@@ -90,10 +89,11 @@ class SimReplica(Replica):
         self.member = member
         super().__init__(member.id, first, **options)
 
-    def _apply(self, index: int, entry: bytes) -> bool:
-        self.member.world.checks.on_apply(self.member, index, entry)
-        self.member.simulate_long_command(entry)
-        return super()._apply(index, entry)
+    def _apply(self, entry: Entry) -> bool:
+        payload, index, _ = entry
+        self.member.world.checks.on_apply(self.member, index, payload)
+        self.member.simulate_long_command(payload)
+        return super()._apply(entry)
 
 
 class SimMember:
@@ -151,7 +151,7 @@ class SimMember:
         self._linked_for: tuple[str, ...] = ()
         self._request_count = 0
         self._tick_pending = False
-        self._notice_pending = False
+        self._frames = FrameReader()
 
     @property
     def others(self) -> dict[str, SimMember]:
@@ -227,7 +227,7 @@ class SimMember:
         self.up = True
         self.disk_faulted = False
         self.busy_until = self.scheduler.now
-        self._tick_pending = self._notice_pending = False
+        self._tick_pending = False
         self.call(self._start)
         if self.up:
             self.world.network.dial_all(self.id)
@@ -290,6 +290,7 @@ class SimMember:
             background=self.run_in_background,
             progress=self.progress.open(),
         )
+        self.replica.replication.on_flush_due = lambda delay_s: self.later(delay_s, self.replica.flush)
         self.replica.membership.on_peer_rejected = self._on_peer_rejected
         known = self.replica.membership.latest.ids
         # A node that lost its member list with its log dials every node that it knows of.
@@ -486,7 +487,12 @@ class SimMember:
             self.call(self.server.on_message, link.source, epoch, message.data)
             return
         self.call(self.replica.receive, link.source, message)
-        if self.replica.core.wants_tick:
+        if self.up:
+            self.call(self.advance)
+
+    def advance(self) -> None:
+        """Commit and apply entries after a message or a sync, and schedule a tick if the replica asks for one."""
+        if self.replica.advance():
             self.schedule_tick()
 
     def schedule_tick(self) -> None:
@@ -503,18 +509,6 @@ class SimMember:
             return
         if replica.has_more_to_do:
             self.schedule_tick()
-        if core.is_leader and not self._notice_pending and self._unannounced():
-            self._notice_pending = True
-            self.later(COMMIT_NOTICE_S, self._announce)
-
-    def _unannounced(self) -> bool:
-        commit = self.replica.core.engine.raftCommitIndex
-        return any(progress.sent_commit < commit for progress in self.replica.replication.progress.values())
-
-    def _announce(self) -> None:
-        self._notice_pending = False
-        if self.replica.core.is_leader:
-            self.replica.replication.announce_commit()
 
     def _timer(self) -> None:
         self.later(TICK_S, self._timer)
@@ -547,7 +541,8 @@ class SimMember:
     # -- the wire
     def send(self, peer: str, message: Message) -> bool:
         self.world.checks.on_send(self, peer, message)
-        return self.world.network.send(self.id, peer, message)
+        (received,) = self._frames.feed(b"".join(encode(message)))  # through the production codec
+        return self.world.network.send(self.id, peer, received)
 
     # -- server operations
     def _track_request(self, done: Done) -> Done:
@@ -588,7 +583,8 @@ class SimMember:
 
     def read_barrier(self, done: ReadReady) -> None:
         self.replica.reads.barrier(done)
-        self.replica.reads.pump()
+        if self.replica.reads.has_work:
+            self.later(0.0, self.advance)
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         self.replica.reads.await_applied(index, done)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from random import Random
+from typing import Final
 
 from chaos.sim.checkers.history import History
 from chaos.sim.checkers.invariants import InvariantChecker
@@ -16,6 +17,9 @@ from chaos.sim.cluster.trace import Trace, line
 from chaos.sim.faults.operator import Operator
 from chaos.sim.profiles import Profile
 from raftkv.consensus.core import Timing
+
+SPARE_DELAY_S: Final = 0.02
+"""Four times the default of a real node, because simulated clients write less often."""
 
 
 class SimCluster:
@@ -32,7 +36,11 @@ class SimCluster:
         self.label = f"{seed}/{profile.name}/{nodes}"
         least_s, most_s = profile.election_s
         self.timing = Timing(
-            election_min_s=least_s, election_max_s=most_s, request_s=profile.request_s, read_lease=profile.read_lease
+            election_min_s=least_s,
+            election_max_s=most_s,
+            request_s=profile.request_s,
+            read_lease=profile.read_lease,
+            spare_delay_s=SPARE_DELAY_S,
         )
         self.scheduler = Scheduler()
         self.checks = self.make_checks()

@@ -50,6 +50,7 @@ class TimedLog(Log):
     def _ended(self) -> None:
         self._round_running = False
         self.member.replica.on_durable()
+        self.member.advance()
         if self._round_wanted and self.buffered_count:  # otherwise the report above satisfied the request
             self.request_sync()
 

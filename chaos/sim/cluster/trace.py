@@ -71,7 +71,7 @@ def _values_of(kind: type[Any]) -> Callable[[Any], Any]:
     version.
     """
     unstable = {SnapshotChunk: ("data", "total_bytes", "seal"), SnapshotAck: ("seal",)}.get(kind, ())
-    return attrgetter(*(name for name in kind.__slots__ if name not in unstable))
+    return attrgetter(*(name for name in kind.__struct_fields__ if name not in unstable))
 
 
 def line(now_s: float, where: str, kind: str, what: str | Message) -> str:

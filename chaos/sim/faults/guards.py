@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 from unittest import mock
 
+from msgspec import structs
+
 from chaos.sim.cluster.network import Network
 from chaos.sim.cluster.storage import TimedLog
 from persistence.directory import DataDirectory
@@ -74,10 +76,11 @@ _on_durable = DurabilityGuard.on_durable
 _update_match_index = DurabilityGuard._update_match_index
 _on_reply = Replication.on_reply
 _on_vote = ElectionGuard.on_vote
+_acknowledge = AppendGuard._acknowledge
 
 
 def _accept_every_reply(self: Replication, peer: str, message: AppendReply) -> None:
-    _on_reply(self, peer, replace(message, term=self._core.term))
+    _on_reply(self, peer, structs.replace(message, term=self._core.term))
 
 
 def _truncate_always(self: AppendGuard, peer: str, message: AppendEntries) -> None:
@@ -86,8 +89,8 @@ def _truncate_always(self: AppendGuard, peer: str, message: AppendEntries) -> No
 
 
 def _acknowledge_unclipped(self: AppendGuard, peer: str, message: AppendEntries, verified: int) -> None:
-    self.follow(peer, message.term, message.commit)
-    self.send(peer, verified + 1, reset=False, success=True)
+    self.follow(peer, message.term, min(message.commit, self._core.log.last_index))
+    _acknowledge(self, peer, message, verified)
 
 
 def _keep_acknowledged(self: DurabilityGuard, peer: str, match_index: int) -> None:

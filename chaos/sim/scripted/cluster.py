@@ -14,9 +14,11 @@ import heapq
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from random import Random
 from typing import Any, Final, TypeVar, cast
+
+from msgspec import structs
 
 from chaos.disk import Disk
 from chaos.sim.checkers.invariants import InvariantChecker, Violation
@@ -519,9 +521,7 @@ def describe(message: Message) -> str:
         whole = message.offset % sender.CHUNK_BYTES == 0
         verdict = "installed" if message.installed else "damaged" if message.damaged else "in progress"
         return f"{kind} term {message.term} index {message.index} {verdict}" + f", offset {message.offset}" * whole
-    shown_fields = {
-        field.name: getattr(message, field.name) for field in fields(message) if field.name not in HIDDEN_FIELDS
-    }
+    shown_fields = {name: value for name, value in structs.asdict(message).items() if name not in HIDDEN_FIELDS}
     if "last_index" in shown_fields:
         shown_fields["last"] = f"{shown_fields.pop('last_index')}/{shown_fields.pop('last_term')}"
     words = [name if value is True else f"{name} {value}" for name, value in shown_fields.items() if value is not False]

@@ -113,7 +113,6 @@ class ReplicaView:
     member: StockMember
     engine_: SyncObj
     halted: str = ""
-    wants_tick: bool = True
     is_pending: bool = False
     peers: tuple[str, ...] = ()
     """The peers receiving a snapshot. Always empty, because the engine does not expose them."""
@@ -164,6 +163,10 @@ class ReplicaView:
     def receive(self, peer: str, message: Message) -> None:
         """Deliver a message from ``peer``. Like pysyncobj's own thread, log any exception and continue."""
         self._ignoring_errors(self.member.wire.arrived, peer, message)
+
+    def advance(self) -> bool:
+        """Return True: pysyncobj does all its work in a tick."""
+        return True
 
     def tick(self) -> None:
         self._ignoring_errors(self.engine_.doTick, 0.0)

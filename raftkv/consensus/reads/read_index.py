@@ -2,7 +2,8 @@
 
 The leader records its commit index and probes the voters to confirm that it is still the leader. Once a majority
 confirms, every read that arrived before the probe may be served at that index. One probe round serves all reads that
-were waiting for it. A follower requests a read index from the leader and waits until it has applied that index.
+were waiting for it. Only one round is in flight, because sharing the next one is faster than overlapping them. A
+follower requests a read index from the leader and waits until it has applied that index.
 
 With ``read_lease``, a confirmed round also lets the leader serve reads immediately for a while
 (:mod:`raftkv.consensus.reads.lease`). A read that finds the lease half expired is served at once, and also starts the
@@ -15,8 +16,9 @@ lag behind what the old leader acknowledged (RedisRaft #19). And the probe must 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
 from typing import Final
+
+from msgspec import Struct
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.outcomes import Cause
@@ -29,17 +31,12 @@ Done = Callable[[int, RaftKVError | None], None]
 
 WAITING_MAX: Final = 100_000
 """The limit on waiting read barriers per node. Further reads are refused as busy."""
-ROUNDS_MAX: Final = 1
-"""The limit on concurrent ReadIndex quorum rounds. Reads that arrive meanwhile share the next round, which benchmarks
-showed to be faster.
-"""
 ROUND_BITS: Final = 48
 WIDEN_S: Final = 0.005
 """A round first probes only enough peers for a majority. If it is unconfirmed after this long, it probes all voters."""
 
 
-@dataclass(slots=True)
-class _Round:
+class _Round(Struct):
     index: int
     reads: list[_PendingRead]
     deadline: float
@@ -47,13 +44,12 @@ class _Round:
     """A time no later than when the round's probes were sent."""
     widened: bool = False
     """Whether all voters were probed, not just enough for a majority."""
-    acks: set[str] = field(default_factory=set)
+    acks: set[str] = set()
     leader: str = ""
     """For a follower's read index request, the leader that it was sent to."""
 
 
-@dataclass(slots=True)
-class _PendingRead:
+class _PendingRead(Struct):
     deadline: float
     done: Done
     timeout_cause: Cause = Cause.READ_LATE
@@ -61,8 +57,7 @@ class _PendingRead:
     index: int = 0
 
 
-@dataclass(slots=True)
-class _Confirmed:
+class _Confirmed(Struct):
     index: int
     now_ms: int
     reads: list[_PendingRead]
@@ -85,13 +80,19 @@ class ReadIndex:
         self._confirmed: list[_Confirmed] = []
         self.lease = Lease(core)
         self.rounds_total = 0
+        self.has_work = False
+        """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for an entry to be applied."""
+        self.on_remote_read: Callable[[str], None] = lambda _peer: None
+        """Called when a follower is about to be sent a read index."""
 
     def barrier(self, done: Done) -> None:
-        """Call ``done`` once the local state is safe to read, or with an error within the request timeout."""
+        """Call ``done`` once the local state is safe to read, or with an error within the request timeout. If
+        ``has_work`` is set afterwards, the caller must call :meth:`pump`.
+        """
         core = self._core
         if core.halted:
             done(0, Cause.READ_STOPPED.error(core.halted))
-        elif self.lease.is_valid:
+        elif core.timing.read_lease and self.lease.is_valid:
             core.count("lease_reads")
             if self.lease.needs_renewal:
                 self._start_round()
@@ -100,6 +101,7 @@ class ReadIndex:
             done(0, Cause.READS_FULL.error(WAITING_MAX))
         else:
             self._waiting.append(_PendingRead(core.monotonic() + core.timing.request_s, done))
+            self._send_waiting()
 
     def await_applied(self, index: int, done: Callable[[RaftKVError | None], None]) -> None:
         """Call ``done`` once entry ``index`` is applied locally, or with an error within the request timeout."""
@@ -117,7 +119,11 @@ class ReadIndex:
             done(now_ms, None)
         else:
             waiting = _PendingRead(core.monotonic() + core.timing.request_s, done, timeout_cause, index)
-            self._confirmed.append(_Confirmed(index, now_ms, [waiting]))
+            self._await_apply(_Confirmed(index, now_ms, [waiting]))
+
+    def _await_apply(self, confirmed: _Confirmed) -> None:
+        self._confirmed.append(confirmed)
+        self.has_work = True
 
     @property
     def idle(self) -> bool:
@@ -125,52 +131,50 @@ class ReadIndex:
         return not (self._waiting or self._rounds or self._requests or self._confirmed)
 
     # ------------------------------------------------------------ progress
-    def finish(self) -> None:
-        """Complete the reads whose read index is confirmed and has been applied locally.
-
-        Unlike :meth:`pump`, this sends no new leadership probe, because more reads may be about to arrive and share it.
-        """
-        if self._confirmed:
-            self._finish()
-
     def pump(self) -> None:
-        """Advance the pending linearizable reads. Complete the reads whose read index is confirmed and applied, and
-        fail the reads that have timed out. If reads are waiting, start a ReadIndex round when possible.
-        """
-        if self.idle:
-            return
+        """Complete the reads whose read index is confirmed and applied, then start a round for the waiting reads."""
         core = self._core
         if core.halted:
             self.fail_all(Cause.READ_STOPPED.error(core.halted))
-            return
-        # Expire first, or an overdue read could move from one round to the next without ever failing.
-        self._finish()
-        self._expire()
+        if self._confirmed:
+            self._finish()
         if self._waiting:
-            if core.is_leader:
-                self._start_round()
-            else:
-                self._request_read_index()
-        if self._rounds and core.is_leader:
-            # A deposed leader must not probe: the probe would carry the new leader's term and look like a second
-            # leader.
+            self._send_waiting()
+            if not core.peers:  # a sole voter has confirmed the round by itself
+                self._finish()
+        self.has_work = bool(self._confirmed)
+
+    def tick(self) -> None:
+        """Fail the reads that have timed out, and repeat the probes that are overdue."""
+        if self.idle:
+            return
+        if not self._core.halted:
+            # Expire before the next round starts, or an overdue read could move from round to round without failing.
+            self._finish()
+            self._expire()
+        # A deposed leader must not probe: the probe would carry the new leader's term and look like a second leader.
+        if self._rounds and self._core.is_leader:
             self._widen_rounds()
-        self._finish()
+        self.pump()
+
+    def _send_waiting(self) -> None:
+        """Start a round for the waiting reads, unless one is in flight or there is no leader to confirm it."""
+        if self._core.is_leader:
+            self._start_round()
+        else:
+            self._request_read_index()
 
     def _start_round(self) -> None:
         core = self._core
-        commit = int(core.engine.raftCommitIndex)
-        if len(self._rounds) >= ROUNDS_MAX or core.log.term_at(commit) != core.term:
+        if self._rounds or core.log.term_at(core.committed) != core.term:
             return
-        self._round += 1
+        self._round = number = self._round + 1
         self.rounds_total += 1
-        reads, self._waiting = self._waiting, []
         now = core.monotonic()
-        started = _Round(commit, reads, now + core.timing.election_max_s, now)
-        self._rounds[self._round] = started
-        needed = (len(core.peers) + 1) // 2
-        self._probe(self._round, self._probe_order[:needed])
-        self._confirm(self._round, started)
+        started = self._rounds[number] = _Round(core.committed, self._waiting, now + core.timing.election_max_s, now)
+        self._waiting = []
+        self._probe(number, self._probe_order[: (len(core.peers) + 1) // 2])
+        self._confirm(number, started)
 
     def _probe(self, number: int, peers: Iterable[str]) -> None:
         probe = ReadProbe(self._core.term, number)
@@ -196,7 +200,7 @@ class ReadIndex:
         core = self._core
         leader, now = core.engine.leader_id, core.monotonic()
         refused_by, until = self._refusal
-        if not leader or len(self._requests) >= ROUNDS_MAX or (leader == refused_by and now < until):
+        if not leader or self._requests or (leader == refused_by and now < until):
             return
         self._round += 1
         reads, self._waiting = self._waiting, []
@@ -206,20 +210,20 @@ class ReadIndex:
     def _confirm(self, number: int, waiting: _Round) -> None:
         if self._core.is_majority(len(waiting.acks)):
             del self._rounds[number]
-            self.lease.extend(waiting.started)
-            if waiting.reads:
-                self._confirmed.append(_Confirmed(waiting.index, self._core.wall_ms(), waiting.reads))
+            if self._core.timing.read_lease:
+                self.lease.extend(waiting.started)
+            self._await_apply(_Confirmed(waiting.index, self._core.wall_ms(), waiting.reads))
 
     def _finish(self) -> None:
         if self._core.state_invalid:
             return
-        applied = self._core.applied
-        ready = [confirmed for confirmed in self._confirmed if confirmed.index <= applied]
-        if ready:
-            self._confirmed = [confirmed for confirmed in self._confirmed if confirmed.index > applied]
-            for confirmed in ready:
-                for read in confirmed.reads:
-                    read.done(confirmed.now_ms, None)
+        applied, pending, self._confirmed = self._core.applied, self._confirmed, []
+        ready: list[_Confirmed] = []
+        for confirmed in pending:
+            (ready if confirmed.index <= applied else self._confirmed).append(confirmed)
+        for confirmed in ready:
+            for read in confirmed.reads:
+                read.done(confirmed.now_ms, None)
 
     def _expire(self) -> None:
         """Handle timeouts. If a ReadIndex round (a leadership confirmation) has timed out, queue its reads for another
@@ -248,6 +252,7 @@ class ReadIndex:
         """Put the reads of an unfinished ReadIndex round back in the waiting queue. The queue stays sorted by deadline,
         so the timeout check only has to look at the first read.
         """
+        self.has_work = True
         self._waiting[:0] = request.reads
         self._waiting.sort(key=lambda read: read.deadline)
 
@@ -307,6 +312,7 @@ class ReadIndex:
 
         def reply(now_ms: int, error: RaftKVError | None) -> None:
             index = 0 if error is not None else core.applied
+            self.on_remote_read(peer)
             core.wire.send(peer, ReadIndexReply(message.request, index, now_ms))
 
         self.barrier(reply)
@@ -317,7 +323,7 @@ class ReadIndex:
         if request is None:
             return
         if message.index:
-            self._confirmed.append(_Confirmed(message.index, message.now_ms, request.reads))
+            self._await_apply(_Confirmed(message.index, message.now_ms, request.reads))
         else:
             # The peer is no longer the leader, and this node may not know its successor. Back off to avoid a request
             # storm.

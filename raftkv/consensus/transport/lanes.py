@@ -20,13 +20,12 @@ import asyncio
 import os
 import socket
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from threading import RLock
 from typing import Final
 
 from raftkv.consensus.transport.messages import (
     FRAGMENT_BYTES,
-    AppendEntries,
     Application,
     Buffer,
     Message,
@@ -99,30 +98,32 @@ class Outbound(asyncio.Protocol):
         transport = self.transport
         if transport.is_closing():  # connection_lost has not run yet, and writing to a closed transport raises
             return False
+        parts = encode(message)
+        if self.direct and sum(map(len, parts)) <= FRAGMENT_BYTES:
+            self._write(b"".join(parts))
+            return True
         unsent = transport.get_write_buffer_size()
         limit = BUFFER_BYTES_MAX * (2 if type(message) is Application and message.is_reply else 1)
-        if unsent > limit:
+        is_urgent = len(parts) == 1
+        if unsent + (0 if is_urgent else self.queued_bytes) > limit:
             return False
-        parts = encode(message)
-        if len(parts) == 1 or (self.direct and frame_bytes(parts) <= FRAGMENT_BYTES) or _is_probe(message):
-            self._write(parts)
-        elif unsent + self.queued_bytes > limit:
-            return False
+        if is_urgent:
+            self._write(parts[0])
         else:
             self._enqueue(parts)
         return True
 
-    def _write(self, pieces: Sequence[Buffer]) -> None:
-        """Write to the transport. Every write from the event loop goes through this method."""
+    def _write(self, data: bytes) -> None:
+        """Write to the transport. Every write from the event loop goes through this method.
+
+        The data is one buffer, because the event loop writes several only through its slower queue.
+        """
         with self._write_lock:
-            if self._tls is not None and pieces:
-                pieces = [self._tls.encrypt(b"".join(pieces))]
+            if self._tls is not None and data:
+                data = self._tls.encrypt(data)
             if self._rest:
-                pieces, self._rest = [self._rest, *pieces], b""
-            if len(pieces) == 1:
-                self.transport.write(pieces[0])
-            else:
-                self.transport.writelines(pieces)
+                data, self._rest = self._rest + data, b""
+            self.transport.write(data)
 
     # ------------------------------------------------------------ writes from other threads
     def send_threadsafe(self, message: Message) -> bool:
@@ -149,7 +150,7 @@ class Outbound(asyncio.Protocol):
 
     def _write_rest(self) -> None:
         if self._rest and not self.transport.is_closing():
-            self._write(())
+            self._write(b"")
 
     def _close_thread_socket(self) -> None:
         with self._write_lock:
@@ -187,7 +188,7 @@ class Outbound(asyncio.Protocol):
                 self.queued_bytes -= size
             else:
                 left -= 1
-                self._write(piece)
+                self._write(b"".join(piece))
         if queue and not self._paused:
             self._scheduled = True
             self._loop.call_soon(self._pump)
@@ -215,8 +216,3 @@ class Outbound(asyncio.Protocol):
         self._close_thread_socket()
         if not self.closed.done():
             self.closed.set_result(None)
-
-
-def _is_probe(message: Message) -> bool:
-    """Return whether ``message`` is an append without entries, which serves as a heartbeat and is urgent."""
-    return type(message) is AppendEntries and not message.entries

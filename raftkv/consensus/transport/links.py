@@ -131,6 +131,7 @@ class _InboundProtocol(asyncio.Protocol):
             links.report.warning("peer sent a bad frame", peer=peer, error=error.message)
             if self._transport is not None:
                 self._transport.abort()
+        links.on_read()
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._links.inbound_lost(self._peer, self)
@@ -184,6 +185,8 @@ class Links:
         self._accepting: set[asyncio.Task[None]] = set()
         self.dropped = 0
         self.on_message: Callable[[str, Message], None] = _ignore
+        self.on_read: Callable[[], None] = _ignore
+        """Called after all messages of one read from a connection have been delivered."""
         self.on_application: Callable[[str, bytes], None] = _ignore
         self.on_link: Callable[[str, bool], None] = _ignore
         """Called when the outbound connection to a peer opens or closes."""
@@ -279,10 +282,11 @@ class Links:
         link = self._out.get(peer)
         if link is None:
             return False
-        sent = link.send(message)
-        if not sent and not link.transport.is_closing():
+        if link.send(message):
+            return True
+        if not link.transport.is_closing():
             self.dropped += 1
-        return sent
+        return False
 
     def send_threadsafe(self, peer: str, message: Message) -> bool:
         """Write a small message from another thread. Return False if the event loop must send it instead."""

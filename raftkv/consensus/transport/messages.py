@@ -14,12 +14,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from io import BytesIO
-from operator import attrgetter
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import astuple
 
 from raftkv.errors import ProtocolError
+from raftkv.fast import read_frames
 
 Entry: TypeAlias = tuple[bytes, int, int]
 """(payload, index, term), the engine's own order."""
@@ -36,8 +38,7 @@ FRAGMENT_BYTES: Final = 128 * 1024
 Buffer: TypeAlias = bytes | memoryview
 
 
-@dataclass(frozen=True, slots=True)
-class AppendEntries:
+class AppendEntries(Struct, frozen=True):
     """Leader to follower: entries after ``prev_index``, or none as a heartbeat (Raft, figure 2)."""
 
     term: int
@@ -50,8 +51,7 @@ class AppendEntries:
     """Contiguous, the first at ``prev_index + 1``."""
 
 
-@dataclass(frozen=True, slots=True)
-class Heartbeat:
+class Heartbeat(Struct, frozen=True):
     """Leader to a follower that is receiving entries or a snapshot: a heartbeat that, unlike an empty AppendEntries,
     has no previous log index.
 
@@ -65,8 +65,7 @@ class Heartbeat:
     """An index that is committed and that this follower has acknowledged in this term, so it is safe to apply."""
 
 
-@dataclass(frozen=True, slots=True)
-class AppendReply:
+class AppendReply(Struct, frozen=True):
     """Follower to leader: the reply to an append, sent only after the entries it covers are durable."""
 
     term: int
@@ -78,8 +77,7 @@ class AppendReply:
     success: bool
 
 
-@dataclass(frozen=True, slots=True)
-class RequestVote:
+class RequestVote(Struct, frozen=True):
     """Candidate to all voters: requests a vote. Sent only after the candidate's own vote is durable."""
 
     term: int
@@ -89,15 +87,13 @@ class RequestVote:
     """Whether the election is part of a leadership transfer, which overrides leader stickiness."""
 
 
-@dataclass(frozen=True, slots=True)
-class Vote:
+class Vote(Struct, frozen=True):
     """A granted vote, sent only after it is durable."""
 
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class PreVote:
+class PreVote(Struct, frozen=True):
     """Asks whether the receiver would vote for the sender in ``term``. The request does not change the receiver's term
     or vote (Raft thesis 9.6).
     """
@@ -107,15 +103,13 @@ class PreVote:
     last_term: int
 
 
-@dataclass(frozen=True, slots=True)
-class PreVoteGranted:
+class PreVoteGranted(Struct, frozen=True):
     """Grants the pre-vote for ``term``."""
 
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class TermNotice:
+class TermNotice(Struct, frozen=True):
     """Tells a peer that its term is stale. The peer adopts the sender's higher ``term``.
 
     Without this, a node whose term is ahead of the leader's could not rejoin the cluster.
@@ -124,38 +118,33 @@ class TermNotice:
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class TimeoutNow:
+class TimeoutNow(Struct, frozen=True):
     """Leader to follower: start an election at once (leadership transfer, Raft thesis 3.10)."""
 
     term: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReadProbe:
+class ReadProbe(Struct, frozen=True):
     """Leader to follower: requests confirmation of leadership in ``term`` (ReadIndex, Raft thesis 6.4)."""
 
     term: int
     round: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReadProbeAck:
+class ReadProbeAck(Struct, frozen=True):
     """Follower to leader: confirms leadership in ``term`` for the probe round ``round``."""
 
     term: int
     round: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndexRequest:
+class ReadIndexRequest(Struct, frozen=True):
     """Follower to leader: requests a read index for linearizable reads."""
 
     request: int
 
 
-@dataclass(frozen=True, slots=True)
-class ReadIndexReply:
+class ReadIndexReply(Struct, frozen=True):
     """Leader to follower: the read ``index`` for a linearizable read, and the leader's time. Index 0 means that the
     sender is not the leader or has lost its quorum.
     """
@@ -175,8 +164,7 @@ leader, and no leader has term 0.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotChunk:
+class SnapshotChunk(Struct, frozen=True):
     """One chunk of a snapshot file: the bytes ``[offset, offset + len(data))``. The snapshot's last log entry has
     ``index`` and ``last_term``.
     """
@@ -192,8 +180,7 @@ class SnapshotChunk:
     """Never empty, and never beyond ``total_bytes``."""
 
 
-@dataclass(frozen=True, slots=True)
-class SnapshotAck:
+class SnapshotAck(Struct, frozen=True):
     """Acknowledges the first ``offset`` bytes of a snapshot file and requests the next chunk. ``seal``, the checksums
     at the end of the file, identifies the file.
     """
@@ -208,22 +195,19 @@ class SnapshotAck:
     """Whether the received data failed verification and was discarded."""
 
 
-@dataclass(frozen=True, slots=True)
-class RepairRequest:
+class RepairRequest(Struct, frozen=True):
     """Asks any member for a snapshot that covers ``index`` (:mod:`raftkv.consensus.repair.state_repair`). Sent repeatedly."""
 
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class RepairReply:
+class RepairReply(Struct, frozen=True):
     """Whether the member is writing or sending the snapshot that a :class:`RepairRequest` asked for."""
 
     accepted: bool
 
 
-@dataclass(frozen=True, slots=True)
-class ApplyStatus:
+class ApplyStatus(Struct, frozen=True):
     """A member's report of how far it has applied the log, and of any entry that it failed to apply.
 
     A member that has paused apply broadcasts this message. The other members reply with their own ApplyStatus
@@ -246,8 +230,7 @@ class ApplyStatus:
     """The sender applied the entry successfully in the past, so it may have been acknowledged."""
 
 
-@dataclass(frozen=True, slots=True)
-class DigestRequest:
+class DigestRequest(Struct, frozen=True):
     """Leader to all: requests a state digest as of entry ``index`` (:mod:`raftkv.consensus.repair.verification`)."""
 
     term: int
@@ -255,8 +238,7 @@ class DigestRequest:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class DigestReport:
+class DigestReport(Struct, frozen=True):
     """Any member to all: the reply to the :class:`DigestRequest` with the same term, round and index."""
 
     term: int
@@ -269,12 +251,11 @@ class DigestReport:
     """
 
 
-@dataclass(frozen=True, slots=True)
-class Application:
+class Application(Struct, frozen=True):
     """Opaque bytes from the server layer (forwarded commands and their replies)."""
 
     data: bytes
-    is_reply: bool = field(default=False, compare=False)
+    is_reply: bool = False
     """Whether this is a reply, which is never retransmitted. Used only by the sending link, and not encoded."""
 
 
@@ -306,6 +287,7 @@ _LENGTH: Final = struct.Struct("!I")
 _HEAD: Final = struct.Struct("!IB")
 _FRAGMENT: Final = struct.Struct("!III")
 _APPEND: Final = struct.Struct("!QQQQQI")
+_APPEND_HEAD: Final = struct.Struct(_HEAD.format + _APPEND.format[1:])
 _ENTRY: Final = struct.Struct("!QI")
 _CHUNK: Final = struct.Struct(f"!QQQQ{SEAL_BYTES}sQ")
 
@@ -314,75 +296,58 @@ _KIND_CHUNK: Final = 2
 _KIND_APPLICATION: Final = 3
 _KIND_FRAGMENT: Final = 4
 
-_FIXED: Final[dict[int, tuple[Callable[..., Message], struct.Struct, tuple[str, ...]]]] = {
-    10: (Heartbeat, struct.Struct("!QQQ"), ("term", "sequence", "commit")),
-    11: (AppendReply, struct.Struct("!QQQ??"), ("term", "sequence", "next_index", "reset", "success")),
-    12: (RequestVote, struct.Struct("!QQQ?"), ("term", "last_index", "last_term", "transfer")),
-    13: (Vote, struct.Struct("!Q"), ("term",)),
-    14: (PreVote, struct.Struct("!QQQ"), ("term", "last_index", "last_term")),
-    15: (PreVoteGranted, struct.Struct("!Q"), ("term",)),
-    16: (TermNotice, struct.Struct("!Q"), ("term",)),
-    17: (TimeoutNow, struct.Struct("!Q"), ("term",)),
-    18: (ReadProbe, struct.Struct("!QQ"), ("term", "round")),
-    19: (ReadProbeAck, struct.Struct("!QQ"), ("term", "round")),
-    20: (ReadIndexRequest, struct.Struct("!Q"), ("request",)),
-    21: (ReadIndexReply, struct.Struct("!QQQ"), ("request", "index", "now_ms")),
-    22: (
-        SnapshotAck,
-        struct.Struct(f"!QQ{SEAL_BYTES}sQ??"),
-        ("term", "index", "seal", "offset", "installed", "damaged"),
-    ),
-    23: (RepairRequest, struct.Struct("!Q"), ("index",)),
-    24: (RepairReply, struct.Struct("!?"), ("accepted",)),
-    25: (DigestRequest, struct.Struct("!QQQ"), ("term", "round", "index")),
-    26: (DigestReport, struct.Struct("!QQQQ?"), ("term", "round", "index", "digest", "copied")),
-    27: (
-        ApplyStatus,
-        struct.Struct("!Q??QQqq?"),
-        ("applied", "paused", "valid", "failed_entry", "aborts", "group", "command", "applied_before"),
-    ),
+_FIXED_KINDS: Final[dict[int, tuple[Callable[..., Message], str]]] = {
+    10: (Heartbeat, "QQQ"),
+    11: (AppendReply, "QQQ??"),
+    12: (RequestVote, "QQQ?"),
+    13: (Vote, "Q"),
+    14: (PreVote, "QQQ"),
+    15: (PreVoteGranted, "Q"),
+    16: (TermNotice, "Q"),
+    17: (TimeoutNow, "Q"),
+    18: (ReadProbe, "QQ"),
+    19: (ReadProbeAck, "QQ"),
+    20: (ReadIndexRequest, "Q"),
+    21: (ReadIndexReply, "QQQ"),
+    22: (SnapshotAck, f"QQ{SEAL_BYTES}sQ??"),
+    23: (RepairRequest, "Q"),
+    24: (RepairReply, "?"),
+    25: (DigestRequest, "QQQ"),
+    26: (DigestReport, "QQQQ?"),
+    27: (ApplyStatus, "Q??QQqq?"),
 }
-
-
-def _values(names: tuple[str, ...]) -> Callable[[Message], tuple[Any, ...]]:
-    """Return a function that extracts the named fields as a tuple. attrgetter would not wrap a single field."""
-    return attrgetter(*names) if len(names) > 1 else lambda message: (getattr(message, names[0]),)
-
-
-_ENCODING_OF: Final[dict[object, tuple[bytes, struct.Struct, Callable[[Message], tuple[Any, ...]]]]] = {
-    made: (_HEAD.pack(1 + form.size, kind), form, _values(names)) for kind, (made, form, names) in _FIXED.items()
+"""The messages of a fixed size by kind, with the layout of their fields in the order of their declaration."""
+_FIXED: Final = {kind: (made, struct.Struct("!" + layout)) for kind, (made, layout) in _FIXED_KINDS.items()}
+_LAYOUTS: Final = {
+    kind: (made, layout.encode()) for kind, (made, layout) in _FIXED_KINDS.items() if set(layout) <= {"Q", "?"}
+} | {_KIND_APPEND: (AppendEntries, b"QQQQQ*"), _KIND_APPLICATION: (Application, b"s")}
+"""The messages that :func:`raftkv.fast.read_frames` decodes."""
+_ENCODING_OF: Final[dict[object, tuple[bytes, struct.Struct]]] = {
+    made: (_HEAD.pack(1 + form.size, kind), form) for kind, (made, form) in _FIXED.items()
 }
 
 
 def encode(message: Message) -> list[bytes]:
-    """Encode ``message`` as a frame, returned as consecutive buffers so that large payloads are not copied."""
+    """Encode ``message`` as a frame, returned as consecutive buffers so that large payloads are not copied. A message
+    without a payload is one buffer.
+    """
+    if type(message) is AppendEntries:
+        term, sequence, commit, prev_index, prev_term, entries = astuple(message)
+        parts = [b""]
+        size = 1 + _APPEND.size
+        for payload, _, entry_term in entries:
+            parts += (_ENTRY.pack(entry_term, len(payload)), payload)
+            size += _ENTRY.size + len(payload)
+        parts[0] = _APPEND_HEAD.pack(size, _KIND_APPEND, term, sequence, commit, prev_index, prev_term, len(entries))
+        return parts
     fixed = _ENCODING_OF.get(type(message))
     if fixed is not None:
-        head, form, values = fixed
-        return [head + form.pack(*values(message))]
-    if isinstance(message, AppendEntries):
-        return _encode_append(message)
+        return [fixed[0] + fixed[1].pack(*astuple(message))]
     if isinstance(message, Application):
         return [_HEAD.pack(1 + len(message.data), _KIND_APPLICATION), message.data]
     assert isinstance(message, SnapshotChunk)
-    chunk = _CHUNK.pack(
-        message.term, message.index, message.last_term, message.total_bytes, message.seal, message.offset
-    )
+    chunk = _CHUNK.pack(*astuple(message)[:-1])
     return [_HEAD.pack(1 + len(chunk) + len(message.data), _KIND_CHUNK), chunk, message.data]
-
-
-def _encode_append(message: AppendEntries) -> list[bytes]:
-    entries = message.entries
-    fixed = _APPEND.pack(
-        message.term, message.sequence, message.commit, message.prev_index, message.prev_term, len(entries)
-    )
-    parts = [b"", fixed]
-    size = 1 + len(fixed)
-    for payload, _, term in entries:
-        parts += (_ENTRY.pack(term, len(payload)), payload)
-        size += _ENTRY.size + len(payload)
-    parts[0] = _HEAD.pack(size, _KIND_APPEND)
-    return parts
 
 
 def frame_bytes(parts: Sequence[bytes]) -> int:
@@ -439,7 +404,7 @@ def decode(frame: memoryview | bytes, tail: bytes = b"") -> Message:
             return Application(_last(body, 0, tail))
         if kind == _KIND_CHUNK:
             return _decode_chunk(body, tail)
-        message_type, form, _ = _FIXED[kind]
+        message_type, form = _FIXED[kind]
         return message_type(*form.unpack(bytes(body) + tail if tail else body))
     except (struct.error, KeyError) as error:
         msg = f"peer frame of kind {kind} with {len(body) + len(tail)} bytes is malformed ({error})"
@@ -514,9 +479,13 @@ class FrameReader:
             self._need = 0
         elif self._buffer:
             data = self._buffer + data
-        messages: list[Message] = []
+        messages: list[Message]
+        messages, at = read_frames(data, _LAYOUTS)
+        size = len(data)
+        if at == size:
+            self._buffer = b""
+            return messages
         view = memoryview(data)
-        at, size = 0, len(data)
         while size - at >= 4:
             (length,) = _LENGTH.unpack_from(view, at)
             if not 0 < length <= MAX_FRAME_BYTES:

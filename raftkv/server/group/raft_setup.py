@@ -71,6 +71,7 @@ def make_replica(
             settings.request_timeout_ms / 1000,
             settings.disk_stall_ms / 1000,
             settings.read_lease,
+            min(settings.spare_follower_delay_ms, settings.heartbeat_ms) / 1000,
         ),
         compaction=CompactionPolicy(
             settings.snapshot_log_bytes,

@@ -16,6 +16,19 @@ OPTIONS = LogOptions(segment_bytes=1 << 20, cache_bytes=1 << 20, preallocate=Fal
 WALL_MS = 1_700_000_000_000
 
 
+class Recorded:
+    """Stands in for a table of the engine, and reports each assignment."""
+
+    def __init__(self, record):
+        self._record = record
+
+    def __getitem__(self, _peer):
+        return 0
+
+    def __setitem__(self, peer, value):
+        self._record(peer, value)
+
+
 class FakeCore:
     """The member ``n1``. ``sent`` records outgoing messages, and ``delivered`` the messages passed to the engine."""
 
@@ -32,16 +45,12 @@ class FakeCore:
         self.log = Log.open("data/log", OPTIONS, memory())
         self.core = Core("n1", tuple(peers), TIMING, self.log, None, self, lambda: self.now, lambda: WALL_MS, Random(1))
         self.core.engine = SimpleNamespace(
-            raftCurrentTerm=term,
-            raftCommitIndex=0,
-            raftLastApplied=0,
-            is_leader=leads,
-            leader_id="n1" if leads else "",
             noop_index=0,
-            record_contact=lambda peer, _now: self.heard.append(peer),
-            advance_match_index=lambda peer, index: self.counted.append((peer, index)),
+            last_response=Recorded(lambda peer, _now: self.heard.append(peer)),
+            match_index=Recorded(lambda peer, index: self.counted.append((peer, index))),
             nodes={peer: peer for peer in peers},
         )
+        self.change_term(term, leads=leads)
         self.core.transport = SimpleNamespace(deliver=lambda peer, message: self.delivered.append((peer, message)))
         self.durability = DurabilityGuard(self.core)
 
@@ -65,13 +74,12 @@ class FakeCore:
             self.log.sync()
 
     def commit(self, index, *, applied=None):
-        engine = self.core.engine
-        engine.raftCommitIndex = index
-        engine.raftLastApplied = index if applied is None else applied
+        self.core.committed, self.core.applied = index, index if applied is None else applied
 
     def change_term(self, term, *, leads, leader=""):
-        engine = self.core.engine
-        engine.raftCurrentTerm, engine.is_leader, engine.leader_id = term, leads, "n1" if leads else leader
+        core = self.core
+        core.term, core.is_leader = term, leads
+        core.engine.is_leader, core.engine.leader_id = leads, "n1" if leads else leader
 
 
 def memory():

@@ -27,10 +27,19 @@ class Follower(FakeCore):
 @pytest.mark.parametrize(("told", "followed"), [(0, 4), (3, 4), (4, 4), (9, 9), (10, 10), (11, 10)])
 def test_a_heartbeat_moves_the_commit_index_forward_only_and_within_the_log(told, followed):
     follower = Follower()
+    follower.core.engine.leader_id = "n2"
     follower.heartbeat(told)
-    ((peer, delivered),) = follower.delivered
-    assert (peer, delivered["term"], delivered["commit_index"]) == ("n2", 3, followed)
-    assert "entries" not in delivered
+    assert follower.core.committed == followed
+    assert follower.delivered == []
+
+
+@pytest.mark.parametrize(("term", "leader"), [(3, ""), (4, "n2")])
+def test_the_engine_learns_of_a_new_leader_or_term(term, leader):
+    follower = Follower()
+    follower.core.engine.leader_id = leader
+    follower.heartbeat(99, term=term)
+    last = follower.log.last_index
+    assert follower.delivered == [("n2", {"type": "append_entries", "term": term, "commit_index": last})]
 
 
 def test_a_heartbeat_reply_acknowledges_nothing_and_does_not_wait_for_the_disk():

@@ -4,9 +4,8 @@ earlier.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from persistence.wal import Log
 from raftkv.consensus.transport.messages import AppendReply

@@ -245,10 +245,10 @@ def test_replies_have_a_higher_limit_than_other_bulk_frames(loop, monkeypatch):
 
 
 def test_urgent_frames_are_bounded_too(loop, monkeypatch):
-    monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 1000)
+    monkeypatch.setattr(lanes_module, "BUFFER_BYTES_MAX", 2 * lanes_module.HIGH_WATER_BYTES)
     link, pipe = outbound()
     while link.send(Vote(1)):
-        assert len(pipe.buffer) < 2000
+        assert len(pipe.buffer) < lanes_module.BUFFER_BYTES_MAX + 100
     pipe.drain(1 << 20)
     assert link.send(Vote(1))
 

@@ -84,7 +84,7 @@ def test_a_read_in_a_lease_waits_for_what_is_committed_and_not_applied():
     member.barrier()
     assert member.outcomes == []
     member.commit(4)
-    member.reads.finish()
+    member.reads.pump()
     assert member.outcomes == [("read", WALL_MS, None)]
 
 

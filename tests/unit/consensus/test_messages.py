@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import struct
 import tracemalloc
-from dataclasses import replace
 from typing import get_args
 from unittest import mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftkv.consensus.transport import messages
 from raftkv.consensus.transport.messages import (
@@ -26,6 +26,7 @@ from raftkv.consensus.transport.messages import (
     fragments,
 )
 from raftkv.errors import ProtocolError
+from raftkv.fast import plain
 
 BYTES_MAX = 1 << 20
 
@@ -34,7 +35,7 @@ payloads = st.binary(max_size=60)
 seals = st.binary(min_size=messages.SEAL_BYTES, max_size=messages.SEAL_BYTES)
 BY_FIELD = {"int": u64, "bool": st.booleans(), "bytes": payloads}
 i64 = st.integers(-(2**63), 2**63 - 1)
-BY_NAME = {"seal": seals, "group": i64, "command": i64}
+BY_NAME = {"seal": seals, "group": i64, "command": i64, "is_reply": st.just(False)}
 
 
 @st.composite
@@ -317,3 +318,23 @@ def test_garbage_is_a_message_or_a_protocol_error(frame):
 def test_malformed_frames_are_named(frame, text):
     with pytest.raises(ProtocolError, match=text):
         decode(frame)
+
+
+def decoded(stream):
+    try:
+        return FrameReader().feed(stream)
+    except ProtocolError as error:
+        return error.message
+
+
+@pytest.mark.hypothesis
+@given(st.lists(any_message, min_size=1, max_size=4), st.data())
+@settings(max_examples=200)
+def test_the_fast_path_reads_intact_and_damaged_frames_as_the_general_path_does(sent, data):
+    stream = bytearray(b"".join(map(wire, sent)))
+    for _ in range(data.draw(st.integers(0, 2))):
+        stream[data.draw(st.integers(0, len(stream) - 1))] = data.draw(st.sampled_from([0, 1, 2, 3, 11, 255]))
+    stream = bytes(stream[: data.draw(st.none() | st.integers(0, len(stream)))])
+    with mock.patch.object(messages, "read_frames", plain.read_frames):
+        expected = decoded(stream)
+    assert decoded(stream) == expected

@@ -25,8 +25,8 @@ class Member(FakeCore):
         self.reads.barrier(lambda now_ms, error: self.outcomes.append((name, now_ms, error)))
 
     def pump(self):
-        """Pump the reads and return the messages sent."""
-        self.reads.pump()
+        """Let the reads tick, and return the messages sent."""
+        self.reads.tick()
         return self.take()
 
     def ack(self, peer, probe, *, term=None):
@@ -101,7 +101,7 @@ def test_a_read_sees_what_was_committed_when_it_arrived_and_waits_until_it_is_ap
     leader.pump()
     assert leader.outcomes == []
     leader.commit(3, applied=3)
-    leader.reads.finish()
+    leader.reads.pump()
     assert leader.done == ["read"]
 
 
@@ -219,6 +219,7 @@ def test_a_non_leader_replies_with_index_zero():
 def test_a_leader_that_cannot_confirm_replies_with_index_zero():
     leader = Member()
     leader.reads.on_request("n3", ReadIndexRequest(77))
+    leader.take()
     leader.core.halt("a test")
     leader.reads.pump()
     assert leader.take() == [("n3", ReadIndexReply(77, 0, 0))]
@@ -356,12 +357,13 @@ def test_a_halted_member_fails_every_read_wherever_it_is():
 def test_too_many_reads_are_refused_as_busy(monkeypatch):
     monkeypatch.setattr(reads_module, "WAITING_MAX", 2)
     leader = Member()
-    for name in ("first", "second", "third"):
+    for name in ("in a round", "first", "second", "third"):
         leader.barrier(name)
     assert [(name, type(error)) for name, _, error in leader.outcomes] == [("third", BusyError)]
-    ((peer, probe),) = leader.pump()
-    leader.ack(peer, probe)
-    assert leader.done == ["first", "second"]
+    for _ in range(2):
+        ((peer, probe),) = leader.pump()
+        leader.ack(peer, probe)
+    assert leader.done == ["in a round", "first", "second"]
 
 
 def test_rounds_of_two_incarnations_do_not_share_numbers():

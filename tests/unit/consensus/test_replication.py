@@ -41,6 +41,13 @@ class Leader(FakeCore):
     def reset(self, answered, next_index, **options):
         self.reply(answered, next_index, reset=True, success=False, **options)
 
+    def flush(self):
+        """Let the timer for the commit notice expire, and return the messages sent."""
+        self.take()
+        self.replication.plan_flush()
+        self.replication.flush()
+        return self.take()
+
     def later(self, seconds):
         self.now += seconds
 
@@ -102,10 +109,9 @@ def test_a_heartbeat_that_overtakes_entries_names_no_position_and_only_what_its_
     leader.later(TIMING.heartbeat_s)
     (heartbeat,) = leader.pump("n2")
     assert (type(heartbeat), heartbeat.commit) == (Heartbeat, 11)
-    assert not leader.replication.announce_commit()
+    assert leader.flush() == []
     leader.ack(first, 13)
-    assert leader.replication.announce_commit()
-    assert [(item.prev_index, item.commit) for item in leader.take("n2")] == [(12, 12)]
+    assert [(peer, item.prev_index, item.commit) for peer, item in leader.flush()] == [("n2", 12, 12)]
 
 
 def test_a_large_window_gets_the_time_that_a_slow_link_needs(monkeypatch):
@@ -381,13 +387,11 @@ def test_a_follower_behind_the_beginning_of_the_log_gets_heartbeats_until_its_sn
 def test_a_new_commit_index_is_announced_once_and_only_to_idle_followers():
     leader = Leader(peers=("n2", "n3"))
     leader.write(3)
-    leader.refuses.add("n3")
     leader.replication.send_all()
-    leader.refuses.clear()
+    leader.ack(leader.take("n3")[0], 12, peer="n3")
     leader.commit(11)
-    assert leader.replication.announce_commit()
-    assert [(peer, message.commit) for peer, message in leader.take() if not message.entries] == [("n3", 11)]
-    assert not leader.replication.announce_commit()
+    assert [(peer, message.commit, message.entries) for peer, message in leader.flush()] == [("n3", 11, [])]
+    assert leader.flush() == []
 
 
 def test_progress_is_fresh_in_every_term_and_nothing_is_sent_by_a_halted_leader():

@@ -10,7 +10,7 @@ import pytest
 from raftkv.consensus import seams
 from raftkv.errors import InvariantError
 
-LISTS = ("OVERRIDDEN", "CALLED", "REPLACED", "READ", "TRANSPORT_METHODS")
+LISTS = ("OVERRIDDEN", "CALLED", "REPLACED", "REDIRECTED", "READ", "TRANSPORT_METHODS")
 
 
 def test_every_private_name_of_the_engine_that_is_used_is_listed_and_every_listed_one_is_used():

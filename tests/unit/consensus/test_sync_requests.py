@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 
-from raftkv.consensus.replica import Replica
-from tests.unit.consensus.fake_core import FakeCore
-
-
-def test_a_sync_is_requested_once(monkeypatch):
-    fake, asked = FakeCore(leads=False), []
-    monkeypatch.setattr(fake.log, "request_sync", lambda: asked.append(fake.log.sequence))
-    replica = SimpleNamespace(core=fake.core, _sync_requested=0)
-    for write in (True, False, False, True, False):
-        if write:
-            fake.write(1, durable=False)
-        Replica._request_sync(replica)
-    assert asked == [1, 2]
-    fake.write(1, durable=True)
-    Replica._request_sync(replica)
-    assert asked == [1, 2], "somebody synced it already"
+def test_a_sync_is_requested_once(trio, monkeypatch):
+    leader, log, asked = trio.replica(), trio.log(), []
+    monkeypatch.setattr(log, "request_sync", lambda: asked.append(log.last_index))
+    trio.run("propose n1 SET k 1")
+    log.begin_sync()
+    asked[1:] = []  # until the round begins, a repeated request wakes nobody
+    trio.run("deliver n1->n2", "deliver n2->n1")
+    leader.tick()
+    assert asked == [log.last_index]

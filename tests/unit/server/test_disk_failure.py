@@ -45,8 +45,6 @@ def test_a_process_that_does_not_exit_is_forced_to():
 def test_a_log_that_fails_in_the_middle_of_the_work_is_named_as_the_reason():
     reasons = []
 
-    def work():
-        raise LogFailedError("the log in /d failed: no space")
-
-    Replica._guarded(SimpleNamespace(core=SimpleNamespace(halt=reasons.append, applied=3)), work)
+    replica = SimpleNamespace(core=SimpleNamespace(halt=reasons.append, applied=3))
+    Replica._halt(replica, LogFailedError("the log in /d failed: no space"))
     assert reasons == ["the log cannot be written: the log in /d failed: no space"]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.consensus.core import Timing
-from raftkv.consensus.node import COMMIT_NOTICE_S, TICKS_PER_HEARTBEAT, TIMER_SLACK_S, RaftNode
+from raftkv.consensus.node import TICKS_PER_HEARTBEAT, TIMER_SLACK_S, RaftNode
 
 TIMING = Timing(heartbeat_s=1 / 16)
 
@@ -80,24 +80,17 @@ def idle_node():
         return SimpleNamespace(cancel=lambda: delay_s in delays and delays.remove(delay_s))
 
     node._loop = SimpleNamespace(call_later=call_later, call_soon=lambda _callback: None)
-    node._timer = node._commit_timer = None
+    node._timer = None
     node.replica.idle_s = lambda: TIMING.heartbeat_s
     node._on_timer()
     assert delays == [TIMING.heartbeat_s + TIMER_SLACK_S]
     return node, delays
 
 
-@pytest.mark.parametrize("event", [RaftNode._schedule_reads, RaftNode._schedule_tick])
+@pytest.mark.parametrize("event", [lambda node: node.read_barrier(None), RaftNode._schedule_tick])
 def test_an_idle_node_ticks_often_again_as_soon_as_it_has_work(event):
     node, delays = idle_node()
+    node.replica.core.is_leader = True
+    node.replica.reads = SimpleNamespace(barrier=lambda _done: None, has_work=False)
     event(node)
     assert delays == [TIMING.heartbeat_s / TICKS_PER_HEARTBEAT]
-
-
-def test_a_commit_is_announced_without_waiting_for_a_tick():
-    node, delays = idle_node()
-    core = node.replica.core
-    core.is_leader, core.changed, core.wants_tick = True, False, False
-    node.replica.advance = lambda: setattr(core, "committed", 1)
-    node._process_batch()
-    assert COMMIT_NOTICE_S in delays
