@@ -208,9 +208,11 @@ class RaftNode:
         if self._stopped or self._loop is None:
             return
         try:
-            self._tick()
+            if not self.replica.rest():
+                self._tick()
         finally:
-            self._start_timer(self.replica.idle_s() + TIMER_SLACK_S)
+            self._timer = None
+            self._start_timer(self.replica.idle.wait_s() + TIMER_SLACK_S)
 
     def _start_timer(self, idle_s: float = 0.0) -> None:
         """Schedule the next periodic tick, in place of one that is already scheduled."""

@@ -28,6 +28,7 @@ from raftkv.consensus.durability import DurabilityGuard
 from raftkv.consensus.election import ElectionGuard
 from raftkv.consensus.engine import Engine, EngineMessage, EngineTransport, configuration
 from raftkv.consensus.heartbeat import HeartbeatThread
+from raftkv.consensus.idle import IdleDetector
 from raftkv.consensus.isolation import IsolationDetector
 from raftkv.consensus.journal import REGULAR, JournalAdapter, WriteAheadLog
 from raftkv.consensus.leadership import LeadershipTransfer
@@ -161,13 +162,14 @@ class Replica:
         self.stall = StallGuard(core, self.replication, self.transfer)
         self.heartbeat = HeartbeatThread(core, self.election, self.replication, self.appends)
         self.isolation = IsolationDetector(core, self.replication)
+        self.idle = IdleDetector(core, self.election, self.replication)
         self._make_recovery(progress or ApplyProgress())
         if late := describe_log_gap(log, covered):
             core.halt(late)
         self._make_engine(journal, snapshot_file if newest else None)
         self._pending: deque[_Pending] = deque()
         self._finished: list[tuple[Applied, object, RaftKVError | None]] = []
-        self._compact_due, self._idle_index = 0.0, 0
+        self._compact_due = 0.0
         self._leader = self._reported_leader = ""
         self._was_leader = False
         self._started = False
@@ -273,6 +275,7 @@ class Replica:
         """Run a full step after a timer or a message: elections, commit, apply, sending and callbacks."""
         core = self.core
         self.heartbeat.on_tick()
+        was_changed = core.changed
         core.changed = core.may_commit = False
         if core.log.failed is not None:
             core.halt(_log_failed(core.log.failed))
@@ -287,6 +290,23 @@ class Replica:
         self.reads.tick()
         self.syncing.tick()
         self._finish_step()
+        is_busy = self.snapshots.is_pending or self.transfer.target or not self.reads.idle or not self.leader_id
+        self.idle.on_tick(was_changed=was_changed, is_busy=bool(is_busy))
+
+    def rest(self) -> bool:
+        """Stand in for a periodic :meth:`tick` while the group is idle, by sending only the heartbeats that are due.
+        Return False, having done nothing, if the tick is needed.
+        """
+        core = self.core
+        if not (self.idle.is_resting and self.reads.idle) or core.log.failed is not None:
+            return False
+        self.heartbeat.on_tick()
+        try:
+            if core.is_leader:
+                self.replication.send_all()
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
+        return True
 
     def advance(self) -> bool:
         """Commit and apply entries, and complete the proposals and reads that waited for them. This is the
@@ -336,18 +356,6 @@ class Replica:
         if core.committed > core.applied and not core.apply_paused:
             return True
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
-
-    def idle_s(self) -> float:
-        """Return how long the next periodic :meth:`tick` can wait: until a heartbeat or an election is due if the group
-        is idle, and otherwise 0.
-        """
-        core = self.core
-        has_grown, self._idle_index = core.log.last_index != self._idle_index, core.log.last_index
-        is_busy = has_grown or core.applied < core.log.last_index or self.snapshots.is_pending or self.transfer.target
-        if is_busy or not self.reads.idle or not self.leader_id:
-            return 0.0
-        due = self.replication.next_heartbeat() if core.is_leader else self.election.deadline
-        return min(due - core.monotonic(), core.timing.heartbeat_s)
 
     def on_durable(self) -> None:
         """Continue the work that was waiting for log entries to become durable on this node's disk. Called after the

@@ -23,6 +23,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final
 
 from raftkv.consensus.core import Core
@@ -89,6 +90,9 @@ class Progress:
         self.probe_sent = -1e9
         self.in_flight.clear()
         self.in_flight_bytes = 0
+
+
+_last_sent: Final[Callable[[Progress], float]] = attrgetter("last_sent")
 
 
 def _noop(*_: object) -> None:
@@ -238,7 +242,7 @@ class Replication:
 
     def next_heartbeat(self) -> float:
         """Return the monotonic time at which the next follower is due a heartbeat."""
-        last_sent = min((progress.last_sent for progress in self.progress.values()), default=math.inf)
+        last_sent = min(map(_last_sent, self.progress.values()), default=math.inf)
         return last_sent + self._core.timing.heartbeat_s
 
     def retransmit_timeout_s(self, size: int) -> float:

@@ -513,7 +513,8 @@ class SimMember:
     def _timer(self) -> None:
         self.later(TICK_S, self._timer)
         self.keep_time()
-        self._tick()
+        if not self.replica.rest():
+            self._tick()
 
     @property
     def knows_time(self) -> bool:

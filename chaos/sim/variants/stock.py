@@ -164,6 +164,10 @@ class ReplicaView:
         """Deliver a message from ``peer``. Like pysyncobj's own thread, log any exception and continue."""
         self._ignoring_errors(self.member.wire.arrived, peer, message)
 
+    def rest(self) -> bool:
+        """Return False: pysyncobj needs every tick."""
+        return False
+
     def advance(self) -> bool:
         """Return True: pysyncobj does all its work in a tick."""
         return True

@@ -6,8 +6,9 @@ import pytest
 
 
 def idle_s(replica):
-    replica.idle_s()  # the first call after a write still sees the log grow
-    return replica.idle_s()
+    replica.tick()  # the first tick after a write still sees the log grow
+    replica.tick()
+    return replica.idle.wait_s()
 
 
 def test_an_idle_leader_waits_until_its_next_heartbeat(trio):
@@ -35,3 +36,32 @@ def test_a_member_with_work_in_progress_does_not_wait(trio):
     assert idle_s(leader) > 0
     leader.take_snapshot()
     assert idle_s(leader) == 0
+
+
+def count_ticks(replica, monkeypatch):
+    ticks, tick = [], replica.tick
+    monkeypatch.setattr(replica, "tick", lambda: (ticks.append(replica.core.monotonic()), tick()))
+    return ticks
+
+
+def test_a_resting_leader_skips_ticks_but_keeps_its_followers(trio, monkeypatch):
+    trio.run("run 1500")
+    leader = trio.replica()
+    ticks = count_ticks(leader, monkeypatch)
+    for _ in range(5):
+        trio.run("advance n1 20")
+    assert len(ticks) <= 1
+    assert {flight.target for flight in trio.script.stage.network.flights} == {"n2", "n3"}
+    trio.run("run 2000")
+    assert (leader.core.is_leader, leader.core.term) == (True, 1)
+
+
+def test_resting_delays_neither_check_quorum_nor_an_election(trio):
+    trio.run("run 1500")
+    leader, follower = trio.replica(), trio.replica("n2")
+    assert leader.idle.is_resting or follower.idle.is_resting
+    wait_ms = 1000 * (follower.election.deadline - follower.core.monotonic())
+    trio.run(f"advance n2 {int(wait_ms) + 21}")
+    assert follower.core.counters["pre_votes"] == 1
+    trio.run(f"advance n1 {int(1000 * leader.core.timing.election_max_s) + 21}")
+    assert not leader.core.is_leader
