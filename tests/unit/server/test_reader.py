@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+import pytest
+
 import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
+from raftkv import fast
 from raftkv.errors import NoLeaderError, WrongTypeError
 from raftkv.fast import ClientSocket
 from raftkv.machine.batch import encode_group, header, plain
@@ -19,6 +22,8 @@ from raftkv.server.reads.reader import Reader
 from raftkv.server.writes.proposer import tick_group
 
 START_MS = 1_700_000_000_000
+
+splits_a_batch = pytest.mark.skipif(fast.FORM == "python", reason="only the C path builds and splits batches")
 
 
 class RecordingRequest(PendingRequest):
@@ -188,7 +193,22 @@ def test_a_barrier_error_fails_every_read():
     assert after.got == [[b"v"]]
 
 
-def test_each_reads_its_own_database_at_the_leaders_time():
+def test_each_request_reads_its_own_database_at_the_leaders_time():
+    world = World()
+    world.write([b"SET", b"k", b"zero", b"PX", b"100"])
+    world.write([b"SET", b"k", b"three"], database=3)
+    zero, three = RecordingRequest([b"GET", b"k"]), RecordingRequest([b"GET", b"k"], database=3)
+    world.call(three, zero)
+    world.confirm(100)
+    assert (zero.got, three.got) == ([], [[b"three"]])
+    world.tick(100)
+    assert (zero.got, three.got) == ([[None]], [[b"three"]])
+    assert (world.hits, world.misses) == (1, 1)
+    assert world.counted == [("tickets", 1, 7.0), ("tickets", 1, 7.0)]
+
+
+@splits_a_batch
+def test_requests_and_batches_each_read_their_own_database_at_the_leaders_time():
     world = World()
     world.write([b"SET", b"k", b"zero", b"PX", b"100"])
     world.write([b"SET", b"k", b"three"], database=3)
@@ -299,6 +319,7 @@ def test_any_read_that_reveals_an_expiry_waits_for_the_log():
         assert request.got == once.got, line
 
 
+@splits_a_batch
 def test_only_the_expiring_read_of_a_batch_is_deferred():
     world = World()
     world.write([b"SET", b"due", b"v", b"PX", b"100"], [b"SET", b"k", b"v"])
