@@ -39,7 +39,9 @@ def record_json_use(ctx: Context, text: bytes) -> None:
     the log entry being applied has cluster version 3.
 
     JSON documents normally need version 3. Once the keyspace is marked, later log entries of version 1 or 2 may use
-    them too. Version 4 needs no mark, because a lower-version entry never follows a version 4 entry.
+    them too. Later versions need no mark, because a leader proposes no script in an entry whose version is lower than
+    that of an earlier entry (:attr:`raftkv.server.writes.cluster_version.ClusterVersion.is_settled`). Only the entries
+    that cancel blocking commands can have a lower version, and they run no scripts.
     """
     if ctx.version == V3 and _mentions_json_command(text):
         ctx.keyspace.mark_used(JSON)
