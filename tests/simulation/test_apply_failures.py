@@ -289,10 +289,31 @@ def test_a_replica_that_needs_a_repair_waits_until_it_has_a_source():
             group.until(lambda: late.replica.apply_recovery.aborts.by_entry, step=0.0002)
             with mock.patch.object(late.replica.apply_recovery, "understands", return_value=False):
                 group.run(0.1)
-            assert confirm.call_count > 1
+            assert not late.replica.has_more_to_do
+            assert confirm.call_count == 1
+            assert "the cluster aborted part of it" in late.replica.core.apply_paused
+            assert late.replica.core.state_invalid
             assert not late.replica.state_repair.active
             finish(group, request)
         assert late.replica.core.counters["state_repairs_completed"] == 1
+
+
+def test_a_snapshot_from_the_leader_ends_the_wait_for_a_repair_source():
+    with cluster(snapshot_entries=8) as group:
+        group.write(3)
+        late = group.followers()[0]
+        core, recovery = late.replica.core, late.replica.apply_recovery
+        with mock.patch.object(late.machine, "confirm_abort", return_value=False):
+            request = send(group)
+            group.until(lambda: recovery.aborts.by_entry, step=0.0002)
+            with mock.patch.object(recovery, "understands", return_value=False):
+                group.until(lambda: "the cluster aborted part of it" in core.apply_paused)
+                cut_off(group, [late.id], 5.0)
+                group.write(60)
+                group.until(lambda: not core.apply_paused)
+            finish(group, request)
+        assert not core.state_invalid
+        assert "state_repairs_started" not in core.counters
 
 
 def test_a_kill_is_remembered_while_an_earlier_abort_is_replayed():

@@ -99,6 +99,8 @@ class ApplyRecovery:
         self.aborts.add_all(core.log.beginning_with(ABORT, snapshots.index + 1))
         self.paused_at = 0
         """The index of the entry at which this object paused apply, or 0."""
+        self._conflict_at = 0
+        """The index of an abort record for a command that this replica has executed, until a repair has started."""
         self._failure: Promise | None = None
         """The failure that this replica reports for the paused entry, once it has stopped retrying."""
         self._suspect = 0
@@ -182,14 +184,21 @@ class ApplyRecovery:
         """
         entry = AbortRecord.decode(payload).entry
         if not self._machine.confirm_abort(entry):
-            if sources := list(filter(self.understands, self._core.other_members)):  # otherwise the next tick retries
-                self._repair.start(
-                    sources, index, f"entry {entry} was applied here, but the cluster aborted part of it"
-                )
+            core = self._core
+            core.apply_paused = f"entry {entry} was applied here, but the cluster aborted part of it"
+            core.state_invalid = core.changed = True
+            self._conflict_at = index
+            self._repair_conflict()
             raise ApplyPausedError
         self._core.count("aborts_applied")
         self.on_event("a command that could not be applied was aborted", entry)
         self._snapshots.request()  # shortens the next rebuild
+
+    def _repair_conflict(self) -> None:
+        """Start the repair that an abort record made necessary, if a member that can be its source is reachable."""
+        if sources := list(filter(self.understands, self._core.other_members)):
+            self._repair.start(sources, self._conflict_at, self._core.apply_paused)
+            self._conflict_at = 0
 
     def _on_exception(self, error: ApplyFailedError) -> None:
         index = error.index
@@ -258,10 +267,12 @@ class ApplyRecovery:
         core = self._core
         if self._garbage is not None and not self._garbage.release(RELEASE_SLOTS):
             self._garbage = None
-        if 0 < self.paused_at <= core.applied:
+        if 0 < (self.paused_at or self._conflict_at) <= core.applied:
             self._resume()  # the leader's snapshot has replaced the state
         if not core.apply_paused:
             return
+        if self._conflict_at:
+            self._repair_conflict()
         self._send_status()
         self._transfer_leadership()
         if not self.paused_at:
@@ -384,7 +395,8 @@ class ApplyRecovery:
 
     def _resume(self) -> None:
         self.on_event("apply resumed", self._core.applied + 1)
-        self.paused_at, self._failure, self._is_discarded = 0, None, False
+        self.paused_at = self._conflict_at = 0
+        self._failure, self._is_discarded = None, False
         self._rebuild, self._rebuild_from, self._rebuild_at = None, NOTHING_KEPT, 0.0
         if not self._repair.active:
             self._core.apply_paused, self._core.state_invalid = "", False
