@@ -52,9 +52,11 @@ STUCK_S: Final = 1.0
 HEARTBEAT_S: Final = 0.2
 """The heartbeat interval of an idle link. Heartbeats carry the clocks that expiry and tombstone collection wait for."""
 APPLY_BUDGET: Final = 50
-"""The number of keys or elements that received operations may touch before clients are served again. Plain strings do
-not count.
+"""The number of keys or elements that received operations may touch before clients are served again. Operations that
+the C fast path handles (duplicates, and plain strings without a TTL) do not count.
 """
+DUPLICATE_COST: Final = 1 / 6
+"""What an operation that was applied before counts against :data:`APPLY_BUDGET`. It is only decoded."""
 CREDIT_MAX: Final = 800
 """The most extra work on remote changes that one step may do because of local writes.
 
@@ -91,7 +93,7 @@ class EventualReplicator:
         the queue.
         """
         store.staged.clear()  # transfers that a crash interrupted
-        self._applied = 0
+        self._applied = 0.0
         """The keys and elements that received operations have touched since the last step, less an allowance per local
         write.
         """
@@ -255,8 +257,10 @@ class EventualReplicator:
             if operation.missing_dependency(store.seen[operation.target_shard]) is not None:
                 self._restart_session(peer, now)
                 break
-            self._applied += store.cost(operation)
-            if store.receive(operation):
+            cost = store.cost(operation)
+            is_new = store.receive(operation)
+            self._applied += cost if is_new else DUPLICATE_COST
+            if is_new:
                 raws.append(raw)
                 self.backlog.add([(operation.target_shard, operation.stamp, raw)])
             if peer.known is not None:

@@ -7,13 +7,15 @@ from itertools import count
 import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation, Node
-from raftkv.eventual import backlog, retention
+from raftkv import fast
+from raftkv.eventual import backlog, retention, store
 from raftkv.eventual.contents import CrdtValue
 from raftkv.eventual.disk_format import replay
 from raftkv.eventual.messages import decode_message
 from raftkv.eventual.replication import APPLY_BUDGET
 from raftkv.eventual.retention import EXPIRED_PER_STEP
 from raftkv.eventual.shards import shard_of
+from raftkv.fast import plain
 from tests.repetition import soak_after
 
 SIZE = 200
@@ -205,6 +207,7 @@ def test_received_operations_do_not_enlarge_a_step_of_expiry():
     other.exchange.step(world.now)
     for _, data in world.links["n2", "n1"]:
         node.exchange.receive("n2", data, world.now)
+    node.exchange.step(world.now)  # without the C extension, the operations take more than the budget of one step
     assert node.run("GET", "other49") == b"v"
     node.run("SET", "local", "v")
     head = node.exchange.backlog.head
@@ -231,7 +234,9 @@ def test_replication_keeps_up_when_every_member_writes_more_than_the_budget_of_a
     assert int(world.members["n2"].run("GET", "n1")) >= 8 * batch
 
 
-def test_expiry_keeps_up_when_every_member_writes_between_two_steps(monkeypatch):
+@pytest.mark.parametrize("apply_strings", [fast.apply_strings, plain.apply_strings], ids=["installed", "python"])
+def test_expiry_keeps_up_when_every_member_writes_between_two_steps(monkeypatch, apply_strings):
+    monkeypatch.setattr(store, "apply_strings", apply_strings)
     monkeypatch.setattr(retention, "EXPIRED_PER_STEP", 5)
     world, batch = EventualSimulation(1), 20
     world.settle(0.1)
