@@ -165,12 +165,14 @@ def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_thre
 @pytest.mark.parametrize("options", [(), ("EX", 1000)], ids=["lasting", "expiring"])
 def test_expired_keys_that_are_kept_for_an_absent_member_are_evicted(policy, options):
     caches = Caches(policy, nodes=2, grace_s=0.2)
-    caches.write("n1", "old", 470, "PX", 500)
+    caches.write("n1", "first", 1, "PX", 500)
+    old = LIMIT // caches.budgets["n1"].used - 10  # a key takes more memory without the C extension
+    caches.write("n1", "old", old - 1, "PX", 500)
     caches.wait(0.1)
     caches.world.sever("n1", "n2")
     caches.wait(1)
     view = caches.world.members["n1"].store.views[DATABASE]
-    assert (view.size, caches.world.members["n1"].run("KEYS", "*")) == (470, [])
+    assert (view.size, caches.world.members["n1"].run("KEYS", "*")) == (old, [])
     for turn in range(20):
         caches.write("n1", f"new{turn}", 5, *options)
     assert caches.budgets["n1"].used <= LIMIT

@@ -190,9 +190,10 @@ def test_a_received_flush_is_applied_in_steps():
     world = EventualSimulation(1, nodes=2)
     member, two = world.members.values()
     member.run("MSET", *range(4000))
-    world.settle(0.2)
+    world.settle(1)  # without the C extension, the strings arrive in steps too
+    sizes = [two.store.views[DATABASE].size]
+    assert sizes == [2000]
     member.run("FLUSHDB")
-    sizes = [2000]
     for _ in range(100):
         world.step()
         sizes.append(two.store.views[DATABASE].size)
