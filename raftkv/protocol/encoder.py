@@ -28,7 +28,7 @@ from raftkv.protocol.replies import (
     SetReply,
     Verbatim,
 )
-from raftkv.util.chunking import CHUNK_SIZE, in_chunks
+from raftkv.util.chunking import CHUNK_SIZE, in_chunks, join_in_chunks
 
 _Encode: TypeAlias = Callable[[Any], bytes]
 
@@ -220,4 +220,4 @@ def encode_commands(commands: Iterable[Sequence[bytes]]) -> bytes:
         return b""
     parts[0] = parts[0][2:]
     parts.append(b"\r\n")
-    return b"".join(parts)
+    return b"".join(parts) if len(parts) <= CHUNK_SIZE else join_in_chunks(parts)

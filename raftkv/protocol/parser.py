@@ -19,6 +19,7 @@ from typing import Final
 from raftkv.errors import ProtocolError
 from raftkv.fast import parse
 from raftkv.protocol.inline import split_inline
+from raftkv.util.chunking import CHUNK_SIZE
 
 ARGUMENTS_MAX: Final = 2**31 - 1
 BULK_BYTES_MAX: Final = 512 * 1024 * 1024
@@ -291,12 +292,26 @@ class RequestParser(ReferenceParser):
         return commands + found if commands else found
 
 
+def parse_in_chunks(data: bytes | memoryview, most: int) -> tuple[list[list[bytes]], int]:
+    """Parse up to ``most`` canonical commands from the start of ``data``. Return them and the end offset.
+
+    A single call into C would hold the GIL for half a second per million commands (:mod:`raftkv.util.chunking`).
+    """
+    size = len(data)
+    chunk, end = parse(data, 0, min(most, CHUNK_SIZE), size, size)
+    commands = chunk
+    while end < size and chunk and len(commands) < most:
+        chunk, end = parse(data, end, min(most - len(commands), CHUNK_SIZE), size, size)
+        commands += chunk
+    return commands, end
+
+
 def parse_commands(data: bytes) -> list[list[bytes]]:
     """Parse a sequence of complete commands in canonical form, as ``encode_command`` produces.
 
     Raises ProtocolError if ``data`` is anything else.
     """
-    commands, end = parse(data, 0, len(data), len(data), len(data))
+    commands, end = parse_in_chunks(data, len(data))
     if end < len(data):
         raise ProtocolError("not a whole number of commands")
     return commands

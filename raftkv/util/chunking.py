@@ -27,6 +27,11 @@ def in_chunks(items: Iterable[_Item]) -> Iterator[list[_Item]]:
         yield part
 
 
+def join_in_chunks(parts: list[bytes]) -> bytes:
+    """Concatenate ``parts``. Besides holding the GIL, a single join would take 80 bytes of scratch memory per part."""
+    return b"".join([b"".join(chunk) for chunk in in_chunks(parts)])
+
+
 def unique(items: Iterable[_Key]) -> dict[_Key, None]:
     """Return ``items`` without duplicates, in order of first appearance."""
     rest = iter(items)
