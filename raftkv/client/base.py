@@ -57,10 +57,10 @@ def make_policy(options: Options) -> Policy:
 def single_request(words: Sequence[Word]) -> Request:
     """Build the request for one command."""
     argv = to_argv(words)
-    return Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv))
+    return Request([argv], kind_of(argv), False, blocking_timeout_s(argv))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Queued:
     """One command of a pipeline."""
 
@@ -81,8 +81,11 @@ class Batch:
         self.queued.append(Queued(single_request(words), shape))
 
     def requests(self) -> list[Request]:
-        """Return one request per command or, for a transaction, a single atomic request."""
-        requests = [queued.request for queued in self.queued]
+        """Return one request per command or, for a transaction, a single atomic request.
+
+        Commands that were answered before an earlier call was interrupted are left out.
+        """
+        requests = [queued.request for queued in self.queued if not queued.request.done]
         if not self._transaction or not requests:
             return requests
         writes = any(request.kind is not RequestKind.READ for request in requests)
@@ -99,7 +102,7 @@ class Batch:
             if isinstance(replies, RaftKVError):
                 raise replies
         else:
-            replies = [request.reply for request in requests]
+            replies = [queued.request.reply for queued in self.queued]
         results = [
             convert_reply(reply, queued.shape, decode=self._decode)
             for reply, queued in zip(replies, self.queued, strict=True)

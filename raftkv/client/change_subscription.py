@@ -92,7 +92,7 @@ class ChangeSubscription(Subscription[Change[T]]):
         pause_s = super()._on_error(error)
         if error.code == _TOO_OLD:
             self._too_old[self._address] = error
-        if len(self._too_old) >= len(self._policy.nodes):
+        if len(self._too_old) >= len(self._policy.nodes.known):
             self._failure = error
         elif self._too_old and isinstance(self._failure, NoLeaderError):  # more informative than a timeout
             self._failure = next(iter(self._too_old.values()))

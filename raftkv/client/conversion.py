@@ -26,7 +26,7 @@ def to_bytes(word: Word) -> bytes:
         return word
     if isinstance(word, str):
         return word.encode()
-    if isinstance(word, int | float) and not isinstance(word, bool):
+    if isinstance(word, (int, float)) and not isinstance(word, bool):
         return repr(word).encode()
     if isinstance(word, bytearray | memoryview):
         return bytes(word)
@@ -84,7 +84,7 @@ def flatten_items(items: Mapping[Any, Word]) -> list[Word]:
 
 def to_argv(words: Iterable[Word]) -> list[bytes]:
     """Encode a whole command. Raises CommandError if it is empty or an argument cannot be encoded."""
-    argv = [to_bytes(word) for word in words]
+    argv = [word.encode() if type(word) is str else to_bytes(word) for word in words]
     if not argv:
         raise CommandError("a command needs a name")
     return argv

@@ -30,6 +30,7 @@ BOUND_TO_CONNECTION: Final = _names("""
     RAFT.ONCE RAFT.UNWATCH RAFT.WATCH SSUBSCRIBE UNSUBSCRIBE UNWATCH WATCH
 """)
 """Commands that change the connection's state, which would leak to the next user of a pooled connection."""
+_KINDS: Final = dict.fromkeys(WRITES, RequestKind.WRITE) | dict.fromkeys(READS, RequestKind.READ)
 
 
 def kind_of(argv: Sequence[bytes]) -> RequestKind:
@@ -38,10 +39,8 @@ def kind_of(argv: Sequence[bytes]) -> RequestKind:
     Raises CommandError for a command that would change the state of a pooled connection.
     """
     name = argv[0].upper()
-    if name in READS:
-        return RequestKind.READ
-    if name in WRITES:
-        return RequestKind.WRITE
+    if name in _KINDS:
+        return _KINDS[name]
     if name in BOUND_TO_CONNECTION or (name == b"CLIENT" and argv[1:2] and argv[1].upper() in {b"REPLY", b"SETNAME"}):
         raise CommandError(
             f"{name.decode('ascii', 'replace')} belongs to one connection, and this client has a pool of them; use the "

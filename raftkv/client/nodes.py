@@ -34,30 +34,28 @@ class Nodes:
         self.leader: str | None = None
         self._given = tuple(given)
         self._monotonic = monotonic
-        self._known = list(dict.fromkeys(given))
+        self.known = list(dict.fromkeys(given))
         self._avoid: dict[str, float] = {}  # address -> time until which it is tried last
         self._checked = monotonic()
         self._next_index = 0
         self._lock = threading.Lock()
 
-    def __len__(self) -> int:
-        return len(self._known)
-
     @property
-    def check_is_due(self) -> bool:
-        """Whether the next request should also ask which node is the leader."""
-        return self._monotonic() - self._checked > (LEADER_CHECK_S if self.leader else LEADER_SEARCH_S)
+    def check_at(self) -> float:
+        """The time after which the next request should also ask which node is the leader."""
+        return self._checked + (LEADER_CHECK_S if self.leader else LEADER_SEARCH_S)
 
     def pick(self, *, spread: bool = False) -> str:
         """Return the leader if it is known and healthy, otherwise the next node in round-robin order.
 
         With ``spread``, always use round-robin order. Nodes that recently failed come last.
         """
+        leader = self.leader
+        if leader is not None and not spread and not (leader in self._avoid and self._avoided(leader)):
+            return leader
         with self._lock:
-            if self.leader is not None and not spread and not self._avoided(self.leader):
-                return self.leader
-            count = len(self._known)
-            order = [self._known[(self._next_index + step) % count] for step in range(count)]
+            count = len(self.known)
+            order = [self.known[(self._next_index + step) % count] for step in range(count)]
             self._next_index = (self._next_index + 1) % count
             return next((item for item in order if not self._avoided(item)), order[0])
 
@@ -66,13 +64,14 @@ class Nodes:
         if isinstance(status, list):
             status = dict(zip(status[::2], status[1::2], strict=False))
         if not isinstance(status, dict):
+            self._checked = self._monotonic()  # or a user who may not run the command would send it with every request
             return ""
         halted: str = status.get(b"halted", b"").decode("utf-8", "replace")
         members = [item.decode() for item in status.get(b"client_addresses", ())]
         if halted:
             self.failed(address)
             with self._lock:  # this may be a removed node and the only one known, so keep the members it lists
-                self._set_members([*self._known, *members])
+                self._set_members([*self.known, *members])
             return halted
         with self._lock:
             self._checked = self._monotonic()
@@ -108,12 +107,12 @@ class Nodes:
     def _set_members(self, members: list[str]) -> None:
         """Replace the known nodes with ``members`` plus the seed addresses."""
         if members:
-            self._known = list(dict.fromkeys([*members[:NODES_MAX], *self._given]))
+            self.known = list(dict.fromkeys([*members[:NODES_MAX], *self._given]))
 
     def _set_leader(self, leader: str) -> None:
         self.leader = leader
-        if leader not in self._known and len(self._known) < NODES_MAX + len(self._given):
-            self._known.append(leader)
+        if leader not in self.known and len(self.known) < NODES_MAX + len(self._given):
+            self.known.append(leader)
 
     def _avoided(self, address: str) -> bool:
         return self._avoid.get(address, 0.0) > self._monotonic()

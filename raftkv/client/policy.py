@@ -25,11 +25,13 @@ from __future__ import annotations
 import math
 import re
 import threading
-from collections.abc import Callable, Generator, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
 from typing import Any, Final, TypeAlias
+
+from hiredis import pack_command
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end, with_timeout
 from raftkv.client.conversion import to_bytes
@@ -70,6 +72,8 @@ _FULL: Final = "NOSPACE"
 The server returns this error before it checks the session for a duplicate.
 """
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
+_MULTI: Final = pack_command((b"MULTI",))
+_STATUS: Final = pack_command(tuple(STATUS))
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
@@ -81,7 +85,10 @@ class RequestKind(Enum):
     OTHER = "other"
 
 
-@dataclass(frozen=True, slots=True)
+_WRITE: Final = RequestKind.WRITE  # looking up an enum's member is slow in Python 3.11
+
+
+@dataclass(slots=True)  # not frozen, like all that is created per command: that would make it several times slower
 class Exchange:
     """Send ``payload`` to a node and read ``replies`` replies."""
 
@@ -114,7 +121,7 @@ class Wait:
 Effect: TypeAlias = "Exchange | Wait"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Outcome:
     """The result of performing an effect."""
 
@@ -134,6 +141,8 @@ class Session:
     """The client's side of a session: assigns sequence numbers to writes and tracks the unanswered ones."""
 
     identity: bytes
+    acknowledged: int = 0
+    """The highest sequence number up to which nothing will be retried, so that the server may drop those replies."""
     _next: int = 1
     _outstanding: dict[int, None] = field(default_factory=dict)  # ascending: sequences are handed out in order
     _lock: threading.Lock = field(default_factory=threading.Lock)
@@ -142,9 +151,9 @@ class Session:
         """Return the next sequence number, or None if another could exceed the number of replies the server caches."""
         with self._lock:
             sequence = self._next
-            if sequence - next(iter(self._outstanding), sequence) >= OUTSTANDING_MAX:
+            if sequence - self.acknowledged > OUTSTANDING_MAX:
                 return None
-            self._next += 1
+            self._next = sequence + 1
             self._outstanding[sequence] = None
             return sequence
 
@@ -152,13 +161,7 @@ class Session:
         """Record that ``sequence`` will not be retried."""
         with self._lock:
             self._outstanding.pop(sequence, None)
-
-    def acknowledged(self) -> int:
-        """Return the highest sequence number up to which nothing will be retried, so the server may drop
-        those replies.
-        """
-        with self._lock:
-            return next(iter(self._outstanding), self._next) - 1
+            self.acknowledged = next(iter(self._outstanding), self._next) - 1
 
 
 @dataclass(slots=True, eq=False)
@@ -169,6 +172,8 @@ class Request:
     kind: RequestKind
     atomic: bool = False
     """Whether the commands are wrapped in MULTI and EXEC."""
+    block_s: float = 0.0
+    """How long the command may block on the server. That time does not count against any deadline."""
     reply: Any = None
     """The server's reply; an exception instance if it failed."""
     done: bool = False
@@ -176,8 +181,6 @@ class Request:
     """Whether an attempt may have taken effect without returning a reply."""
     session: Session | None = None
     sequence: int = 0
-    block_s: float = 0.0
-    """How long the command may block on the server. That time does not count against any deadline."""
     block_until: float | None = None
     """When the command's timeout ends, once it has been sent."""
 
@@ -188,8 +191,14 @@ class Request:
 
     def finish(self, reply: Any) -> None:
         """Complete the request with ``reply``."""
+        self.release_sequence()
         self.reply = reply
         self.done = True
+
+    def release_sequence(self) -> None:
+        """Release the sequence number, if there is one, so that the server may drop the cached reply."""
+        if self.session is not None:
+            self.session.release(self.sequence)
 
     def update_timeout(self, now: float, limit_s: float) -> None:
         """Start a blocking command's timeout at its first attempt. Later ones send what is left, up to ``limit_s``."""
@@ -203,18 +212,14 @@ class Request:
         """Return whether a blocking command that has been sent has any of its timeout left."""
         return self.block_until is not None and now < self.block_until
 
-    def argvs(self) -> Iterable[Sequence[bytes]]:
-        """Return the commands to send for one attempt."""
-        if not self.atomic:
-            return (self._last(self.commands[0]),)
-        return ([b"MULTI"], *self.commands, self._last([b"EXEC"]))
-
-    def _last(self, argv: Sequence[bytes]) -> Sequence[bytes]:
-        session = self.session
+    def encode(self) -> bytes:
+        """Return the bytes to send for one attempt."""
+        argv, session = (b"EXEC",) if self.atomic else self.commands[0], self.session
         if session is None:
-            return argv
-        numbers = (b"%d" % self.sequence, b"%d" % session.acknowledged())
-        return [b"RAFT.SESSION", b"RUN", session.identity, *numbers, *argv]
+            last = pack_command(tuple(argv))
+        else:
+            last = pack_command((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
+        return b"".join([_MULTI, *map(pack_command, map(tuple, self.commands)), last]) if self.atomic else last
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +268,8 @@ class Options(TlsOptions):
 class RetryBudget:
     """The retry budget of one operation: its deadline and its failure counts."""
 
+    __slots__ = ("_hops_left", "_policy", "_without_tls", "failures", "last_error", "until")
+
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self.until = policy.monotonic() + policy.options.deadline_s
@@ -273,7 +280,7 @@ class RetryBudget:
         """Reset the failure counts after a success."""
         self.failures = 0
         self._without_tls: set[str] = set()
-        self._hops_left = len(self._policy.nodes) + 1
+        self._hops_left = len(self._policy.nodes.known) + 1
 
     def hop(self) -> bool:
         """Return whether to retry without backoff, which is allowed once per node and once more for the leader."""
@@ -286,7 +293,7 @@ class RetryBudget:
         """
         if isinstance(error, TlsError):
             self._without_tls.add(address)
-        return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes)
+        return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes.known)
 
     def left_s(self) -> float:
         return self.until - self._policy.monotonic()
@@ -311,6 +318,7 @@ class Policy:
         self.rng = rng
         self.nodes = Nodes(options.nodes, monotonic)
         self.liveness = Liveness(options.attempt_timeout_s, monotonic)
+        self._spreads_reads = options.reads != "linearizable"
         self._session: Session | None = None
         self._opening = False
         self._token = 0
@@ -351,7 +359,7 @@ class Policy:
         halted = self.nodes.learn(address, replies[-1])
         if halted:
             raise NodeStoppedError(f"{address} has stopped: {halted}")
-        return self.nodes.leader in {None, address} or self.options.reads != "linearizable"
+        return self.nodes.leader in {None, address} or self._spreads_reads
 
     def read_after(self, token: int) -> None:
         """Make later reads see the writes that ``token`` covers. An older token has no effect."""
@@ -368,108 +376,109 @@ class Policy:
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
         budget = RetryBudget(self)
-        waiting = list(requests)
+        waiting = requests
         try:
-            if len(waiting) == 1 and waiting[0].block_s:
-                yield from self._pin_stream_ids(waiting[0], budget)
+            if len(requests) == 1 and requests[0].block_s:
+                yield from self._pin_stream_ids(requests[0], budget)
             while waiting:
-                chunk = self._chunk(waiting)
-                if any(request.kind is RequestKind.WRITE and request.session is None for request in chunk):
-                    yield from self._assign_sequences(chunk, budget)
-                yield from self._attempt([request for request in chunk if not request.done], budget)
+                chunk, later = _split(waiting)
                 for request in chunk:
-                    if request.done:
-                        self._release_sequence(request)
-                waiting = [request for request in chunk if not request.done] + waiting[len(chunk) :]
-        finally:
+                    if request.kind is _WRITE and request.session is None and not self._take(request):
+                        yield from self._await_sequence(request, chunk, budget)
+                        if request.done:  # no session could be opened, which has failed the whole chunk
+                            waiting = later
+                            break
+                else:
+                    waiting = (yield from self._attempt(chunk, budget)) + later
+                    if later and waiting[0] is later[0]:
+                        budget.renew()
+        except BaseException:
             for request in requests:
-                self._release_sequence(request)
+                request.release_sequence()
+            raise
 
-    def _chunk(self, waiting: Sequence[Request]) -> list[Request]:
-        """Return the longest prefix of ``waiting`` that fits in one exchange, and at least one request."""
-        chunk: list[Request] = []
-        commands = size = 0
-        for request in waiting:
-            commands += request.replies
-            size += sum(len(word) for argv in request.commands for word in argv)
-            if chunk and (commands > EXCHANGE_COMMANDS_MAX or size > EXCHANGE_BYTES_MAX):
-                break
-            chunk.append(request)
-        return chunk
-
-    def _attempt(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
-        """Send ``chunk`` once, process the replies, and back off if any request must be retried."""
-        if not chunk:
-            return
-        left_s = budget.left_s()
+    def _attempt(self, chunk: Sequence[Request], budget: RetryBudget) -> Generator[Effect, Outcome, list[Request]]:
+        """Send ``chunk`` once and process the replies. Return the requests to send again, after any backoff."""
+        began = self.monotonic()
+        left_s = budget.until - began
         if left_s <= 0:
             self._give_up(chunk, budget)
-            return
-        spread = self.options.reads != "linearizable" and all(request.kind is RequestKind.READ for request in chunk)
+            return []
+        spread = self._spreads_reads and all(request.kind is RequestKind.READ for request in chunk)
         address = self.nodes.pick(spread=spread)
-        check = self.nodes.check_is_due
-        blocking, began = [request for request in chunk if request.block_s], self.monotonic()
-        is_retried_pop = bool(blocking) and len(chunk) == 1 and chunk[0].in_doubt
-        # Only the first blocking command's timeout starts now. Each later one starts after the previous reply.
-        if blocking:
-            blocking[0].update_timeout(began, self.options.attempt_timeout_s if is_retried_pop else math.inf)
-        argvs = [argv for request in chunk for argv in request.argvs()] + [STATUS] * check
-        first = [[b"READ", b"AT", b"LEAST", b"%d" % self._token]] if spread and self.options.reads == "token" else []
-        argvs = [*first, *argvs]
-        block_s = sum(request.block_s for request in blocking) if blocking else 0.0
-        # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
-        # version 5, a delayed copy of the request could undo it.
-        reuse = not (blocking and blocking[0].in_doubt)
-        outcome = yield Exchange(
-            address,
-            encode_commands(argvs),
-            len(argvs),
-            self.options.attempt_timeout_s,
-            left_s,
-            block_s=block_s,
-            reuse=reuse,
+        parts = (
+            [pack_command((b"READ", b"AT", b"LEAST", b"%d" % self._token))]
+            if spread and self.options.reads == "token"
+            else []
         )
-        if blocking and outcome.sent and blocking[0].may_block_at(began):
-            self._credit_blocked_time(budget, outcome, address, began, block_s)
-        outcome = replace(outcome, replies=outcome.replies[len(first) :])
-        self._handle_outcome(chunk, outcome, address, budget)
-        if check and len(first) + len(outcome.replies) == len(argvs):
-            self.nodes.learn(address, outcome.replies[-1])
-        if all(request.done for request in chunk):
-            budget.renew()
-            if is_retried_pop and chunk[0].reply is None and chunk[0].may_block_at(self.monotonic()):
-                self._start_over(chunk[0])
-            return
-        try_other_node = outcome.error is not None or self.nodes.leader not in {None, address}
-        if not (try_other_node and budget.hop()):
-            yield Wait(budget.backoff_s())
-
-    def _handle_outcome(self, chunk: Sequence[Request], outcome: Outcome, address: str, budget: RetryBudget) -> None:
-        at = 0
+        first = count = len(parts)
+        blocking, block_s, is_retried_pop = None, 0.0, False
         for request in chunk:
-            replies = outcome.replies[at : at + request.replies]
-            at += request.replies
-            if len(replies) == request.replies:
-                self._handle_reply(request, _decisive(replies), address, budget)
+            if request.block_s:
+                if blocking is None:  # only its timeout starts now: each later one starts after the previous reply
+                    blocking, is_retried_pop = request, len(chunk) == 1 and request.in_doubt
+                    request.update_timeout(began, self.options.attempt_timeout_s if is_retried_pop else math.inf)
+                block_s += request.block_s
+            parts.append(request.encode())
+            count += request.replies
+        if check := began > self.nodes.check_at:
+            parts.append(_STATUS)
+            count += 1
+        exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
+        if blocking is not None:
+            # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
+            # version 5, a delayed copy of the request could undo it.
+            exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
+        outcome = yield exchange
+        if blocking is not None and outcome.sent and blocking.may_block_at(began):
+            self._credit_blocked_time(budget, outcome, address, began, block_s)
+        pending = self._handle_outcome(chunk, outcome, first, address, budget)
+        if check and len(outcome.replies) == count:
+            self.nodes.learn(address, outcome.replies[-1])
+        if pending:
+            try_other_node = outcome.error is not None or self.nodes.leader not in {None, address}
+            if not (try_other_node and budget.hop()):
+                yield Wait(budget.backoff_s())
+        elif is_retried_pop and chunk[0].reply is None and chunk[0].may_block_at(self.monotonic()):
+            budget.renew()
+            return [_start_over(chunk[0])]
+        return pending
+
+    def _handle_outcome(
+        self, chunk: Sequence[Request], outcome: Outcome, at: int, address: str, budget: RetryBudget
+    ) -> list[Request]:
+        """Give the requests their replies, which start at index ``at``. Return the requests that are not done."""
+        replies, pending = outcome.replies, []
+        for request in chunk:
+            end = at + request.replies
+            if end <= len(replies):
+                reply = _decisive(replies[at:end]) if request.atomic else replies[at]
+                if isinstance(reply, ResponseError):
+                    self._handle_error_reply(request, reply, address, budget)
+                else:
+                    request.finish(reply)
             elif outcome.sent:
                 self._handle_lost_reply(request, outcome.error)
+            if not request.done:
+                pending.append(request)
+            at = end
         if outcome.error is None:
-            return
+            return pending
         budget.last_error = outcome.error
         if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(address, outcome.error):
-            for request in chunk:
-                if not request.done:
-                    _fail_rejected(request, outcome.error)
-        else:
-            self._note_failure(address, outcome)
+            for request in pending:
+                _fail_rejected(request, outcome.error)
+            return []
+        self._note_failure(address, outcome)
+        return pending
 
-    def _handle_reply(self, request: Request, reply: Any, address: str, budget: RetryBudget) -> None:
-        """Complete ``request`` with ``reply``, or leave it pending for a retry."""
-        code = reply.code if isinstance(reply, ResponseError) else ""
+    def _handle_error_reply(self, request: Request, reply: ResponseError, address: str, budget: RetryBudget) -> None:
+        """Complete ``request`` with an error, or leave it pending for a retry."""
+        code = reply.code
         if code in _REFUSED:
             budget.last_error = reply
             self._redirected(reply, address)
-        elif request.in_doubt and code and _FULL in str(reply):
+        elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:
             budget.last_error = reply
@@ -523,21 +532,12 @@ class Policy:
             Request([[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]], RequestKind.READ) for key in keys.values()
         ]
         while pending := [lookup for lookup in lookups if not lookup.done]:
-            yield from self._attempt(self._chunk(pending), budget)
+            if not (yield from self._attempt(_split(pending)[0], budget)):
+                budget.renew()
         for at, lookup in zip(keys, lookups, strict=True):
             if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
                 argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
         request.commands = [argv]
-
-    def _start_over(self, request: Request) -> None:
-        """Turn a retried pop that found nothing into a new request, for the rest of its timeout.
-
-        A node that recovers may resubmit the abandoned attempt. Below cluster version 5, that copy displaces the retry,
-        which would then never be served. So a retry blocks only briefly, and the wait continues under a sequence number
-        that has no copies.
-        """
-        self._release_sequence(request)
-        request.session, request.done, request.in_doubt = None, False, False
 
     def _credit_blocked_time(
         self, budget: RetryBudget, outcome: Outcome, address: str, began: float, block_s: float
@@ -556,7 +556,7 @@ class Policy:
         if not self.liveness.start_probe(address):
             return None
         timeout_s = self.options.attempt_timeout_s
-        return Exchange(address, encode_commands([STATUS]), 1, timeout_s, timeout_s, needs_leader=False)
+        return Exchange(address, _STATUS, 1, timeout_s, timeout_s, needs_leader=False)
 
     def record_probe(self, address: str, outcome: Outcome) -> None:
         """Record the outcome of :meth:`liveness_probe`."""
@@ -566,21 +566,16 @@ class Policy:
             self.liveness.record_failure(address)
 
     # ---------------------------------------------------------------- the session
-    def _assign_sequences(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
-        """Assign a sequence number to each write in ``chunk``, opening a session if needed."""
-        for request in chunk:
-            if request.kind is not RequestKind.WRITE or request.session is not None or request.done:
+    def _await_sequence(self, request: Request, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
+        """Open a session, or wait while another operation does, until ``request`` has a sequence number or is done."""
+        while not request.done and not self._take(request):
+            if not self._begin_opening():
+                yield Wait(OPENING_POLL_S)
                 continue
-            while not self._take(request):
-                if not self._begin_opening():
-                    yield Wait(OPENING_POLL_S)
-                    continue
-                try:
-                    opened = yield from self._open(chunk, budget)
-                finally:
-                    self._opening = False
-                if not opened:
-                    return
+            try:
+                yield from self._open(chunk, budget)
+            finally:
+                self._opening = False
 
     def _begin_opening(self) -> bool:
         """Return whether this operation should open the session. Only one does, and the others wait."""
@@ -590,38 +585,32 @@ class Policy:
             self._opening = True
             return True
 
-    def _open(self, chunk: Sequence[Request], budget: RetryBudget) -> Generator[Effect, Outcome, bool]:
-        """Open a session. On failure, complete all of ``chunk`` with the error and return False."""
+    def _open(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
+        """Open a session. On failure, complete all of ``chunk`` with the error."""
         opening = Request([[b"RAFT.SESSION", b"OPEN"]], RequestKind.READ)  # safe to retry: an unused session expires
         while not opening.done:
             yield from self._attempt([opening], budget)
+        budget.renew()
         if isinstance(opening.reply, Exception):
             for request in chunk:
-                if not request.done:
-                    request.finish(opening.reply)
-            return False
+                request.finish(opening.reply)
+            return
         with self._lock:
             self._session = Session(opening.reply)
-        return True
 
     def _take(self, request: Request) -> bool:
+        """Give ``request`` a sequence number. Return False if that needs a new session."""
         session = self._session
-        sequence = session.take() if session is not None else None
-        if session is None or sequence is None:
+        if session is None or (sequence := session.take()) is None:
             return False
         request.session, request.sequence = session, sequence
         return True
-
-    def _release_sequence(self, request: Request) -> None:
-        """Release the request's sequence number, so that the server may drop the cached reply."""
-        if request.session is not None:
-            request.session.release(request.sequence)
 
     def _expired(self, request: Request, reply: ResponseError) -> None:
         with self._lock:
             if self._session is request.session:
                 self._session = None
-        self._release_sequence(request)
+        request.release_sequence()
         request.session = None
         if request.in_doubt:
             request.finish(SessionExpiredError(reply.message))
@@ -636,9 +625,8 @@ class Policy:
                 self._give_up([request], budget)
                 raise request.reply
             address = self.nodes.pick()
-            payload = encode_commands(request.argvs())
-            outcome = yield Exchange(address, payload, 1, self.options.attempt_timeout_s, left_s, hold=True)
-            self._handle_outcome([request], outcome, address, budget)
+            outcome = yield Exchange(address, request.encode(), 1, self.options.attempt_timeout_s, left_s, hold=True)
+            self._handle_outcome([request], outcome, 0, address, budget)
             if outcome.connection is not None:
                 return address, outcome.connection
             if request.done:
@@ -652,12 +640,11 @@ class Policy:
         Failures are definite, except that a writing EXEC may have taken effect. Return whether EXEC completed, which
         leaves the connection without watches.
         """
-        argvs = list(request.argvs())
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
         outcome = yield Exchange(
             address,
-            encode_commands(argvs),
-            len(argvs),
+            request.encode(),
+            request.replies,
             timeout_s,
             wait_s,
             connection,
@@ -685,6 +672,30 @@ class Policy:
         else:
             request.finish(ConnectionLostError(f"the transaction did not happen: {outcome.error}"))
         return False
+
+
+def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:
+    """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits."""
+    if len(waiting) > 1:
+        commands = size = 0
+        for at, request in enumerate(waiting):
+            commands += request.replies
+            for argv in request.commands:
+                size += sum(map(len, argv))
+            if at and (commands > EXCHANGE_COMMANDS_MAX or size > EXCHANGE_BYTES_MAX):
+                return waiting[:at], list(waiting[at:])
+    return waiting, []
+
+
+def _start_over(request: Request) -> Request:
+    """Turn a retried pop that found nothing into a new request, for the rest of its timeout.
+
+    A node that recovers may resubmit the abandoned attempt. Below cluster version 5, that copy displaces the retry,
+    which would then never be served. So a retry blocks only briefly, and the wait continues under a sequence number
+    that has no copies.
+    """
+    request.session, request.done, request.in_doubt = None, False, False
+    return request
 
 
 def _fail_rejected(request: Request, error: RaftKVError) -> None:

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 C = TypeVar("C")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Grant(Generic[C]):
     """Permission from the pool to use one connection.
 
@@ -38,7 +38,7 @@ class Waiter(Generic[C]):
 class Slots(Generic[C]):
     """Limits the connections to all nodes together to ``limit``, counting busy ones and those being opened.
 
-    A caller that obtains a :class:`Grant` must later call either :meth:`release` or :meth:`drop`, exactly once. Not
+    A caller that obtains a connection or a :class:`Grant` must later call either :meth:`release` or :meth:`drop`, exactly once. Not
     thread-safe: the caller must hold a lock.
     """
 
@@ -48,6 +48,11 @@ class Slots(Generic[C]):
         self._queue: deque[Waiter[C]] = deque()
         self.open = 0
         """Number of connections that are granted or idle."""
+
+    def take_idle(self, address: str) -> C | None:
+        """Return the most recently used idle connection to ``address``, if any. While callers wait, none is idle."""
+        idle = self._idle[address]
+        return idle.pop() if idle else None
 
     def enter(self, address: str, wake: Callable[[], None]) -> Waiter[C]:
         """Request a connection to ``address``. If the returned waiter has no grant yet, the caller waits for
@@ -78,7 +83,8 @@ class Slots(Generic[C]):
     def release(self, address: str, connection: C) -> None:
         """Return a reusable connection to the pool."""
         self._idle[address].append(connection)
-        self._serve()
+        if self._queue:
+            self._serve()
 
     def drop(self) -> None:
         """Free the slot of a granted connection that was closed or could not be opened."""
@@ -107,8 +113,8 @@ class Slots(Generic[C]):
         """Find a slot for a connection to ``address``, or return None if all are in use. Prefer the most recently used
         idle connection to that node, then a free slot, and finally evict an idle connection to another node.
         """
-        if self._idle[address]:
-            return Grant(idle=self._idle[address].pop())
+        if (idle := self.take_idle(address)) is not None:
+            return Grant(idle)
         if self.open < self.limit:
             self.open += 1
             return Grant()

@@ -30,7 +30,7 @@ class BlockingReceiver(Subscription[Event]):
                 self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
             if payload:
                 self._connection.send(payload, time.monotonic() + self._read_timeout_s)
-            self._end_step(self._connection.listen(b"", time.monotonic() + wait_s))
+            self._end_step(self._connection.receive(time.monotonic() + wait_s))
         except RaftKVError as error:
             self._fail_step(error)
 
@@ -50,6 +50,8 @@ class AsyncReceiver(Subscription[Event]):
             if self._connection is None:
                 until = now() + self._read_timeout_s
                 self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
-            self._end_step(await self._connection.listen(payload, now() + wait_s))
+            if payload:
+                self._connection.send(payload)
+            self._end_step(await self._connection.receive(now() + wait_s))
         except RaftKVError as error:
             self._fail_step(error)

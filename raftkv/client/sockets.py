@@ -7,9 +7,9 @@ import select
 import socket
 import threading
 import time
-from dataclasses import replace
-from ssl import SSLContext
-from typing import Any, Final
+from collections.abc import Callable
+from ssl import SSLContext, SSLWantReadError, SSLWantWriteError
+from typing import Any, Final, TypeVar
 
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
 from raftkv.client.policy import Exchange, Outcome, Policy
@@ -20,7 +20,13 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.replies import Push
 from raftkv.tls.errors import explain, is_tls_failure
 
-READ_BYTES: Final = 256 * 1024
+R = TypeVar("R")
+
+READ_BYTES: Final = 64 * 1024
+"""The size of a read. It exceeds a TLS record, so OpenSSL holds back no data that ``poll`` would miss, and is below the
+size for which ``malloc`` makes system calls.
+"""
+_NOT_READY: Final = (BlockingIOError, SSLWantReadError, SSLWantWriteError)
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -37,7 +43,7 @@ def excuse_short_timeout(outcome: Outcome, given_s: float, timeout_s: float) -> 
     than half counts as too little.
     """
     if isinstance(outcome.error, NoAnswerError) and given_s < timeout_s / 2:
-        return replace(outcome, error=ConnectionLostError(outcome.error.message))
+        return Outcome(outcome.replies, ConnectionLostError(outcome.error.message))
     return outcome
 
 
@@ -50,17 +56,16 @@ def connection_error(address: str, error: Exception) -> ConnectionLostError:
     return ConnectionLostError(f"{address}: {error}")
 
 
-def completed_outcome(replies: list[Any], count: int, address: str) -> Outcome:
-    """Return the outcome of a request that expected ``count`` replies and received ``replies``. Receiving more than
-    ``count`` is a protocol error.
-    """
-    if len(replies) > count:
-        return Outcome(replies[:count], connection_error(address, ProtocolError("more replies than requests")))
-    return Outcome(replies)
+def surplus_outcome(replies: list[Any], count: int, address: str) -> Outcome:
+    """Return the outcome of an exchange that received more than the expected ``count`` replies: a protocol error."""
+    return Outcome(replies[:count], connection_error(address, ProtocolError("more replies than requests")))
 
 
 class Connection:
-    """A socket to one node. It is unusable after any failure, since a late reply would match the wrong request."""
+    """A socket to one node. It is unusable after any failure, since a late reply would match the wrong request.
+
+    The socket is non-blocking, because a socket with a timeout needs two more system calls for each operation.
+    """
 
     def __init__(self, address: str, until: float, tls: SSLContext | None = None) -> None:
         try:
@@ -73,6 +78,10 @@ class Connection:
                 raise connection_error(address, error) from error
             raise ConnectionLostError(f"cannot connect to {address}: {error}") from error
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket.setblocking(False)
+        self._readable = select.poll()
+        self._readable.register(self._socket, select.POLLIN)
+        self._closed = False
         self._parser = ReplyParser()
         self._address = address
 
@@ -80,29 +89,40 @@ class Connection:
         """Send ``payload``, read ``count`` replies before ``until`` (monotonic seconds)."""
         replies: list[Any] = []
         try:
+            if payload:
+                self.send(payload, until)
             while len(replies) < count:
-                replies += [reply for reply in self.listen(payload, until) if not isinstance(reply, Push)]
-                payload = b""
+                for reply in self.receive(until):
+                    if type(reply) is not Push:
+                        replies.append(reply)  # noqa: PERF401 -- a comprehension is a call in Python 3.11
         except ConnectionLostError as error:
             return Outcome(replies, error)
-        return completed_outcome(replies, count, self._address)
+        return Outcome(replies) if len(replies) == count else surplus_outcome(replies, count, self._address)
 
     def send(self, payload: bytes, until: float) -> None:
         """Send all of ``payload``. Raises ConnectionLostError."""
         try:
-            self._socket.settimeout(max(0.001, until - time.monotonic()))
-            self._socket.sendall(payload)
+            try:
+                sent = self._socket.send(payload)
+            except _NOT_READY:
+                sent = 0
+            if sent < len(payload):
+                self._wait_for(self._socket.sendall, memoryview(payload)[sent:], until)
         except OSError as error:
             self.close()  # after a partial send, no later read may wait for the reply
             raise connection_error(self._address, error) from error
 
-    def listen(self, payload: bytes, until: float) -> list[Any]:
-        """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
-        if payload:
-            self.send(payload, until)
+    def receive(self, until: float) -> list[Any]:
+        """Return the replies and pushes from one read. Raises ConnectionLostError."""
         try:
-            self._socket.settimeout(max(0.001, until - time.monotonic()))
-            data = self._socket.recv(READ_BYTES)
+            if self._closed:  # the descriptor that is polled may belong to another file by now
+                raise ConnectionError("closed by the client")
+            if not self._readable.poll(max(1.0, (until - time.monotonic()) * 1000)):
+                raise TimeoutError
+            try:
+                data = self._socket.recv(READ_BYTES)
+            except _NOT_READY:  # part of a TLS record, or one without data
+                data = self._wait_for(self._socket.recv, READ_BYTES, until)
             if not data:
                 raise ConnectionError("closed by the server")
             return self._parser.feed(data)
@@ -111,13 +131,20 @@ class Connection:
 
     def stale(self) -> bool:
         """Return whether an idle connection is readable, which means end of file or an unsolicited reply."""
-        poll = select.poll()
-        poll.register(self._socket, select.POLLIN)
-        return bool(poll.poll(0))
+        return bool(self._readable.poll(0))
 
     def close(self) -> None:
+        self._closed = True
         with contextlib.suppress(OSError):
             self._socket.close()
+
+    def _wait_for(self, operation: Callable[[Any], R], argument: object, until: float) -> R:
+        """Call a method of the socket, and let it block until ``until``."""
+        self._socket.settimeout(max(0.001, until - time.monotonic()))
+        try:
+            return operation(argument)
+        finally:
+            self._socket.setblocking(False)
 
 
 class Pool:
@@ -149,16 +176,18 @@ class Pool:
             raise
         except RaftKVError as error:
             return Outcome((), error, sent=False)
-        reusable = hold = False
+        reusable = held = False
         try:
             outcome = self._exchange(connection, effect, until)
-            outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
-            reusable = outcome.error is None and effect.reuse
-            hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
+            if outcome.error is not None:
+                return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
+            reusable = effect.reuse
+            if effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies):
+                outcome.connection, held = connection, True
+            return outcome
         finally:
-            if not hold:
+            if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
-        return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""
@@ -199,30 +228,39 @@ class Pool:
             if policy.liveness.failed_since(address, began):
                 break
             payload = b""
-        return replace(outcome, replies=replies)
+        return Outcome(replies, outcome.error)
 
     def _grant(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
         """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
-            woken = threading.Event()
             with self._lock:
-                waiter = None if self._closed else slots.enter(address, woken.set)
-            if waiter is not None and waiter.grant is None:
-                self._wait(slots, waiter, woken, deadline)
-            if waiter is None or waiter.grant is None:
-                raise ClosedError("the client was closed")
-            grant = waiter.grant
-            if grant.evict is not None:
-                grant.evict.close()
-            if grant.idle is None or not grant.idle.stale():
-                return grant.idle
-            self._release(slots, address, grant.idle, reusable=False)
+                if self._closed:
+                    raise ClosedError("the client was closed")
+                idle = slots.take_idle(address)
+            if idle is None:
+                idle = self._wait_for_slot(slots, address, deadline)
+            if idle is None or not idle.stale():
+                return idle
+            self._release(slots, address, idle, reusable=False)
+
+    def _wait_for_slot(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
+        woken = threading.Lock()  # as an event, at a fraction of the cost of threading.Event
+        woken.acquire()
+        with self._lock:
+            waiter = None if self._closed else slots.enter(address, woken.release)
+        if waiter is not None and waiter.grant is None:
+            self._wait(slots, waiter, woken, deadline)
+        if waiter is None or waiter.grant is None:
+            raise ClosedError("the client was closed")
+        if waiter.grant.evict is not None:
+            waiter.grant.evict.close()
+        return waiter.grant.idle
 
     def _wait(
-        self, slots: Slots[Connection], waiter: Waiter[Connection], woken: threading.Event, deadline: float
+        self, slots: Slots[Connection], waiter: Waiter[Connection], woken: threading.Lock, deadline: float
     ) -> None:
         try:
-            if woken.wait(max(0.0, deadline - time.monotonic())):
+            if woken.acquire(timeout=max(0.0, deadline - time.monotonic())):
                 return
             error: BaseException = BusyError(f"all {slots.limit} connections are in use")
         except BaseException as interrupt:  # noqa: BLE001 -- re-raised below, after leaving the queue

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from dataclasses import replace
 from ssl import SSLContext
 from typing import Any
 
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
 from raftkv.client.policy import Exchange, Outcome, Policy
-from raftkv.client.pool import Slots, Waiter
-from raftkv.client.sockets import READ_BYTES, completed_outcome, connection_error, excuse_short_timeout, split_address
+from raftkv.client.pool import Slots
+from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
 from raftkv.client.tls import check_tls_required
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
@@ -19,13 +18,63 @@ from raftkv.protocol.replies import Push
 from raftkv.tls.errors import is_tls_failure
 
 
+class _Inbox(asyncio.BufferedProtocol):
+    """Collects a connection's incoming bytes until they are taken. It stops reading while a slow consumer is behind."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self.data = bytearray()
+        self.error: Exception | None = None
+        """Why the connection has ended."""
+        self.waiter: asyncio.Future[None] | None = None
+        self._buffer = memoryview(bytearray(READ_BYTES))
+        self._paused = False
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def get_buffer(self, _sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data += self._buffer[:nbytes]
+        if len(self.data) > 2 * READ_BYTES and not self._paused:
+            self._paused = True
+            self.transport.pause_reading()
+        self.wake()
+
+    def eof_received(self) -> None:
+        self.connection_lost(None)  # the transport's own call waits until all output has been sent
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.error = exc or self.error or ConnectionError("closed by the server")
+        self.wake()
+
+    def wake(self) -> None:
+        if self.waiter is not None and not self.waiter.done():
+            self.waiter.set_result(None)
+
+    def take(self) -> bytes:
+        """Return the collected bytes. Without any, raise the error that ended the connection, or TimeoutError."""
+        if not self.data:
+            raise self.error or TimeoutError
+        data = bytes(self.data)
+        self.data.clear()
+        if self._paused and self.error is None:
+            self._paused = False
+            self.transport.resume_reading()
+        return data
+
+
 class Connection:
     """A stream to one node. It is unusable after any failure, since a late reply would match the wrong request."""
 
-    def __init__(self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
-        self._plain = writer.get_extra_info("sslcontext") is None
+    def __init__(self, address: str, inbox: _Inbox) -> None:
+        self._inbox = inbox
+        self._transport = inbox.transport
+        self._loop = asyncio.get_running_loop()
+        self._plain = self._transport.get_extra_info("sslcontext") is None
         self._parser = ReplyParser()
         self._address = address
 
@@ -35,7 +84,8 @@ class Connection:
         host, port = split_address(address)
         try:
             async with asyncio.timeout_at(until):
-                return cls(address, *await asyncio.open_connection(host, port, ssl=tls))
+                _, inbox = await asyncio.get_running_loop().create_connection(_Inbox, host, port, ssl=tls)
+                return cls(address, inbox)
         except (OSError, UnicodeError) as error:
             if is_tls_failure(error):
                 raise connection_error(address, error) from error
@@ -45,37 +95,50 @@ class Connection:
         """Send ``payload``, read ``count`` replies before ``until`` (loop time)."""
         replies: list[Any] = []
         try:
+            if payload:
+                self.send(payload)
             while len(replies) < count:
-                replies += [reply for reply in await self.listen(payload, until) if not isinstance(reply, Push)]
-                payload = b""
+                for reply in await self.receive(until):
+                    if type(reply) is not Push:
+                        replies.append(reply)  # noqa: PERF401 -- a comprehension is a call in Python 3.11
         except ConnectionLostError as error:
             return Outcome(replies, error)
-        return completed_outcome(replies, count, self._address)
+        return Outcome(replies) if len(replies) == count else surplus_outcome(replies, count, self._address)
 
-    async def listen(self, payload: bytes, until: float) -> list[Any]:
-        """Send ``payload``, if any, and return the replies and pushes from one read. Raises ConnectionLostError."""
+    def send(self, payload: bytes) -> None:
+        """Start sending ``payload``. A failure is reported by :meth:`receive`."""
+        if not self._transport.is_closing():
+            self._transport.write(payload)
+
+    async def receive(self, until: float) -> list[Any]:
+        """Return the replies and pushes that have arrived, after waiting for any data. Raises ConnectionLostError."""
+        inbox = self._inbox
+        if not inbox.data and inbox.error is None:
+            inbox.waiter = self._loop.create_future()
+            timer = self._loop.call_at(until, inbox.wake)
+            try:
+                await inbox.waiter
+            finally:
+                timer.cancel()
         try:
-            async with asyncio.timeout_at(until):
-                if payload:
-                    self._writer.write(payload)
-                    await self._writer.drain()
-                data = await self._reader.read(READ_BYTES)
-            if not data:
-                raise ConnectionError("closed by the server")
-            return self._parser.feed(data)
+            return self._parser.feed(inbox.take())
         except (OSError, ProtocolError) as error:
             raise connection_error(self._address, error) from error
 
     def stale(self) -> bool:
         """Return whether the server has closed an idle connection."""
-        return self._reader.at_eof() or self._writer.is_closing()
+        return self._inbox.error is not None or self._transport.is_closing()
 
     def close(self) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed, and the socket with it
             if self._plain:
-                self._writer.close()
+                self._transport.close()
             else:  # a TLS shutdown waits for the node, and the loop may end first
-                self._writer.transport.abort()
+                self._transport.abort()
+
+    def __del__(self) -> None:
+        if not self._transport.is_closing():  # the loop would keep the socket of a forgotten client open
+            self.close()
 
 
 class Pool:
@@ -107,16 +170,18 @@ class Pool:
             raise
         except RaftKVError as error:
             return Outcome((), error, sent=False)
-        reusable = hold = False
+        reusable = held = False
         try:
             outcome = await self._exchange(connection, effect, until)
-            outcome = excuse_short_timeout(outcome, until - begun, effect.timeout_s)
-            reusable = outcome.error is None and effect.reuse
-            hold = effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies)
+            if outcome.error is not None:
+                return excuse_short_timeout(outcome, until - begun, effect.timeout_s)
+            reusable = effect.reuse
+            if effect.hold and reusable and not any(isinstance(reply, RaftKVError) for reply in outcome.replies):
+                outcome.connection, held = connection, True
+            return outcome
         finally:
-            if not hold:
+            if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
-        return replace(outcome, connection=connection) if hold else outcome
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""
@@ -156,29 +221,25 @@ class Pool:
             if policy.liveness.failed_since(address, began):
                 break
             payload = b""
-        return replace(outcome, replies=replies)
+        return Outcome(replies, outcome.error)
 
     async def _grant(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
         """Acquire a pool slot. Return an idle connection, or None if the caller must open a new one."""
         while True:
-            waiter = None if self._closed else await self._wait_for_slot(slots, address, deadline)
-            if waiter is None or waiter.grant is None:
+            if self._closed:
                 raise ClosedError("the client was closed")
-            grant = waiter.grant
-            if grant.evict is not None:
-                grant.evict.close()
-            if grant.idle is None or not grant.idle.stale():
-                return grant.idle
-            self._release(slots, address, grant.idle, reusable=False)
+            idle = slots.take_idle(address) or await self._wait_for_slot(slots, address, deadline)
+            if idle is None or not idle.stale():
+                return idle
+            self._release(slots, address, idle, reusable=False)
 
-    async def _wait_for_slot(self, slots: Slots[Connection], address: str, deadline: float) -> Waiter[Connection]:
+    async def _wait_for_slot(self, slots: Slots[Connection], address: str, deadline: float) -> Connection | None:
         woken = asyncio.Event()
         waiter = slots.enter(address, woken.set)
-        if waiter.grant is not None:
-            return waiter
         try:
-            async with asyncio.timeout_at(deadline):
-                await woken.wait()
+            if waiter.grant is None:
+                async with asyncio.timeout_at(deadline):
+                    await woken.wait()
         except (TimeoutError, asyncio.CancelledError) as error:
             evicted = slots.leave(waiter)
             if evicted is not None:
@@ -186,7 +247,11 @@ class Pool:
             if isinstance(error, TimeoutError):
                 raise BusyError(f"all {slots.limit} connections are in use") from None
             raise
-        return waiter
+        if waiter.grant is None:
+            raise ClosedError("the client was closed")
+        if waiter.grant.evict is not None:
+            waiter.grant.evict.close()
+        return waiter.grant.idle
 
     async def _open(self, slots: Slots[Connection], effect: Exchange, until: float) -> Connection:
         address = effect.address

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.client.commands.caller import Caller, T, flags, option
+from raftkv.client.commands.caller import Caller, T, flags
 from raftkv.client.conversion import (
     Duration,
     Timestamp,
@@ -44,8 +44,7 @@ class StringCommands(Caller[T]):
         pxat: Timestamp | None = None,
     ) -> bool:
         """Set ``key`` to ``value``, with an optional expiry. Return False if ``nx`` or ``xx`` prevented the write."""
-        expiry = _expiry(ex, px, exat, pxat)
-        return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), shape=is_ok)
+        return self._call("SET", key, value, *_options(ex, px, exat, pxat, nx, xx, keepttl), shape=is_ok)
 
     def put(self, key: Word, value: Word) -> bool:
         """Set ``key`` to ``value``."""
@@ -65,8 +64,7 @@ class StringCommands(Caller[T]):
         pxat: Timestamp | None = None,
     ) -> T | None:
         """Like :meth:`set`, but return the old value (SET ... GET)."""
-        expiry = _expiry(ex, px, exat, pxat)
-        return self._call("SET", key, value, *expiry, *flags(nx=nx, xx=xx, keepttl=keepttl), "GET")
+        return self._call("SET", key, value, *_options(ex, px, exat, pxat, nx, xx, keepttl), "GET")
 
     def setnx(self, key: Word, value: Word) -> bool:
         """Set ``key`` only if it does not exist, and return whether it was set."""
@@ -98,8 +96,7 @@ class StringCommands(Caller[T]):
         persist: bool = False,
     ) -> T | None:
         """Return the value of ``key``, and set its expiry or, with ``persist``, remove it."""
-        expiry = _expiry(ex, px, exat, pxat)
-        return self._call("GETEX", key, *expiry, *flags(persist=persist))
+        return self._call("GETEX", key, *_options(ex, px, exat, pxat), *flags(persist=persist))
 
     def mget(self, *keys: Words) -> list[T | None]:
         """Return the values of ``keys``, in order."""
@@ -162,10 +159,29 @@ class StringCommands(Caller[T]):
         return self._call("LCS", first, second, "LEN")
 
 
-def _expiry(ex: Duration | None, px: Duration | None, exat: Timestamp | None, pxat: Timestamp | None) -> list[Word]:
-    return [
-        *option("EX", None if ex is None else in_seconds(ex)),
-        *option("PX", None if px is None else in_millis(px)),
-        *option("EXAT", None if exat is None else at_second(exat)),
-        *option("PXAT", None if pxat is None else at_millisecond(pxat)),
-    ]
+def _options(
+    ex: Duration | None,
+    px: Duration | None,
+    exat: Timestamp | None,
+    pxat: Timestamp | None,
+    nx: bool = False,
+    xx: bool = False,
+    keepttl: bool = False,
+) -> list[Word]:
+    """Return the options of SET or GETEX. SET is too frequent to call ``option`` for each."""
+    words: list[Word] = []
+    if ex is not None:
+        words += "EX", in_seconds(ex)
+    if px is not None:
+        words += "PX", in_millis(px)
+    if exat is not None:
+        words += "EXAT", at_second(exat)
+    if pxat is not None:
+        words += "PXAT", at_millisecond(pxat)
+    if nx:
+        words.append("NX")
+    if xx:
+        words.append("XX")
+    if keepttl:
+        words.append("KEEPTTL")
+    return words

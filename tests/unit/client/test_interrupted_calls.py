@@ -33,6 +33,17 @@ def test_a_failed_transaction_can_be_retried_or_reset():
     assert sent == [[b"LPOP", b"first"], [b"LPOP", b"first"], [b"LLEN", b"second"]]
 
 
+def test_an_interrupted_pipeline_does_not_repeat_the_commands_that_were_answered():
+    client, _ = replying(1)
+    pipeline = client.pipeline().incr("a").incr("b")
+    with pytest.raises(IndexError):  # there is no second reply
+        pipeline.execute()
+    client, sent = replying(2)
+    pipeline._run = client._run
+    assert pipeline.execute() == [1, 2]
+    assert [argv[1] for argv in sent] == [b"b"]
+
+
 def test_a_transaction_cannot_commit_after_a_watch_error():
     transaction, attempts = RaftKV().watch("k"), []
 

@@ -235,6 +235,18 @@ def test_long_pipelines_go_in_parts():
     assert driver.run(large, [b"a"], [b"b"]) == [b"a", b"b"]
 
 
+def test_a_session_that_cannot_be_opened_fails_only_its_part_of_a_pipeline():
+    driver, full = PolicyDriver(), ResponseError("ERR too many sessions")
+    requests = [read(), *(write() for _ in range(512))]
+    assert driver.run(requests, [full], [SESSION], [1]) == [full] * 512 + [1]
+
+
+def test_each_part_of_a_pipeline_starts_with_the_shortest_backoff():
+    driver = PolicyDriver()
+    driver.run([read() for _ in range(513)], *[[DOWN] * 512] * 3, [b"v"] * 512, [DOWN], [b"v"])
+    assert driver.delays[2] > BACKOFF_S_MIN >= driver.delays[3]
+
+
 def test_a_session_is_replaced_before_the_server_would_run_out_of_replies():
     driver = PolicyDriver()
     stuck = driver.policy.run([write()])
@@ -322,6 +334,14 @@ def test_the_leader_is_rechecked_periodically():
     assert driver.sent[-1] == ("a:1", ["GET k", "RAFT.STATUS role leader halted client_addresses"])
     driver.run([read()], [b"v"])
     assert driver.sent[-1] == ("c:3", ["GET k"])
+
+
+def test_a_user_who_may_not_check_the_leader_does_not_ask_with_every_request():
+    driver = PolicyDriver()
+    driver.clock.now += 1
+    assert driver.run([read()], [b"v", ResponseError("NOPERM not for you")]) == [b"v"]
+    driver.run([read()], [b"v"])
+    assert driver.sent[-1][1] == ["GET k"]
 
 
 def handshake_replies(*members, leader):
