@@ -277,6 +277,10 @@ class AsyncPipeline(PipelineCommands[T]):
         """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
         return self.add(*split_name(args))
 
+    def register_script(self, script: Word) -> AsyncScript:
+        """Return a callable that queues a Lua script in this pipeline."""
+        return AsyncScript(self, script)
+
     async def reset(self) -> None:
         """Discard the queued commands."""
         self._batch.queued.clear()

@@ -11,7 +11,7 @@ from typing import Any
 from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
 from raftkv.client.kinds import kind_of
-from raftkv.client.policy import Options, Policy, Request, RequestKind
+from raftkv.client.policy import DEADLINE_S, Options, Policy, Request, RequestKind
 from raftkv.client.tls import TlsArguments
 from raftkv.errors import RaftKVError
 
@@ -21,6 +21,9 @@ class ConnectionOptions(TlsArguments, total=False):
 
     deadline_s: float
     attempt_timeout_s: float
+    socket_timeout: float | None
+    """redis-py's name for ``attempt_timeout_s``. It also raises the default ``deadline_s`` to at least its value."""
+    socket_connect_timeout: float | None
     username: str | None
     password: str | None
     db: int | str
@@ -46,6 +49,12 @@ def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
         nodes = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}"]
     elif isinstance(nodes, str) or "host" in rest or "port" in rest:
         raise ValueError('nodes: give either a list, as ["127.0.0.1:7379"], or host= and port=')
+    if (timeout_s := rest.pop("socket_timeout", None)) is not None:
+        if "attempt_timeout_s" in rest:
+            raise ValueError("socket_timeout: is another name for attempt_timeout_s, so give only one of them")
+        if timeout_s <= 0:
+            raise ValueError("socket_timeout: must be positive")
+        rest = {"attempt_timeout_s": timeout_s, "deadline_s": max(DEADLINE_S, timeout_s), **rest}
     return Options(tuple(nodes), **rest)
 
 

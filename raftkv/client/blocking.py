@@ -263,6 +263,10 @@ class Pipeline(PipelineCommands[T]):
         """Like :meth:`add`, but the first argument may include a subcommand, as in ``"CONFIG GET"``."""
         return self.add(*split_name(args))
 
+    def register_script(self, script: Word) -> Script:
+        """Return a callable that queues a Lua script in this pipeline."""
+        return Script(self, script)
+
     def reset(self) -> None:
         """Discard the queued commands."""
         self._batch.queued.clear()

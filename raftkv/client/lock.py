@@ -6,6 +6,9 @@ The holder sends it with every write, and the protected resource rejects a token
 
 The lock is the key ``name``, which holds a random owner id. The tokens come from the counter ``name:fence``. A missing
 counter starts at the cluster's clock in microseconds, so tokens keep increasing even if the counter is evicted or deleted.
+
+The locks ``name`` and ``name:fence`` therefore need the same key. Neither key can be renamed, because clients of all
+releases must agree on both. Instead, whichever of the two locks finds the other's value there raises LockError.
 """
 
 from __future__ import annotations
@@ -19,13 +22,24 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any, Final, Self
 
-from raftkv.client.conversion import Word, to_bytes
+from raftkv.client.conversion import Word, text, to_bytes
 from raftkv.client.errors import LockError, LockNotOwnedError
 from raftkv.errors import RaftKVError
 
 _ACQUIRE: Final = """
-if redis.call('EXISTS', KEYS[1]) == 1 then return false end
-if redis.call('EXISTS', KEYS[2]) == 0 then
+if redis.call('EXISTS', KEYS[1]) == 1 then
+  if KEYS[1]:sub(-6) == ':fence' and redis.pcall('PTTL', KEYS[1]) == -1 then
+    local value = redis.pcall('GET', KEYS[1]) -- a counter has the 16 digits of a time in microseconds
+    if type(value) == 'string' and #value == 16 and not value:find('%D') then
+      return 'its key is the fencing counter of the lock whose name lacks the suffix ":fence"'
+    end
+  end
+  return false
+end
+local counter = redis.call('GET', KEYS[2])
+if counter and not counter:find('^%-?%d+$') then
+  return 'the key of its fencing counter, which has the suffix ":fence", holds another lock or value'
+elseif not counter then
   if type(redis.pcall('CGET', KEYS[2])) ~= 'table' then -- CGET succeeds only in an eventual database
     return redis.error_reply('ERR a lock needs a linearizable database, and this one is eventual')
   end
@@ -103,6 +117,14 @@ class _BaseLock:
         ttl_ms = _milliseconds(self.timeout) if self.timeout else 0
         return self._acquire([self.name, to_bytes(self.name) + b":fence"], [owner, ttl_ms])
 
+    def _is_granted(self, owner: bytes, reply: int | bytes | str | None) -> bool:
+        """Process the reply to an attempt: a fencing token, None if the lock is held, or why its name is unusable."""
+        if isinstance(reply, bytes | str):
+            raise LockError(f"the lock {self.name!r} needs another name: {text(reply)}")
+        if reply is not None:
+            self._local.grant = owner, reply
+        return reply is not None
+
     def _send_release(self) -> Any:
         return self._release([self.name], [self._held()[0]])
 
@@ -147,11 +169,10 @@ class Lock(_BaseLock):
         """Try to take the lock every ``sleep`` seconds, and return whether it was taken. ``token`` is the owner id."""
         owner, give_up_at = _owner_id(token), self._give_up_at(blocking, blocking_timeout)
         pause_s = self.sleep if sleep is None else sleep
-        while (fencing_token := self._send_acquire(owner)) is None:
+        while not self._is_granted(owner, self._send_acquire(owner)):
             if time.monotonic() + pause_s > give_up_at:
                 return False
             time.sleep(pause_s)
-        self._local.grant = owner, fencing_token
         return True
 
     def release(self) -> None:
@@ -200,16 +221,15 @@ class AsyncLock(_BaseLock):
         """Like :meth:`Lock.acquire`, with the argument order of ``redis.asyncio``."""
         owner, give_up_at = _owner_id(token), self._give_up_at(blocking, blocking_timeout)
         pause_s = self.sleep if sleep is None else sleep
-        while (fencing_token := await self._try_acquire(owner)) is None:
+        while not self._is_granted(owner, await self._try_acquire(owner)):
             if time.monotonic() + pause_s > give_up_at:
                 return False
             await asyncio.sleep(pause_s)
-        self._local.grant = owner, fencing_token
         return True
 
-    async def _try_acquire(self, owner: bytes) -> int | None:
+    async def _try_acquire(self, owner: bytes) -> Any:
         """Make one attempt. If the caller is cancelled, finish it in the background and release what it acquired."""
-        attempt: asyncio.Future[int | None] = asyncio.ensure_future(self._send_acquire(owner))
+        attempt: asyncio.Future[Any] = asyncio.ensure_future(self._send_acquire(owner))
         try:
             return await asyncio.shield(attempt)
         except asyncio.CancelledError:
@@ -218,9 +238,9 @@ class AsyncLock(_BaseLock):
             cleanup.add_done_callback(_CLEANUPS.discard)
             raise
 
-    async def _release_abandoned(self, attempt: asyncio.Future[int | None], owner: bytes) -> None:
+    async def _release_abandoned(self, attempt: asyncio.Future[Any], owner: bytes) -> None:
         with suppress(RaftKVError):  # no caller is left to report it to; the lock's timeout still applies
-            if await attempt is not None:
+            if isinstance(await attempt, int):
                 await self._release([self.name], [owner])
 
     async def release(self) -> None:

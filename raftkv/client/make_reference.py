@@ -43,6 +43,8 @@ def render() -> str:
     options = [row for cls in (Options, TlsOptions) for row in _fields(cls)]
     options.insert(1, ("`host`, `port`", "The address of a single node, in place of `nodes`: 127.0.0.1 and 7379."))
     options.insert(2, ("`decode_responses=False`", "Whether strings are returned as `str` instead of `bytes`."))
+    timeout = "redis-py's name for `attempt_timeout_s`. It also raises the default `deadline_s` to at least its value."
+    options.insert(5, ("`socket_timeout=None`", timeout))
     parts = [_HEAD, "## Options\n", _table(("Argument", "Description"), options)]
     parts += ["## RaftKV\n", _method_table([client.RaftKV, HasJson])]
     for group in Commands.__bases__:

@@ -57,6 +57,7 @@ EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The same limit in bytes. A single larger request is sent on its own."""
 OUTSTANDING_MAX: Final = 1024
 """Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
+DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
 OPENING_POLL_S: Final = 0.005
@@ -228,10 +229,12 @@ class Options(TlsOptions):
 
     nodes: tuple[str, ...]
     """The host:port addresses of any members. The client discovers the rest."""
-    deadline_s: float = 10.0
+    deadline_s: float = DEADLINE_S
     """Deadline for one operation, including all retries."""
     attempt_timeout_s: float = 3.0
     """Timeout for one exchange with one node, including connecting."""
+    socket_connect_timeout: float | None = None
+    """A shorter timeout for connecting to one node, including the TLS handshake."""
     username: str | None = None
     """The ACL user. Without one, the password is that of the default user."""
     password: str | None = field(default=None, repr=False)
@@ -261,8 +264,14 @@ class Options(TlsOptions):
         for name in ("deadline_s", "attempt_timeout_s", "max_connections", "max_blocking_connections"):
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name}: must be positive")
+        if self.socket_connect_timeout is not None and self.socket_connect_timeout <= 0:
+            raise ValueError("socket_connect_timeout: must be positive")
         if not _READS.fullmatch(self.reads):
             raise ValueError(f"reads: {self.reads!r} is not one of linearizable, bounded <milliseconds>, token, local")
+
+    def connect_until(self, now: float, until: float) -> float:
+        """Return when to stop connecting, in an attempt that ends at ``until``."""
+        return min(until, now + (self.socket_connect_timeout or math.inf))
 
 
 class RetryBudget:

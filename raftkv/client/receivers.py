@@ -26,7 +26,8 @@ class BlockingReceiver(Subscription[Event]):
         payload, wait_s = self._begin_step(limit_s)
         try:
             if self._connection is None:
-                until = time.monotonic() + self._read_timeout_s
+                now = time.monotonic()
+                until = self._policy.options.connect_until(now, now + self._read_timeout_s)
                 self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
             if payload:
                 self._connection.send(payload, time.monotonic() + self._read_timeout_s)
@@ -48,7 +49,7 @@ class AsyncReceiver(Subscription[Event]):
         payload, wait_s = self._begin_step(limit_s)
         try:
             if self._connection is None:
-                until = now() + self._read_timeout_s
+                until = self._policy.options.connect_until(now(), now() + self._read_timeout_s)
                 self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
             if payload:
                 self._connection.send(payload)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Sized
 from hashlib import sha1
 from typing import Any, Final
 
@@ -28,7 +28,7 @@ class _RegisteredScript:
 
 
 def _is_pipeline(client: Any) -> bool:
-    return not hasattr(client, "register_script")
+    return isinstance(client, Sized)  # a pipeline's length is that of its queue, and a client has none
 
 
 class Script(_RegisteredScript):

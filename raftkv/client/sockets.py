@@ -275,7 +275,8 @@ class Pool:
         address = effect.address
         connection: Connection | None = None
         try:
-            connection = Connection(address, until, self._policy.tls.current())
+            connect_until = self._policy.options.connect_until(time.monotonic(), until)
+            connection = Connection(address, connect_until, self._policy.tls.current())
             greeting = connection.exchange(*self._policy.hello(), until)
             check_tls_required(address, greeting.replies)
             if greeting.error is not None:

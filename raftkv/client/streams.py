@@ -89,7 +89,7 @@ class Connection:
         except (OSError, UnicodeError) as error:
             if is_tls_failure(error):
                 raise connection_error(address, error) from error
-            raise ConnectionLostError(f"cannot connect to {address}: {error or 'no answer in time'}") from error
+            raise ConnectionLostError(f"cannot connect to {address}: {str(error) or 'no answer in time'}") from error
 
     async def exchange(self, payload: bytes, count: int, until: float) -> Outcome:
         """Send ``payload``, read ``count`` replies before ``until`` (loop time)."""
@@ -257,7 +257,8 @@ class Pool:
         address = effect.address
         connection: Connection | None = None
         try:
-            connection = await Connection.open(address, until, self._policy.tls.current())
+            connect_until = self._policy.options.connect_until(asyncio.get_running_loop().time(), until)
+            connection = await Connection.open(address, connect_until, self._policy.tls.current())
             greeting = await connection.exchange(*self._policy.hello(), until)
             check_tls_required(address, greeting.replies)
             if greeting.error is not None:

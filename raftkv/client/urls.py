@@ -21,7 +21,7 @@ def _database(word: str) -> int | str:
 
 QUERY_OPTIONS: Final[dict[str, Callable[[str], Any]]] = {
     "db": _database,
-    **dict.fromkeys(("deadline_s", "attempt_timeout_s"), float),
+    **dict.fromkeys(("deadline_s", "attempt_timeout_s", "socket_timeout", "socket_connect_timeout"), float),
     **dict.fromkeys(("max_connections", "max_blocking_connections"), int),
     **dict.fromkeys(("decode_responses", "ssl_check_hostname"), _boolean),
     **dict.fromkeys(("username", "password", "client_name", "reads"), str),

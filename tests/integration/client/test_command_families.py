@@ -293,6 +293,29 @@ def test_lock(db):
         db.delete("l")
 
 
+def test_locks_whose_keys_collide_say_so(db):
+    with db.lock("x") as lock:
+        token = lock.fencing_token
+    with pytest.raises(LockError, match="'x:fence' needs another name: its key is the fencing counter"):
+        db.lock("x:fence").acquire(blocking=False)
+    with db.lock("x") as lock:
+        assert lock.fencing_token == int(db.get("x:fence")) == token + 1
+    with db.lock("y:fence") as lock:  # the name is usable as long as there is no lock "y"
+        assert db.lock("y:fence").acquire(blocking=False) is False
+        with pytest.raises(LockError, match="'y' needs another name: the key of its fencing counter"):
+            db.lock("y").acquire()
+        assert (lock.owned(), db.exists("y")) == (True, 0)
+
+
+def test_a_script_that_is_registered_with_a_pipeline_is_queued(db):
+    db.script_flush()
+    pipeline = db.pipeline()
+    script = pipeline.register_script(ADD)
+    script(["n"], [2])
+    assert script(["n"], [10], client=db) == 10
+    assert pipeline.get("n").execute() == [12, "12"]
+
+
 def test_eventual_database(connect):
     with connect(db="carts") as db:
         with pytest.raises(ResponseError, match="needs a linearizable database"):

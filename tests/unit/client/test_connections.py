@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from raftkv.client import AsyncRaftKV, ConnectionLostError, NoAnswerError, sockets, streams
+from raftkv.client import AsyncRaftKV, ConnectionLostError, NoAnswerError, NoLeaderError, sockets, streams
 from tests.unit.client.test_network import cluster, form, run  # noqa: F401 -- fixtures
 
 # ruff: noqa: F811 -- tests request the imported fixtures by name
@@ -66,6 +66,32 @@ def test_a_value_may_be_empty_or_larger_than_the_socket_buffers(cluster, form):
             for value in (b"", bytes(range(256)) * 40_000, b"a b\r\n"):
                 await client.set("k", value)
                 assert await client.get("k") == value
+
+    run(scenario())
+
+
+def test_the_connect_timeout_ends_an_attempt_early(listener, form):
+    server, address = listener  # it never answers the TLS handshake
+
+    async def scenario():
+        async with form(
+            [address], ssl=True, ssl_cert_reqs="none", socket_connect_timeout=0.02, deadline_s=0.5
+        ) as client:
+            with pytest.raises(NoLeaderError, match=r"cannot connect to \S+: \S"):
+                await client.ping()
+
+    run(scenario())
+    server.setblocking(False)
+    for _ in range(2):  # without the option, the first attempt lasts until the deadline
+        server.accept()[0].close()
+
+
+def test_the_connect_timeout_does_not_limit_replies(cluster, form):
+    cluster.leader.hook = lambda argv: asyncio.sleep(0.3, b"v") if argv[0] == b"GET" else None
+
+    async def scenario():
+        async with form(cluster.addresses, socket_connect_timeout=0.2) as client:
+            assert await client.get("k") == b"v"
 
     run(scenario())
 

@@ -53,7 +53,12 @@ def test_a_bad_url_is_rejected_without_revealing_the_password(url):
 
 
 def test_a_query_can_set_every_option():
-    assert {*QUERY_OPTIONS} ^ {item.name for item in fields(Options)} == {"nodes", "ssl", "decode_responses"}
+    assert {*QUERY_OPTIONS} ^ {item.name for item in fields(Options)} == {
+        "nodes",
+        "ssl",
+        "decode_responses",
+        "socket_timeout",
+    }
 
 
 @pytest.mark.parametrize("cls", [RaftKV, AsyncRaftKV, BoltClient, DiskDB, VoltClient])
@@ -66,6 +71,33 @@ def test_the_url_overrides_keyword_arguments(cls):
 @pytest.mark.parametrize("url", ["raftkv://a/2/", "raftkv://a/2\n", " raftkv://a/2 "])
 def test_a_trailing_slash_and_surrounding_whitespace_are_ignored(url):
     assert parse_url(url, {}) == (["a:7379"], {"db": 2})
+
+
+@pytest.mark.parametrize("cls", [RaftKV, AsyncRaftKV, BoltClient, DiskDB, VoltClient])
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({"socket_timeout": None, "socket_connect_timeout": None}, {}),
+        ({"socket_timeout": 0.5}, {"attempt_timeout_s": 0.5}),
+        ({"socket_timeout": 30}, {"attempt_timeout_s": 30, "deadline_s": 30}),
+        ({"socket_timeout": 30, "deadline_s": 5}, {"attempt_timeout_s": 30, "deadline_s": 5}),
+    ],
+)
+def test_the_timeouts_of_redis_py_are_accepted(cls, given, expected):
+    assert cls(["a:1"], **given)._policy.options == Options(("a:1",), **expected)
+
+
+def test_a_url_can_set_the_timeouts_of_redis_py():
+    made = RaftKV.from_url("redis://a:1?socket_timeout=2&socket_connect_timeout=0.5")
+    assert made._policy.options == Options(("a:1",), attempt_timeout_s=2, socket_connect_timeout=0.5)
+
+
+@pytest.mark.parametrize(
+    "given", [{"socket_timeout": 0}, {"socket_connect_timeout": -1}, {"socket_timeout": 1, "attempt_timeout_s": 2}]
+)
+def test_an_unusable_timeout_is_named_in_the_error(given):
+    with pytest.raises(ValueError, match=f"^{next(iter(given))}: "):
+        RaftKV(**given)
 
 
 def test_credentials_may_be_bytes():
