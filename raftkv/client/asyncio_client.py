@@ -14,7 +14,7 @@ from raftkv.client.commands import T
 from raftkv.client.conversion import Shape, Word, split_name, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.lock import AsyncLock
-from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
+from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind, Wait
 from raftkv.client.pubsub import AsyncPubSub
 from raftkv.client.scripts import AsyncScript
 from raftkv.client.streams import Connection, Pool
@@ -54,7 +54,7 @@ class AsyncRaftKV(AsyncCommands[T]):
         self, nodes: Sequence[str] | None = None, *, decode_responses: bool = False, **options: Unpack[ClientOptions]
     ) -> None:
         """Create a client, which connects on the first command. See :class:`raftkv.client.base.ClientOptions`."""
-        self._policy = make_policy(options_of(nodes, options))
+        self._policy = make_policy(options_of(nodes, options), asyncio.Event)
         self._pool = Pool(self._policy)
         self._decode = decode_responses
 
@@ -247,8 +247,11 @@ async def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         while True:
             if isinstance(effect, Exchange):
                 outcome = await pool.perform(effect)
-            else:
+            elif isinstance(effect, Wait):
                 await asyncio.sleep(effect.seconds)
+                outcome = Outcome()
+            else:
+                await effect.event.wait()
                 outcome = Outcome()
             effect = flow.send(outcome)
     except StopIteration as stop:

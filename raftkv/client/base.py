@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
@@ -58,9 +58,9 @@ def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
     return Options(tuple(nodes), **rest)
 
 
-def make_policy(options: Options) -> Policy:
+def make_policy(options: Options, new_event: Callable[[], Any]) -> Policy:
     """Return a policy that uses the system's clock and randomness."""
-    return Policy(options, time.monotonic, SystemRandom())
+    return Policy(options, time.monotonic, SystemRandom(), new_event)
 
 
 def single_request(words: Sequence[Word]) -> Request:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from types import TracebackType
@@ -13,7 +14,7 @@ from raftkv.client.commands import Commands, T
 from raftkv.client.conversion import Shape, Word, split_name, to_bytes
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.lock import Lock
-from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind
+from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind, Wait
 from raftkv.client.pubsub import PubSub
 from raftkv.client.scripts import Script
 from raftkv.client.sockets import Connection, Pool
@@ -53,7 +54,7 @@ class RaftKV(Commands[T]):
         self, nodes: Sequence[str] | None = None, *, decode_responses: bool = False, **options: Unpack[ClientOptions]
     ) -> None:
         """Create a client, which connects on the first command. See :class:`raftkv.client.base.ClientOptions`."""
-        self._policy = make_policy(options_of(nodes, options))
+        self._policy = make_policy(options_of(nodes, options), threading.Event)
         self._pool = Pool(self._policy)
         self._decode = decode_responses
 
@@ -233,8 +234,11 @@ def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         while True:
             if isinstance(effect, Exchange):
                 outcome = pool.perform(effect)
-            else:
+            elif isinstance(effect, Wait):
                 time.sleep(effect.seconds)
+                outcome = Outcome()
+            else:
+                effect.event.wait()
                 outcome = Outcome()
             effect = flow.send(outcome)
     except StopIteration as stop:

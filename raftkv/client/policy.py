@@ -1,8 +1,8 @@
 """The client's sans-I/O core: routing, retries, sessions and the interpretation of replies.
 
-:meth:`Policy.run` is a generator. It yields effects (:class:`Exchange`, :class:`Wait`) and is sent an :class:`Outcome`
-for each. The blocking and asyncio clients are two loops that perform the effects, so both behave the same, and a test
-can stand in for the cluster.
+:meth:`Policy.run` is a generator. It yields effects (:class:`Exchange`, :class:`Wait`, :class:`WaitFor`) and is sent an
+:class:`Outcome` for each. The blocking and asyncio clients are two loops that perform the effects, so both behave the
+same, and a test can stand in for the cluster.
 
 When a request is retried
     ==============  =========================================================================================
@@ -31,7 +31,7 @@ from enum import Enum
 from random import Random
 from typing import Any, Final, TypeAlias
 
-from hiredis import pack_command
+import hiredis
 
 from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end, with_timeout
 from raftkv.client.conversion import to_bytes
@@ -60,8 +60,6 @@ OUTSTANDING_MAX: Final = 1024
 DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
-OPENING_POLL_S: Final = 0.005
-"""Polling interval for operations that wait while another operation opens the session."""
 
 _REFUSED: Final = frozenset({"MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "MASTERDOWN", "READONLY"})
 """Error codes meaning that the command definitely did not happen, but may succeed later or on another node."""
@@ -73,8 +71,9 @@ _FULL: Final = "NOSPACE"
 The server returns this error before it checks the session for a duplicate.
 """
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
-_MULTI: Final = pack_command((b"MULTI",))
-_STATUS: Final = pack_command(tuple(STATUS))
+_pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub accepts only tuples of one item
+_MULTI: Final = _pack((b"MULTI",))
+_STATUS: Final = _pack(tuple(STATUS))
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
@@ -119,7 +118,14 @@ class Wait:
     seconds: float
 
 
-Effect: TypeAlias = "Exchange | Wait"
+@dataclass(frozen=True, slots=True)
+class WaitFor:
+    """An effect that waits until another operation sets ``event``, which it does by its own deadline."""
+
+    event: Any
+
+
+Effect: TypeAlias = "Exchange | Wait | WaitFor"
 
 
 @dataclass(slots=True)
@@ -217,10 +223,10 @@ class Request:
         """Return the bytes to send for one attempt."""
         argv, session = (b"EXEC",) if self.atomic else self.commands[0], self.session
         if session is None:
-            last = pack_command(tuple(argv))
+            last = _pack(tuple(argv))
         else:
-            last = pack_command((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
-        return b"".join([_MULTI, *map(pack_command, map(tuple, self.commands)), last]) if self.atomic else last
+            last = _pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
+        return b"".join([_MULTI, *map(_pack, map(tuple, self.commands)), last]) if self.atomic else last
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,7 +326,10 @@ class Policy:
     Thread-safe: every update is made under a lock, which is never held across a ``yield``.
     """
 
-    def __init__(self, options: Options, monotonic: Callable[[], float], rng: Random) -> None:
+    def __init__(
+        self, options: Options, monotonic: Callable[[], float], rng: Random, new_event: Callable[[], Any]
+    ) -> None:
+        """``new_event`` is ``threading.Event`` or ``asyncio.Event``, whichever the caller can wait for."""
         self.options = options
         self.tls = Contexts(options)
         self.monotonic = monotonic
@@ -329,7 +338,9 @@ class Policy:
         self.liveness = Liveness(options.attempt_timeout_s, monotonic)
         self._spreads_reads = options.reads != "linearizable"
         self._session: Session | None = None
-        self._opening = False
+        self._new_event = new_event
+        self._opening: Any = None
+        """While a session is being opened, the event that is set afterwards."""
         self._token = 0
         self._lock = threading.Lock()
 
@@ -416,9 +427,7 @@ class Policy:
         spread = self._spreads_reads and all(request.kind is RequestKind.READ for request in chunk)
         address = self.nodes.pick(spread=spread)
         parts = (
-            [pack_command((b"READ", b"AT", b"LEAST", b"%d" % self._token))]
-            if spread and self.options.reads == "token"
-            else []
+            [_pack((b"READ", b"AT", b"LEAST", b"%d" % self._token))] if spread and self.options.reads == "token" else []
         )
         first = count = len(parts)
         blocking, block_s, is_retried_pop = None, 0.0, False
@@ -578,21 +587,18 @@ class Policy:
     def _await_sequence(self, request: Request, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
         """Open a session, or wait while another operation does, until ``request`` has a sequence number or is done."""
         while not request.done and not self._take(request):
-            if not self._begin_opening():
-                yield Wait(OPENING_POLL_S)
+            with self._lock:
+                others = self._opening
+                if others is None:
+                    self._opening = own = self._new_event()
+            if others is not None:
+                yield WaitFor(others)
                 continue
             try:
                 yield from self._open(chunk, budget)
             finally:
-                self._opening = False
-
-    def _begin_opening(self) -> bool:
-        """Return whether this operation should open the session. Only one does, and the others wait."""
-        with self._lock:
-            if self._opening:
-                return False
-            self._opening = True
-            return True
+                self._opening = None
+                own.set()
 
     def _open(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
         """Open a session. On failure, complete all of ``chunk`` with the error."""

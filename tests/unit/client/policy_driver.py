@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from random import Random
+from threading import Event
 
 import hiredis
 import pytest
@@ -25,7 +26,7 @@ class PolicyDriver:
 
     def __init__(self, *nodes, **options):
         self.clock = Clock()
-        self.policy = Policy(Options(nodes or ("a:1", "b:2", "c:3"), **options), self.clock, Random(7))
+        self.policy = Policy(Options(nodes or ("a:1", "b:2", "c:3"), **options), self.clock, Random(7), Event)
         self.sent = []
         self.delays = []
 

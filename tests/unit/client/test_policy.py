@@ -18,6 +18,7 @@ from raftkv.client.policy import (
     Request,
     RequestKind,
     Wait,
+    WaitFor,
 )
 from raftkv.errors import AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
@@ -265,9 +266,11 @@ def test_one_operation_opens_the_session_and_the_others_wait_for_it():
     driver = PolicyDriver()
     first, second = driver.policy.run([one := write()]), driver.policy.run([two := write()])
     assert commands_of(next(first)) == ["RAFT.SESSION OPEN"]
-    assert isinstance(next(second), Wait)
-    assert isinstance(second.send(Outcome()), Wait)
+    waiting = next(second)
+    assert isinstance(waiting, WaitFor)
+    assert not waiting.event.is_set()
     assert commands_of(first.send(Outcome([SESSION]))) == [f"RAFT.SESSION RUN {SESSION.decode()} 1 0 INCR n"]
+    assert waiting.event.is_set()
     assert commands_of(second.send(Outcome())) == [f"RAFT.SESSION RUN {SESSION.decode()} 2 0 INCR n"]
     for flow, reply in [(second, 2), (first, 1)]:
         with pytest.raises(StopIteration):
@@ -279,7 +282,9 @@ def test_an_abandoned_session_open_does_not_block_others():
     driver = PolicyDriver()
     flow = driver.policy.run([write()])
     next(flow)
+    waiting = next(driver.policy.run([write()]))
     flow.close()
+    assert waiting.event.is_set()
     assert driver.run([write()], [SESSION], [1]) == [1]
 
 
