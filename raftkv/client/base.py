@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Any
@@ -11,7 +11,7 @@ from typing import Any
 from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
 from raftkv.client.kinds import kind_of
-from raftkv.client.policy import Options, Policy, Request, RequestKind
+from raftkv.client.policy import DEADLINE_S, Options, Policy, Request, RequestKind
 from raftkv.client.tls import TlsArguments
 from raftkv.errors import RaftKVError
 
@@ -21,6 +21,9 @@ class ConnectionOptions(TlsArguments, total=False):
 
     deadline_s: float
     attempt_timeout_s: float
+    socket_timeout: float | None
+    """redis-py's name for ``attempt_timeout_s``. It also raises the default ``deadline_s`` to at least its value."""
+    socket_connect_timeout: float | None
     username: str | None
     password: str | None
     db: int | str
@@ -46,21 +49,27 @@ def options_of(nodes: Sequence[str] | None, given: ClientOptions) -> Options:
         nodes = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}"]
     elif isinstance(nodes, str) or "host" in rest or "port" in rest:
         raise ValueError('nodes: give either a list, as ["127.0.0.1:7379"], or host= and port=')
+    if (timeout_s := rest.pop("socket_timeout", None)) is not None:
+        if "attempt_timeout_s" in rest:
+            raise ValueError("socket_timeout: is another name for attempt_timeout_s, so give only one of them")
+        if timeout_s <= 0:
+            raise ValueError("socket_timeout: must be positive")
+        rest = {"attempt_timeout_s": timeout_s, "deadline_s": max(DEADLINE_S, timeout_s), **rest}
     return Options(tuple(nodes), **rest)
 
 
-def make_policy(options: Options) -> Policy:
+def make_policy(options: Options, new_event: Callable[[], Any]) -> Policy:
     """Return a policy that uses the system's clock and randomness."""
-    return Policy(options, time.monotonic, SystemRandom())
+    return Policy(options, time.monotonic, SystemRandom(), new_event)
 
 
 def single_request(words: Sequence[Word]) -> Request:
     """Build the request for one command."""
     argv = to_argv(words)
-    return Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv))
+    return Request([argv], kind_of(argv), False, blocking_timeout_s(argv))
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Queued:
     """One command of a pipeline."""
 
@@ -81,8 +90,11 @@ class Batch:
         self.queued.append(Queued(single_request(words), shape))
 
     def requests(self) -> list[Request]:
-        """Return one request per command or, for a transaction, a single atomic request."""
-        requests = [queued.request for queued in self.queued]
+        """Return one request per command or, for a transaction, a single atomic request.
+
+        Commands that were answered before an earlier call was interrupted are left out.
+        """
+        requests = [queued.request for queued in self.queued if not queued.request.done]
         if not self._transaction or not requests:
             return requests
         writes = any(request.kind is not RequestKind.READ for request in requests)
@@ -99,7 +111,7 @@ class Batch:
             if isinstance(replies, RaftKVError):
                 raise replies
         else:
-            replies = [request.reply for request in requests]
+            replies = [queued.request.reply for queued in self.queued]
         results = [
             convert_reply(reply, queued.shape, decode=self._decode)
             for reply, queued in zip(replies, self.queued, strict=True)

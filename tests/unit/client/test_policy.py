@@ -18,6 +18,7 @@ from raftkv.client.policy import (
     Request,
     RequestKind,
     Wait,
+    WaitFor,
 )
 from raftkv.errors import AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
@@ -235,6 +236,18 @@ def test_long_pipelines_go_in_parts():
     assert driver.run(large, [b"a"], [b"b"]) == [b"a", b"b"]
 
 
+def test_a_session_that_cannot_be_opened_fails_only_its_part_of_a_pipeline():
+    driver, full = PolicyDriver(), ResponseError("ERR too many sessions")
+    requests = [read(), *(write() for _ in range(512))]
+    assert driver.run(requests, [full], [SESSION], [1]) == [full] * 512 + [1]
+
+
+def test_each_part_of_a_pipeline_starts_with_the_shortest_backoff():
+    driver = PolicyDriver()
+    driver.run([read() for _ in range(513)], *[[DOWN] * 512] * 3, [b"v"] * 512, [DOWN], [b"v"])
+    assert driver.delays[2] > BACKOFF_S_MIN >= driver.delays[3]
+
+
 def test_a_session_is_replaced_before_the_server_would_run_out_of_replies():
     driver = PolicyDriver()
     stuck = driver.policy.run([write()])
@@ -253,9 +266,11 @@ def test_one_operation_opens_the_session_and_the_others_wait_for_it():
     driver = PolicyDriver()
     first, second = driver.policy.run([one := write()]), driver.policy.run([two := write()])
     assert commands_of(next(first)) == ["RAFT.SESSION OPEN"]
-    assert isinstance(next(second), Wait)
-    assert isinstance(second.send(Outcome()), Wait)
+    waiting = next(second)
+    assert isinstance(waiting, WaitFor)
+    assert not waiting.event.is_set()
     assert commands_of(first.send(Outcome([SESSION]))) == [f"RAFT.SESSION RUN {SESSION.decode()} 1 0 INCR n"]
+    assert waiting.event.is_set()
     assert commands_of(second.send(Outcome())) == [f"RAFT.SESSION RUN {SESSION.decode()} 2 0 INCR n"]
     for flow, reply in [(second, 2), (first, 1)]:
         with pytest.raises(StopIteration):
@@ -267,7 +282,9 @@ def test_an_abandoned_session_open_does_not_block_others():
     driver = PolicyDriver()
     flow = driver.policy.run([write()])
     next(flow)
+    waiting = next(driver.policy.run([write()]))
     flow.close()
+    assert waiting.event.is_set()
     assert driver.run([write()], [SESSION], [1]) == [1]
 
 
@@ -322,6 +339,14 @@ def test_the_leader_is_rechecked_periodically():
     assert driver.sent[-1] == ("a:1", ["GET k", "RAFT.STATUS role leader halted client_addresses"])
     driver.run([read()], [b"v"])
     assert driver.sent[-1] == ("c:3", ["GET k"])
+
+
+def test_a_user_who_may_not_check_the_leader_does_not_ask_with_every_request():
+    driver = PolicyDriver()
+    driver.clock.now += 1
+    assert driver.run([read()], [b"v", ResponseError("NOPERM not for you")]) == [b"v"]
+    driver.run([read()], [b"v"])
+    assert driver.sent[-1][1] == ["GET k"]
 
 
 def handshake_replies(*members, leader):
