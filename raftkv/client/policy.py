@@ -249,7 +249,7 @@ class Options(TlsOptions):
     """The database's number, or a name from the servers' ``databases`` setting."""
     client_name: str = ""
     """The name under which CLIENT LIST shows the connections."""
-    max_connections: int = 8
+    max_connections: int = 64
     """Maximum number of open connections to all nodes together. Further callers wait."""
     max_blocking_connections: int = 512
     """The same limit for blocking commands, which have their own pool so that they cannot starve other commands."""
