@@ -1,6 +1,7 @@
 """``python -m benchmarks.compare`` (= ``make bench``): the same load on raftkv, etcd and Redis, in turn, in one run.
 
-Everything runs on loopback and on one disk. The medians of the rounds are compared.
+Everything runs on loopback and on one disk. By default it measures the main table and how the cost of a write
+scales with the number of keys.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import FrameType
@@ -19,13 +20,13 @@ from typing import Final
 
 from rich.console import Console
 
-from benchmarks import costs, failover, handover, members, persistence, report, rounds, tools
-from benchmarks.goals import DEFAULT_TEST_GOALS, GOALS
-from benchmarks.run import FULL, QUICK, Run
-from benchmarks.systems import FILL_WITHIN_S, Etcd, Eventual, LoadedSystem, RaftKV, RedisStandalone, resident_mib
+from benchmarks import costs, failover, handover, members, persistence, report, rounds, scaling, table, tools
+from benchmarks.lineup import EXTRA, Lineup, prepare
+from benchmarks.run import FULL, QUICK, Extent, Run
+from benchmarks.systems import Etcd, Eventual, LoadedSystem, OtherRaftKV, RaftKV, RedisStandalone
 from benchmarks.tools import BenchError
 
-SYSTEM_NAMES: Final = tuple(rounds.SYSTEMS)
+SYSTEM_NAMES: Final = (*rounds.SYSTEMS, *(kind.name for kind in EXTRA))
 
 
 # --------------------------------------------------------------------- memory
@@ -36,15 +37,8 @@ def memory(run: Run) -> None:
 
 
 def _memory(run: Run, kind: type[LoadedSystem]) -> None:
-    keys = run.extent.memory_keys
     with kind(run.directory) as system:
-        sample = system.load("fill", clients=50, pipeline=100, seconds=FILL_WITHIN_S, keys=keys)
-        if sample.errors:
-            raise BenchError(f"{sample.errors} of {keys} writes were refused: {sample.error}")
-        if isinstance(system, RaftKV):
-            system.settle()
-        pids = [pid for processes in system.roles().values() for pid in processes]
-        run.figures_of_keys(f"{system.name}/memory MiB", [resident_mib(pid) for pid in pids])
+        run.figures_of_keys(f"{system.name}/memory MiB", table.filled_mib(system, run.extent.memory_keys))
 
 
 # ------------------------------------------------------------------- failover
@@ -104,12 +98,17 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "costs": costs.measure,
 }
 """Parts that are measured once, after the rounds."""
-PARTS: Final = (*rounds.CASES, *SINGLE)
+DEFAULT_PARTS: Final = ("table", "scaling")
+PARTS: Final = (*DEFAULT_PARTS, *rounds.CASES, *SINGLE)
 
 
-def run_all(run: Run, parts: list[str], systems: list[str]) -> None:
-    """Run the rounds, then the parts that are measured once."""
-    rounds.measure(run, [part for part in parts if part in rounds.CASES], systems)
+def run_all(run: Run, parts: list[str], rows: list[str], lineup: Lineup) -> None:
+    """Run the default parts, the rounds, and then the parts that are measured once."""
+    if "table" in parts:
+        table.measure(run, rows, lineup)
+    if "scaling" in parts:
+        scaling.measure(run, lineup)
+    rounds.measure(run, [part for part in parts if part in rounds.CASES], lineup.names)
     for part, measure in SINGLE.items():
         if part in parts:
             run.console.print(part)
@@ -125,24 +124,69 @@ def _subset_of(known: tuple[str, ...]) -> Callable[[str], list[str]]:
     return some
 
 
-def _arguments() -> argparse.Namespace:
+def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parse the command line. In the result, ``only`` lists the parts to run and ``rows`` the table's rows."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.compare", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round, fewer keys, fewer kills")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument(
+        "--only",
+        type=_subset_of(PARTS),
+        metavar="PARTS",
+        help=f"a subset of {', '.join(PARTS)}; default {','.join(DEFAULT_PARTS)}",
+    )
+    which.add_argument("--all", dest="only", action="store_const", const=list(PARTS), help="run every part")
     parser.add_argument(
-        "--only", type=_subset_of(PARTS), default=list(PARTS), metavar="PARTS", help=f"a subset of {','.join(PARTS)}"
+        "--rows",
+        type=_subset_of(tuple(table.ROWS)),
+        help=f"measure only these rows of the table, from {', '.join(table.ROWS)}",
     )
     parser.add_argument(
         "--systems",
         type=_subset_of(SYSTEM_NAMES),
         default=list(SYSTEM_NAMES),
         metavar="SYSTEMS",
-        help=f"run the rounds with a subset of {','.join(SYSTEM_NAMES)}",
+        help=f"run the table and the rounds with a subset of {', '.join(SYSTEM_NAMES)}",
     )
-    parser.add_argument("--rounds", type=int, help=f"default {FULL.rounds}")
-    parser.add_argument("--seconds", type=float, help=f"duration of each case, default {FULL.seconds:g}")
+    parser.add_argument("--extra-peers", action="store_true", help="add Valkey and etcd from conda-forge to the table")
+    parser.add_argument("--other", type=Path, metavar="DIR", help="also measure this checkout, with its own .venv")
+    parser.add_argument("--rounds", type=int, help=f"default {FULL.turns} in the default parts, else {FULL.rounds}")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        help=f"duration of each case in a round; default {FULL.turn_s:g} in the default parts, else {FULL.seconds:g}",
+    )
+    parser.add_argument(
+        "--key-counts",
+        type=_key_counts,
+        metavar="N,N",
+        help=f"the database sizes of the part scaling; default {','.join(map(str, FULL.key_counts))}",
+    )
     parser.add_argument("--directory", type=Path, default=tools.BUILD, help="where all systems keep their data")
-    parser.add_argument("--check", action="store_true", help="exit code 1 when a goal is not reached")
-    return parser.parse_args()
+    parser.add_argument("--check", action="store_true", help="exit code 1 if a measurement fails or misses its goal")
+    arguments = parser.parse_args(words)
+    if any(value is not None and value <= 0 for value in (arguments.rounds, arguments.seconds)):
+        parser.error("--rounds and --seconds must be positive")
+    if arguments.other and not OtherRaftKV.python(arguments.other).exists():
+        parser.error(f"--other needs a checkout with a virtual environment: {OtherRaftKV.python(arguments.other)}")
+    arguments.only = [*(arguments.only or []), "table"] if arguments.rows else arguments.only or list(DEFAULT_PARTS)
+    arguments.rows = arguments.rows or list(table.ROWS)
+    return arguments
+
+
+def _key_counts(text: str) -> tuple[int, ...]:
+    if not all(word.isdecimal() and int(word) for word in text.split(",")):
+        raise argparse.ArgumentTypeError("expected positive numbers, separated by commas")
+    return tuple(sorted({int(word) for word in text.split(",")}))
+
+
+def _extent(arguments: argparse.Namespace) -> Extent:
+    extent = QUICK if arguments.quick else FULL
+    if arguments.rounds:
+        extent = replace(extent, rounds=arguments.rounds, turns=arguments.rounds)
+    if arguments.seconds:
+        extent = replace(extent, seconds=arguments.seconds, turn_s=arguments.seconds)
+    return replace(extent, key_counts=arguments.key_counts or extent.key_counts)
 
 
 def _interrupt(_number: int, _frame: FrameType | None) -> None:
@@ -151,20 +195,18 @@ def _interrupt(_number: int, _frame: FrameType | None) -> None:
 
 def main() -> int:
     """Run the comparison. Return 0 unless it was interrupted, or ``--check`` was given and a goal was missed."""
-    arguments = _arguments()
+    arguments = parse_arguments()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _interrupt)
-    console = Console(width=None if sys.stdout.isatty() else 140, highlight=False)
-    base = QUICK if arguments.quick else FULL
-    extent = replace(base, rounds=arguments.rounds or base.rounds, seconds=arguments.seconds or base.seconds)
+    console = Console(width=None if sys.stdout.isatty() else 160, highlight=False)
     began = time.monotonic()
-    tools.build()
+    lineup = Lineup(prepare(arguments.systems, console, extra=arguments.extra_peers), arguments.other)
     arguments.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="data-", dir=arguments.directory))
-    run = Run(extent, directory, console)
+    run = Run(_extent(arguments), directory, console)
     interrupted = False
     try:
-        run_all(run, arguments.only, arguments.systems)
+        run_all(run, arguments.only, arguments.rows, lineup)
     except KeyboardInterrupt:
         interrupted = True
         console.print("interrupted; what was measured so far:")
@@ -176,10 +218,7 @@ def main() -> int:
     for path in report.save(run.results):
         console.print(f"written: {path}", soft_wrap=True)
     console.print(f"took {time.monotonic() - began:.0f} s")
-    medians = run.results.medians()
-    ratios = [(goal, goal.ratio(medians)) for goal in (*GOALS, *DEFAULT_TEST_GOALS)]
-    missed = any(ratio is None or not goal.reached(ratio) for goal, ratio in ratios)
-    return 130 if interrupted else int(arguments.check and missed)
+    return 130 if interrupted else int(arguments.check and not run.results.passed())
 
 
 if __name__ == "__main__":

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks import tools
+from benchmarks.processor import exact_cpu_s
 from chaos.cluster import Cluster
 from raftkv.admin.children import search_path
 from raftkv.admin.topology import free_layout
@@ -37,9 +38,8 @@ def start(stack: ExitStack, source: Path) -> Cluster:
 
 
 def cpu_seconds(cluster: Cluster) -> float:
-    """Return the total CPU time of all nodes' threads. The scheduler's count is exact, unlike the ticks in ``stat``."""
-    files = [file for pid in cluster.pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    return sum(int(file.read_text(encoding="ascii").split()[0]) for file in files) / 1e9
+    """Return the total CPU time of all nodes."""
+    return sum(exact_cpu_s(pid) for pid in cluster.pids)
 
 
 def turn(cluster: Cluster, port: int, clients: int, pipeline: int, seconds: float) -> tuple[float, float]:

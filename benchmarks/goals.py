@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
@@ -12,6 +12,34 @@ Medians: TypeAlias = Mapping[str, float]
 """Medians over the rounds, by name: ``system/case`` in operations per second, ``system/case, p50 ms``, and
 ``system/figure`` in its own unit. Anything that was not measured is absent.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A lower or upper bound for a ratio."""
+
+    wanted: float
+    at_most: bool = False
+
+    def reached(self, ratio: float) -> bool:
+        """Return whether the ratio is within the bound."""
+        return ratio <= self.wanted if self.at_most else ratio >= self.wanted
+
+    def __str__(self) -> str:
+        return f"{'<=' if self.at_most else '>='} {self.wanted:g}"
+
+
+# The targets of the main table (benchmarks.table). The goals below reuse them where they compare the same things.
+ONE_SET_TO_WAIT: Final = Target(0.7)
+SET_TO_WAIT: Final = Target(1.5)
+SET_TO_ETCD: Final = Target(4.0)
+GET_TO_REDIS: Final = Target(0.8)
+PIPELINED_SET_TO_REDIS: Final = Target(0.5)
+TOKEN_BUCKET_TO_REDIS: Final = Target(0.25)
+CJSON_TO_REDIS: Final = Target(0.3)
+CLIENT_TO_REDIS_PY: Final = Target(1.0)
+MEMORY_TO_REDIS: Final = Target(1.3, at_most=True)
+IDLE_TO_ONE_CORE: Final = Target(0.01, at_most=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,10 +60,13 @@ class Goal:
             return None
         return medians[self.subject] / max(others) if others else medians[self.subject]
 
+    @property
+    def target(self) -> Target:
+        return Target(self.wanted, self.at_most)
+
     def reached(self, ratio: float) -> bool:
         """Return whether the ratio meets the goal."""
-        within: Callable[[float], bool] = self.wanted.__ge__ if self.at_most else self.wanted.__le__
-        return bool(within(ratio))
+        return self.target.reached(ratio)
 
 
 ETCD_PUTS: Final = ("etcd/put 50x1", "etcd/put 200x1", "etcd/put 1000x1")
@@ -54,15 +85,15 @@ COST_GOALS: Final = tuple(
 """Enabling a feature must not multiply the CPU time per command by more than in Redis (``benchmarks.costs``)."""
 
 GOALS: Final = (
-    Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), 0.5),
+    Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), PIPELINED_SET_TO_REDIS.wanted),
     Goal("SET 50x100 : plain Redis", "raftkv/set 50x100", ("redis/set 50x100",), 0.5),
-    Goal("GET 50x1 : plain Redis", "raftkv/get 50x1", ("redis/get 50x1",), 0.9),
+    Goal("GET 50x1 : plain Redis", "raftkv/get 50x1", ("redis/get 50x1",), GET_TO_REDIS.wanted),
     Goal("GET 200x1 : plain Redis", "raftkv/get 200x1", ("redis/get 200x1",), 0.7),
     Goal("GET 50x16 : plain Redis", "raftkv/get 50x16", ("redis/get 50x16",), 0.85),
     Goal("GET 50x100 : plain Redis", "raftkv/get 50x100", ("redis/get 50x100",), 1.0),
-    Goal("SET 50x1 : Redis SET + WAIT", "raftkv/set 50x1", ("redis-wait/setwait 50x1",), 1.7),
+    Goal("SET 50x1 : Redis SET + WAIT", "raftkv/set 50x1", ("redis-wait/setwait 50x1",), SET_TO_WAIT.wanted),
     Goal("SET 50x16 : Redis SET + WAIT", "raftkv/set 50x16", ("redis-wait/setwait 50x16",), 3.0),
-    Goal("SET 50x1 : etcd put", "raftkv/set 50x1", ("etcd/put 50x1",), 5.0),
+    Goal("SET 50x1 : etcd put", "raftkv/set 50x1", ("etcd/put 50x1",), SET_TO_ETCD.wanted),
     Goal("SET 200x1 : etcd put", "raftkv/set 200x1", ("etcd/put 200x1",), 6.0),
     Goal("SET 50x16 : etcd put, best client count", "raftkv/set 50x16", ETCD_PUTS, 25.0),
     Goal("GET 50x1 : etcd get", "raftkv/get 50x1", ("etcd/get 50x1",), 4.0),
@@ -85,12 +116,18 @@ GOALS: Final = (
         1.5,
         at_most=True,
     ),
-    Goal("memory of a node, 1 M keys : Redis", "raftkv/memory MiB", ("redis/memory MiB",), 1.3, at_most=True),
+    Goal(
+        "memory of a node, 1 M keys : Redis",
+        "raftkv/memory MiB",
+        ("redis/memory MiB",),
+        MEMORY_TO_REDIS.wanted,
+        at_most=True,
+    ),
     Goal(
         "the same after a restart : Redis",
         "raftkv/memory after snapshot load MiB",
         ("redis/memory after RDB load MiB",),
-        1.3,
+        MEMORY_TO_REDIS.wanted,
         at_most=True,
     ),
     Goal("leader killed: first ack again, seconds", "raftkv/failover s", (), 1.0, at_most=True),

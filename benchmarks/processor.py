@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -24,10 +26,36 @@ class CpuTime(NamedTuple):
         return self.user_s + self.system_s
 
 
+def _stat(pid: int) -> list[str]:
+    """Return the fields of /proc/<pid>/stat that follow the program's name, beginning with the state."""
+    return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+
+
 def cpu_time(pid: int) -> CpuTime:
     """Return the process's CPU time so far (utime and stime of /proc/<pid>/stat)."""
-    fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
+    fields = _stat(pid)
     return CpuTime(int(fields[11]) / TICKS_PER_S, int(fields[12]) / TICKS_PER_S)
+
+
+def exact_cpu_s(pid: int) -> float:
+    """Return the total CPU time of a process from its CPU clock, which is exact, unlike the ticks in ``stat``."""
+    return time.clock_gettime((~pid << 3) | 2)  # the clock id that clock_getcpuclockid(3) returns on Linux
+
+
+def children(parents: Collection[int]) -> list[int]:
+    """Return the child processes of ``parents``, including those that have exited but were not yet reaped."""
+    found = []
+    for entry in Path("/proc").iterdir():
+        with suppress(FileNotFoundError, ProcessLookupError):  # the process has just ended
+            if entry.name.isdigit() and int(_stat(int(entry.name))[1]) in parents:
+                found.append(int(entry.name))
+    return found
+
+
+def children_cpu_s(parents: Collection[int]) -> float:
+    """Return the CPU time of all past and present children. The parents must be stopped, so that they reap none."""
+    reaped = sum(int(ticks) for pid in parents for ticks in _stat(pid)[13:15]) / TICKS_PER_S
+    return reaped + sum(cpu_time(child).total_s for child in children(parents))
 
 
 class CpuMeter:

@@ -6,6 +6,8 @@ import json
 import os
 import platform
 import statistics
+from contextlib import suppress
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -16,10 +18,24 @@ from rich.table import Table
 
 from benchmarks.default_tests import CLIENTS, PIPELINE, PREFIX, TESTS
 from benchmarks.goals import DEFAULT_TEST_GOALS, GOALS, Goal
-from benchmarks.tools import Sample, run
+from benchmarks.ratios import Ratio, WriteCost, ratios_table, write_costs_table
+from benchmarks.tools import BenchError, Sample, version
 
 OUT: Final = Path(__file__).parent / "out"
-SYSTEMS: Final = ("raftkv", "redis", "redis-wait", "redis-always", "etcd", "raftkv-eventual", "redis-everysec")
+SYSTEMS: Final = {
+    "raftkv": "tab:blue",
+    "raftkv-other": "tab:purple",
+    "redis": "tab:gray",
+    "redis-wait": "tab:green",
+    "redis-always": "tab:olive",
+    "valkey": "silver",
+    "valkey-wait": "lightgreen",
+    "etcd": "tab:orange",
+    "etcd-extra": "gold",
+    "raftkv-eventual": "tab:cyan",
+    "redis-everysec": "tab:brown",
+}
+"""The systems in the order of the tables, with their colors in the plot."""
 
 
 class Results:
@@ -32,8 +48,11 @@ class Results:
         """All values of each ``system/figure unit``."""
         self.problems: list[str] = []
         """The failed measurements, with their reasons."""
-        self.fast_path = ""
-        """The fast path implementation that raftkv reported; empty if it reported none."""
+        self.ratios: list[Ratio] = []
+        """The rows of the main table."""
+        self.write_costs: list[WriteCost] = []
+        self.versions: dict[str, str] = {}
+        """The version of each system that was measured."""
 
     def add(self, system: str, case: str, sample: Sample) -> None:
         """Add one round's sample."""
@@ -59,6 +78,17 @@ class Results:
             for role in (costs[0] if costs else ())
         }
 
+    def passed(self) -> bool:
+        """Return whether every measurement succeeded and every goal and target that was measured is met."""
+        medians = self.medians()
+        ratios = [(goal, goal.ratio(medians)) for goal in (*GOALS, *DEFAULT_TEST_GOALS)]
+        return (
+            not self.problems
+            and not any(sample.errors for samples in self.samples.values() for sample in samples)
+            and all(ratio is None or goal.reached(ratio) for goal, ratio in ratios)
+            and not any(ratio.missed for ratio in self.ratios)
+        )
+
     def as_dict(self) -> dict[str, Any]:
         """Return all results in a JSON-serializable form."""
         medians = self.medians()
@@ -66,7 +96,9 @@ class Results:
             "machine": machine(),
             "samples": {name: [sample.as_dict() for sample in samples] for name, samples in self.samples.items()},
             "figures": self.figures,
-            "fast_path": self.fast_path,
+            "versions": self.versions,
+            "table": [asdict(ratio) | {"ratio": ratio.median} for ratio in self.ratios],
+            "write_costs": [asdict(cost) for cost in self.write_costs],
             "medians": medians,
             "processor_us": {name: self.processor_us(name) for name in self.samples},
             "goals": [
@@ -88,33 +120,39 @@ def machine() -> dict[str, str]:
         platform.processor(),
     )
     memory = next(line for line in Path("/proc/meminfo").read_text().splitlines() if line.startswith("MemTotal"))
-    return {
+    facts = {
         "date": datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC"),
         "cpu": f"{os.cpu_count()} x {cpu}",
         "memory": f"{int(memory.split()[1]) / 2**20:.1f} GiB",
         "kernel": platform.release(),
         "python": platform.python_version(),
-        "redis": run(["redis-server", "--version"]).split()[2].removeprefix("v="),
-        "etcd": run(["etcd", "--version"]).splitlines()[0].split()[-1],
     }
+    for name, program in (("redis", "redis-server"), ("etcd", "etcd")):
+        with suppress(BenchError):  # it is not installed
+            facts[name] = version(program)
+    return facts
 
 
 def show(results: Results, console: Console) -> None:
-    """Print the result tables."""
+    """Print the tables for which there are results, the most important last."""
     medians = results.medians()
     console.print()
     console.print("  ".join(f"{name} {value}" for name, value in machine().items()))
-    console.print(f"raftkv's hot path: {results.fast_path or 'not reported'}")
-    console.print(_loads(results))
-    if any(PREFIX in name for name in results.samples):
-        console.print(_default_tests(results, medians))
-    if results.figures:
-        table = Table("system", "figure", "median", "worst", "values", title="Single figures")
-        for name, values in results.figures.items():
-            system, _, figure = name.partition("/")
-            table.add_row(system, figure, f"{statistics.median(values):.3f}", f"{max(values):.3f}", str(len(values)))
-        console.print(table)
-    console.print(_goals(medians))
+    console.print("; ".join(f"{name}: {version}" for name, version in results.versions.items()))
+    figures = Table("system", "figure", "median", "worst", "values", title="Single figures")
+    for name, values in results.figures.items():
+        system, _, figure = name.partition("/")
+        figures.add_row(system, figure, f"{statistics.median(values):.3f}", f"{max(values):.3f}", str(len(values)))
+    for table in (
+        _loads(results),
+        _default_tests(results, medians),
+        figures,
+        _goals(medians),
+        write_costs_table(results.write_costs),
+        ratios_table(results.ratios),
+    ):
+        if table.row_count:
+            console.print(table)
     for problem in results.problems:
         console.print(f"not measured: {problem}", markup=False)
 
@@ -180,6 +218,8 @@ def _default_tests(results: Results, medians: dict[str, float]) -> Table:
     )
     for test, goal in zip(TESTS, DEFAULT_TEST_GOALS, strict=True):
         subject, plain = goal.subject, goal.other[0]
+        if subject not in results.samples and plain not in results.samples:
+            continue
         rates = [f"{medians[name]:,.0f}" if name in medians else "-" for name in (subject, plain)]
         table.add_row(
             test.name,
@@ -203,7 +243,8 @@ def _goal_cells(goal: Goal, medians: dict[str, float]) -> tuple[str, str]:
 def _goals(medians: dict[str, float]) -> Table:
     table = Table("goal", "wanted", "measured", "", title="Goals")
     for goal in GOALS:
-        table.add_row(goal.title, f"{'<=' if goal.at_most else '>='} {goal.wanted:g}", *_goal_cells(goal, medians))
+        if goal.ratio(medians) is not None:
+            table.add_row(goal.title, str(goal.target), *_goal_cells(goal, medians))
     return table
 
 
@@ -216,8 +257,10 @@ def save(results: Results) -> list[Path]:
     for path in paths:
         path.write_text(text)
     plot = OUT / "compare.png"
-    _plot(results, plot)
-    return [*paths, plot]
+    if any(PREFIX not in name for name in results.samples):
+        _plot(results, plot)
+        paths.append(plot)
+    return paths
 
 
 def _plot(results: Results, path: Path) -> None:
@@ -227,26 +270,17 @@ def _plot(results: Results, path: Path) -> None:
     mpl.use("Agg")
     from matplotlib import pyplot as plt
 
-    colors = dict(
-        zip(
-            SYSTEMS,
-            ("tab:blue", "tab:gray", "tab:green", "tab:olive", "tab:orange", "tab:cyan", "tab:brown"),
-            strict=True,
-        )
-    )
     rows = [
         (name, statistics.median(sample.per_second for sample in samples))
         for system in SYSTEMS
         for name, samples in results.samples.items()
         if name.startswith(system + "/") and PREFIX not in name
     ][::-1]
-    if not rows:
-        return
     figure, axes = plt.subplots(figsize=(9, 0.3 * len(rows) + 1.5))
     bars = axes.barh(
         [name for name, _ in rows],
         [value for _, value in rows],
-        color=[colors[name.partition("/")[0]] for name, _ in rows],
+        color=[SYSTEMS[name.partition("/")[0]] for name, _ in rows],
     )
     axes.bar_label(bars, labels=[f"{value:,.0f}" for _, value in rows], padding=3, fontsize=7)
     axes.set_xscale("log")

@@ -94,8 +94,7 @@ def _run_system(run: Run, name: str, parts: Collection[str]) -> None:
     cases = [case for part in parts for case in CASES[part].get(name, ())]
     reads = [case for case in cases if case.op == "get"]
     with SYSTEMS[name](run.directory) as system:
-        if isinstance(system, RaftKV):
-            run.results.fast_path = system.fast_path()
+        run.results.versions[name] = system.describe()
         for case in cases:
             if case not in reads:
                 _sample(run, system, case)

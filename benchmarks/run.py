@@ -9,6 +9,7 @@ from typing import Final
 
 from rich.console import Console
 
+from benchmarks.ratios import Ratio
 from benchmarks.report import Results
 from benchmarks.tools import BenchError, Sample
 
@@ -26,10 +27,37 @@ class Extent:
     """The fraction of each default test's requests to send."""
     memory_keys: int
     kills: int
+    turns: int
+    """The number of rounds in the parts whose systems alternate in short turns."""
+    turn_s: float
+    key_counts: tuple[int, ...]
+    """The database sizes at which the cost of a write is compared."""
+    cycle_s: float
+    """How long to load a database at most while waiting for its next snapshot."""
 
 
-FULL: Final = Extent(rounds=3, seconds=2.5, share=1.0, memory_keys=MEMORY_KEYS, kills=10)
-QUICK: Final = Extent(rounds=1, seconds=0.5, share=0.1, memory_keys=100_000, kills=2)
+FULL: Final = Extent(
+    rounds=3,
+    seconds=2.5,
+    share=1.0,
+    memory_keys=MEMORY_KEYS,
+    kills=10,
+    turns=9,
+    turn_s=0.5,
+    key_counts=(10_000, 1_000_000, 5_000_000),
+    cycle_s=75.0,
+)
+QUICK: Final = Extent(
+    rounds=1,
+    seconds=0.5,
+    share=0.1,
+    memory_keys=100_000,
+    kills=2,
+    turns=1,
+    turn_s=0.3,
+    key_counts=(10_000, 100_000),
+    cycle_s=1.0,
+)
 
 
 class Run:
@@ -63,6 +91,11 @@ class Run:
             )
 
         self.attempt(f"{system}, {case}", once)
+
+    def ratio(self, ratio: Ratio) -> None:
+        """Store and print a row of the main table."""
+        self.results.ratios.append(ratio)
+        self.console.print(f"  {ratio.title}: {ratio.summary()}", markup=False)
 
     def figures(self, name: str, values: list[float]) -> None:
         """Store and print the values of a figure named ``system/what unit``."""

@@ -12,15 +12,17 @@ import subprocess
 import threading
 import time
 from base64 import b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final, Self
 
 from benchmarks import tools
-from benchmarks.processor import CpuMeter, Roles
+from benchmarks.processor import CpuMeter, Roles, children, exact_cpu_s
 from benchmarks.tools import BenchError, Sample
+from persistence.spares import PREPARATION_SUFFIX
 from raftkv.admin import probe
 from raftkv.admin.children import RAFTKV, search_path
 from raftkv.admin.connection import Connection
@@ -31,6 +33,9 @@ READY_WITHIN_S: Final = 60.0
 STOP_WITHIN_S: Final = 20.0
 POLL_S: Final = 0.02
 FILL_WITHIN_S: Final = 300.0
+QUIET_WINDOW_S: Final = 0.05
+QUIET_SHARE: Final = 0.2
+"""A process counts as quiet if it uses less than this share of a core for ``QUIET_WINDOW_S``."""
 SYNCED: Final = (
     "--appendonly",
     "yes",
@@ -70,6 +75,12 @@ def kill_now(pid: int) -> None:
         select.select([handle], [], [])
     finally:
         os.close(handle)
+
+
+def _signal_all(pids: Sequence[int], number: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):  # it has just ended
+            os.kill(pid, number)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +182,10 @@ class System:
 class LoadedSystem(System):
     """A system that the load generators drive."""
 
+    title: str
+    """The name in tables."""
+    write_op: ClassVar[str] = "set"
+    """The operation of :meth:`load` that writes with the durability that this system stands for."""
     first: ClassVar[str] = ""
     """A command that each connection of the load generator sends first."""
     ports: list[int]
@@ -179,6 +194,50 @@ class LoadedSystem(System):
     def roles(self) -> Roles:
         """Return the system's pids by their current role."""
         raise NotImplementedError
+
+    def describe(self) -> str:
+        """Return the version of the running software."""
+        raise NotImplementedError
+
+    def pids(self) -> list[int]:
+        """Return the pids of the server processes, without asking them."""
+        return [process.pid for process in self.processes.values() if process.poll() is None]
+
+    def _is_quiet(self) -> bool:
+        pids = self.pids()
+        before = [exact_cpu_s(pid) for pid in pids]
+        time.sleep(QUIET_WINDOW_S)
+        used_s = max(exact_cpu_s(pid) - was for pid, was in zip(pids, before, strict=True))
+        return used_s < QUIET_SHARE * QUIET_WINDOW_S and not children(pids)
+
+    def wait_quiet(self) -> None:
+        """Wait until replication and background work, such as a snapshot, have ended."""
+        wait_until(self._is_quiet, f"{self.name} is idle", FILL_WITHIN_S)
+
+    def _signal(self, number: signal.Signals) -> None:
+        pids = self.pids()
+        _signal_all(pids, number)
+        _signal_all(children(pids), number)  # listed only now, because stopped parents fork no further children
+
+    def suspend(self) -> None:
+        """Stop all processes and their children, so that they take nothing from a system that is being measured.
+
+        A cluster keeps its leader, because all its members pause together.
+        """
+        self._signal(signal.SIGSTOP)
+
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        """Let a suspended system run for the duration of a ``with`` block."""
+        try:
+            self._signal(signal.SIGCONT)
+            yield
+        finally:
+            self.suspend()
+
+    def stop_all(self) -> None:
+        self._signal(signal.SIGCONT)  # a suspended process cannot handle SIGTERM
+        super().stop_all()
 
     def load(self, op: str, *, clients: int, pipeline: int = 1, seconds: float, keys: int) -> Sample:
         """Load the leader with one operation: ``set``, ``get``, ``fill`` (each key once), or a system-specific one."""
@@ -210,6 +269,8 @@ class RedisStandalone(LoadedSystem):
     """A single Redis without persistence or replication."""
 
     name = "redis"
+    title = "Redis"
+    program: ClassVar[str] = "redis-server"
     options: ClassVar[tuple[str, ...]] = ("--appendonly", "no")
     count: ClassVar[int] = 1
 
@@ -221,7 +282,7 @@ class RedisStandalone(LoadedSystem):
             self.launch(
                 node,
                 [
-                    "redis-server",
+                    self.program,
                     "--port",
                     str(port),
                     "--bind",
@@ -239,10 +300,15 @@ class RedisStandalone(LoadedSystem):
         if self.count > 1:
             wait_until(self._replicated, "both replicas follow")
 
+    def describe(self) -> str:
+        return tools.version(self.program)
+
     def _replicated(self) -> bool:
-        with Connection(LOOPBACK, self.port, timeout_s=1.0) as connection:
-            info = connection.call("INFO", "replication")
-        return isinstance(info, bytes) and info.count(b"state=online") == self.count - 1
+        """Return whether every replica acknowledges a write. One that is listed as online may not do so yet."""
+        with Connection(LOOPBACK, self.port, timeout_s=READY_WITHIN_S) as connection:
+            connection.call("SET", "replicated", "")
+            connection.call("DEL", "replicated")
+            return connection.call("WAIT", self.count - 1, 100) == self.count - 1
 
     def roles(self) -> Roles:
         leader, *followers = (self.processes[node].pid for node in range(self.count))
@@ -271,17 +337,40 @@ class RedisReplicated(RedisStandalone):
     """A primary and two replicas, each with an append-only file that is synced at every write."""
 
     name = "redis-wait"
+    title = "Redis + WAIT"
+    write_op = "setwait"
     options = (*SYNCED, "--repl-diskless-sync-delay", "0")
     count = 3
+
+
+class ValkeyStandalone(RedisStandalone):
+    """A single Valkey without persistence or replication."""
+
+    name = "valkey"
+    title = "Valkey"
+    program = str(tools.EXTRA_PEERS / "bin" / "valkey-server")
+
+
+class ValkeyReplicated(RedisReplicated):
+    """Valkey, set up like :class:`RedisReplicated`."""
+
+    name = "valkey-wait"
+    title = "Valkey + WAIT"
+    program = ValkeyStandalone.program
 
 
 class RaftKV(LoadedSystem):
     """Three nodes started by ``raftkv dev``, with fsync always."""
 
     name = "raftkv"
+    title = "raftkv"
     count: ClassVar[int] = 3
     options: ClassVar[tuple[str, ...]] = ()
-    variables: ClassVar[tuple[tuple[str, str], ...]] = ()
+    variables: tuple[tuple[str, str], ...] = ()
+
+    def _program(self) -> tuple[Sequence[str], dict[str, str]]:
+        """Return the command that runs raftkv, and the environment variables that it needs."""
+        return RAFTKV, search_path()
 
     def start(self) -> None:
         data = self.directory / "data"
@@ -290,8 +379,9 @@ class RaftKV(LoadedSystem):
             layout for port in ports if not ports_in_use(layout := fixed_layout(self.count, port, data))
         )
         self.ports = [member.client_port for member in self.members]
+        program, path = self._program()
         command = [
-            *RAFTKV,
+            *program,
             "dev",
             "--nodes",
             str(self.count),
@@ -308,7 +398,7 @@ class RaftKV(LoadedSystem):
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             process_group=0,
-            env={**os.environ, **search_path(), "RAFTKV_FSYNC": "always", **dict(self.variables)},
+            env={**os.environ, **path, "RAFTKV_FSYNC": "always", **dict(self.variables)},
         )
         assert process.stdout is not None
         os.set_blocking(process.stdout.fileno(), False)
@@ -344,13 +434,24 @@ class RaftKV(LoadedSystem):
         followers = [self.pid(node) for node in range(self.nodes) if node != leader]
         return {"leader": [self.pid(leader)], **({"follower": followers} if followers else {})}
 
-    def fast_path(self) -> str:
-        """Return the fast path implementation that the leader reports, or an empty string."""
-        with Connection(LOOPBACK, self.port, timeout_s=READY_WITHIN_S) as connection:
-            info = connection.request("INFO", "server")
+    def pids(self) -> list[int]:
+        return children(super().pids())
+
+    def _is_quiet(self) -> bool:
+        self.drain()
+        return super()._is_quiet() and not any(self.directory.rglob(f"*{PREPARATION_SUFFIX}"))
+
+    def info(self, node: int, section: str) -> dict[str, str]:
+        """Return the fields of a section of a node's INFO."""
+        with Connection(*self.members[node].client, timeout_s=READY_WITHIN_S) as connection:
+            info = connection.request("INFO", section)
         assert isinstance(info, bytes)
-        fields = dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
-        return fields.get("fast_path", "")
+        return dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
+
+    def describe(self) -> str:
+        """Return the Python version and the fast path implementation that the nodes report."""
+        fields = self.info(0, "server")
+        return f"Python {fields['python_version']}, fast path {fields.get('fast_path', 'not reported')}"
 
     def pid(self, node: int) -> int:
         return int(self.members[node].pid_file.read_text())
@@ -389,6 +490,25 @@ class RaftKV(LoadedSystem):
     @property
     def nodes(self) -> int:
         return len(self.members)
+
+
+class OtherRaftKV(RaftKV):
+    """The same cluster from another checkout, run by the interpreter of that checkout's virtual environment."""
+
+    name = "raftkv-other"
+    title = "other checkout"
+
+    def __init__(self, directory: Path, checkout: Path) -> None:
+        super().__init__(directory)
+        self._checkout = checkout.resolve()
+
+    @staticmethod
+    def python(checkout: Path) -> Path:
+        """Return the path of a checkout's interpreter."""
+        return checkout / ".venv" / "bin" / "python"
+
+    def _program(self) -> tuple[Sequence[str], dict[str, str]]:
+        return (str(self.python(self._checkout)), *RAFTKV[1:]), {"PYTHONPATH": str(self._checkout)}
 
 
 class RaftKVOnHosts(System):
@@ -473,6 +593,9 @@ class Etcd(LoadedSystem):
     """Three nodes, etcd's defaults (fsync of every batch; heartbeat 100 ms, election 1000 ms)."""
 
     name = "etcd"
+    title = "etcd"
+    write_op = "put"
+    program: ClassVar[str] = "etcd"
     nodes = 3
 
     def __init__(self, directory: Path, hosts: Sequence[Host] = (Host(),) * nodes) -> None:
@@ -497,7 +620,7 @@ class Etcd(LoadedSystem):
         client = f"http://{self.hosts[node].client}:{self.client_ports[node]}"
         return [
             *self.hosts[node].enter,
-            "etcd",
+            self.program,
             "--name",
             f"e{node}",
             "--data-dir",
@@ -531,6 +654,9 @@ class Etcd(LoadedSystem):
         finally:
             connection.close()
         return found if response.status == http.HTTPStatus.OK else None
+
+    def describe(self) -> str:
+        return tools.version(self.program)
 
     def _status(self, node: int) -> dict[str, Any] | None:
         return self._post(node, "/v3/maintenance/status", {})
@@ -589,3 +715,11 @@ class Etcd(LoadedSystem):
             return response.status == http.HTTPStatus.OK
 
         return put
+
+
+class ExtraEtcd(Etcd):
+    """The etcd among the optional peers, in place of the system's."""
+
+    name = "etcd-extra"
+    title = "etcd (extra)"
+    program = str(tools.EXTRA_PEERS / "bin" / "etcd")

@@ -6,14 +6,18 @@ import csv
 import json
 import os
 import re
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 HERE: Final = Path(__file__).parent
 BUILD: Final = HERE / ".build"
+EXTRA_PEERS: Final = BUILD / "peers"
+"""The conda environment of the optional peers."""
 VALUE_BYTES: Final = 64
 SLACK_S: Final = 60.0
 """A generator that overruns its duration by this much is considered stuck."""
@@ -51,12 +55,14 @@ class Sample:
 
 def build() -> None:
     """Install what is missing (Debian packages) and compile both generators when their source is newer."""
-    run([HERE.parent / "tests" / "setup" / "system-packages.sh", "--bench"])
+    install_packages()
     build_loadgen()
-    etcdbench = HERE / "etcdbench" / "main.go"
-    if _stale(BUILD / "etcdbench", etcdbench):
-        go = {"GOPATH": "/usr/share/gocode", "GO111MODULE": "off", "GOFLAGS": ""}
-        run(["go", "build", "-o", BUILD / "etcdbench", etcdbench], env=go)
+    build_etcdbench()
+
+
+def install_packages() -> None:
+    """Install the Debian packages that are missing: Redis, etcd and the compilers."""
+    run([HERE.parent / "tests" / "setup" / "system-packages.sh", "--bench"])
 
 
 def build_loadgen() -> None:
@@ -64,7 +70,35 @@ def build_loadgen() -> None:
     BUILD.mkdir(exist_ok=True)
     loadgen = HERE / "loadgen" / "loadgen.c"
     if _stale(BUILD / "loadgen", loadgen):
-        run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen, "-lm"])
+        run(["gcc", "-O2", "-o", BUILD / "loadgen", loadgen])
+
+
+def build_etcdbench() -> None:
+    """Compile the etcd load generator when its source is newer."""
+    etcdbench = HERE / "etcdbench" / "main.go"
+    if _stale(BUILD / "etcdbench", etcdbench):
+        go = {"GOPATH": "/usr/share/gocode", "GO111MODULE": "off", "GOFLAGS": ""}
+        run(["go", "build", "-o", BUILD / "etcdbench", etcdbench], env=go)
+
+
+def install_extra_peer(package: str) -> None:
+    """Install a conda-forge package in :data:`EXTRA_PEERS`, unless its program, which has the same name, is there."""
+    if (EXTRA_PEERS / "bin" / package).exists():
+        return
+    installer = next(filter(shutil.which, ("micromamba", "mamba", "conda")), None)
+    if installer is None:
+        raise BenchError(f"install micromamba, mamba or conda, or put {package} in {EXTRA_PEERS / 'bin'}")
+    action = "install" if (EXTRA_PEERS / "conda-meta").exists() else "create"
+    run([installer, action, "--yes", "--prefix", EXTRA_PEERS, "--override-channels", "-c", "conda-forge", package])
+
+
+@cache
+def version(program: str) -> str:
+    """Return the version that a server program reports. Raises BenchError if it cannot be run."""
+    found = re.search(r"\d+\.\d+\.\d+", run([program, "--version"]))
+    if found is None:
+        raise BenchError(f"{program} reports no version")
+    return found[0]
 
 
 def _stale(target: Path, source: Path) -> bool:
@@ -105,13 +139,17 @@ def resp(
     keys: int,
     wait_ms: int = 1000,
     first: str = "",
+    command: Sequence[str] = (),
+    expect: str = "",
 ) -> Sample:
     """Run loadgen for ``seconds`` (``fill``: until each key is written, within that time).
 
-    ``first`` is a command that each connection sends first, and that must return OK.
+    ``first`` is a command that each connection sends first, and that must return a status reply. ``command``
+    replaces the SET or GET, and ``expect`` is how its replies begin; by default, as those of SET or GET do.
 
     Raises BenchError if loadgen fails or a reply is missing. Error replies are counted in the sample.
     """
+    expect = expect or (f"${VALUE_BYTES}\r\n" if mode == "get" else "+OK\r\n")
     out = run(
         [
             BUILD / "loadgen",
@@ -134,7 +172,11 @@ def resp(
             "-T",
             str(seconds),
             "-j",
-            *(["-i", first] if first else []),
+            "-e",
+            expect,
+            "-i",
+            first or "PING",  # so that the server has accepted every connection before the clock starts
+            *command,
         ],
         timeout_s=seconds + SLACK_S,
     )

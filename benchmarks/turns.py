@@ -10,20 +10,39 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 from benchmarks.processor import CpuMeter
 from benchmarks.systems import READY_WITHIN_S, LoadedSystem, wait_until
-from benchmarks.tools import BenchError
+from benchmarks.tools import BenchError, Sample
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.topology import LOOPBACK
+
+K = TypeVar("K")
+T = TypeVar("T")
 
 TURN_S: Final = 0.1
 WARMUP_COMMANDS: Final = 20_000
 """The number of unmeasured warm-up commands, which include the handshakes."""
+
+
+def alternate(turns: Mapping[K, Callable[[], T]], rounds: int) -> dict[K, list[T]]:
+    """Call each function once per round and return its results. Every other round runs in reverse order."""
+    results: dict[K, list[T]] = {name: [] for name in turns}
+    for number in range(rounds):
+        for name in reversed(results) if number % 2 else results:
+            results[name].append(turns[name]())
+    return results
+
+
+def verified(system: LoadedSystem, sample: Sample) -> Sample:
+    """Return the sample. Raises BenchError if any reply was an error or otherwise wrong."""
+    if sample.errors or not sample.commands:
+        raise BenchError(f"{system.name} gave {sample.errors} bad replies in {sample.commands}: {sample.error}")
+    return sample
 
 
 def send_command(port: int, *args: str | int) -> object:
@@ -32,7 +51,7 @@ def send_command(port: int, *args: str | int) -> object:
         try:
             return connection.request(*args)
         except ReplyError as error:
-            raise BenchError(f"{args[0]} {args[1]}: {error}") from None
+            raise BenchError(f"{' '.join(map(str, args[:2]))}: {error}") from None
 
 
 def info_field(system: LoadedSystem, section: str, name: str) -> int:

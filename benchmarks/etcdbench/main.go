@@ -29,12 +29,21 @@ func main() {
 		*n = *kr
 	}
 	val := strings.Repeat("x", *d)
+	if *conns > *c {
+		*conns = *c
+	}
 	cl := make([]*clientv3.Client, *conns)
 	for i := range cl {
 		x, e := clientv3.New(clientv3.Config{Endpoints: strings.Split(*eps, ","), DialTimeout: 5 * time.Second})
 		if e != nil {
 			panic(e)
 		}
+		// The client connects lazily, which must not count as latency.
+		ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+		if _, e = x.Get(ctx, "connect"); e != nil {
+			panic(e)
+		}
+		cancel()
 		cl[i] = x
 	}
 	var done, errs int64
@@ -45,7 +54,7 @@ func main() {
 		wg.Add(1)
 		go func(i int) {
 			defer wg.Done()
-			r := rand.New(rand.NewSource(int64(i)))
+			r := rand.New(rand.NewSource(t0.UnixNano() + int64(i)))
 			k := cl[i%len(cl)]
 			for {
 				turn := atomic.AddInt64(&done, 1)
