@@ -42,10 +42,10 @@ FULL: Final = Extent(
     share=1.0,
     memory_keys=MEMORY_KEYS,
     kills=10,
-    turns=9,
+    turns=7,
     turn_s=0.5,
     key_counts=(10_000, 1_000_000, 5_000_000),
-    cycle_s=75.0,
+    cycle_s=60.0,
 )
 QUICK: Final = Extent(
     rounds=1,
