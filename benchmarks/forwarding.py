@@ -39,7 +39,7 @@ def start(stack: ExitStack, source: Path) -> Cluster:
 
 def cpu_seconds(cluster: Cluster) -> float:
     """Return the total CPU time of all nodes."""
-    return sum(exact_cpu_s(pid) for pid in cluster.pids)
+    return sum(exact_cpu_s(pid) for pid in cluster.pids if pid is not None)
 
 
 def turn(cluster: Cluster, port: int, clients: int, pipeline: int, seconds: float) -> tuple[float, float]:

@@ -5,7 +5,8 @@ together with its forked children, so it sees an uninterrupted load.
 
 - Pipelined SETs run for one snapshot cycle: from the start of a snapshot until the nodes start the next by themselves.
 - Unpipelined SETs would need minutes for a cycle. They run between snapshots, and are charged the same snapshot time
-  per SET, because the size of the log decides when a snapshot is due.
+  per SET, because the size of the log decides when a snapshot is due. This understates their share if the pipelined
+  load starves a snapshot until the next one is overdue.
 - Digests of a large database are minutes apart, so a short window would hold either none or far more than its share.
   Automatic ones are therefore turned off. One is timed, and charged at the interval that a loaded node keeps by default.
 """
