@@ -9,19 +9,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from raftkv.consensus.journal import SLICE_BYTES_MAX, SLICE_ENTRIES_MAX
+from raftkv.consensus.journal import SLICE_BYTES_MAX, SLICE_ENTRIES_MAX, JournalAdapter, WriteAheadLog
 from raftkv.consensus.seams import NullPoller
 from raftkv.consensus.transport.messages import Entry
 from raftkv.replicator import Role
-
-if TYPE_CHECKING:
-    from raftkv.consensus.core import Core
 
 logging.getLogger("pysyncobj").setLevel(logging.CRITICAL)  # the guards log the useful events, with context
 
@@ -88,6 +85,22 @@ def _unused(*_: object) -> None:
     raise AssertionError
 
 
+class SharedState(Protocol):
+    """The part of :class:`raftkv.consensus.core.Core` that the engine uses."""
+
+    node_id: str
+    peers: tuple[str, ...]
+    log: WriteAheadLog
+    journal: JournalAdapter
+    transport: EngineTransport
+    term: int
+    committed: int
+    applied: int
+    is_leader: bool
+    halted: str
+    apply_paused: str
+
+
 class _Node(str, Node):  # noqa: SLOT000 -- Node has a __dict__
     """A member, as the engine sees it. It hashes and compares as its id, so an id can index the engine's tables."""
 
@@ -122,7 +135,7 @@ class Engine(SyncObj):
     """The index of the no-op entry of the last term in which this node was leader, or 0 if it never was."""
 
     def __init__(
-        self, core: Core, conf: SyncObjConf, apply: Callable[[Entry], bool], send_entries: Callable[[], None]
+        self, core: SharedState, conf: SyncObjConf, apply: Callable[[Entry], bool], send_entries: Callable[[], None]
     ) -> None:
         self._core = core
         self._apply_entry = apply
@@ -245,15 +258,13 @@ class Engine(SyncObj):
         next call continues with the first unapplied entry.
         """
         core = self._core
-        count = core.committed - core.applied
-        if count > 0 and not core.apply_paused:
+        count = 0 if core.apply_paused else core.committed - core.applied
+        if count > 0:
             self.applying = (core.term, core.committed)
             for entry in core.log.entries(core.applied + 1, min(count, SLICE_ENTRIES_MAX), SLICE_BYTES_MAX):
-                if not self._apply_entry(entry):
+                if core.apply_paused or not self._apply_entry(entry):
                     return
                 core.applied = entry[1]
-                if core.apply_paused:
-                    return
 
     def role(self) -> Role:
         """Return "leader", "follower" or "candidate"."""

@@ -64,7 +64,7 @@ class Trace:
         self._events.clear()
 
 
-def _values_of(kind: type[Any]) -> Callable[[Any], Any]:
+def _values_of(kind: Any) -> Callable[[Any], Any]:
     """Return a function that extracts the fields to hash from a message of class ``kind``.
 
     Fields derived from compressed snapshot bytes are left out, because they vary with the compression library's
