@@ -504,7 +504,9 @@ class SettingsSchema:
     snapshot_log_bytes: int = _setting(
         256 * MIB,
         Size(MIB, 1024 * GIB),
-        "Take a snapshot after this much log. Up to the same amount is retained for live followers that lag.",
+        "Take a snapshot after this much log. At the default value, the log must also have grown by twice the "
+        "uncompressed size of the last snapshot; any other value is a fixed threshold. Up to this amount is retained "
+        "for live followers that lag.",
     )
     snapshot_entries: int = _setting(1_000_000, Integer(1, INT31_MAX), "Take a snapshot after this many log entries.")
     log_retain_bytes: int = _setting(

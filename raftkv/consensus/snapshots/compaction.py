@@ -44,6 +44,10 @@ class CompactionPolicy:
     entries: int = 1_000_000
     retain_bytes: int = 64 * 1024 * 1024
     hold_bytes: int = 256 * 1024 * 1024
+    state_multiple: int = 0
+    """``log_bytes`` is raised to this multiple of the newest snapshot's uncompressed size. A snapshot costs time in
+    proportion to that size, so its share of each write then stays the same however large the state is.
+    """
 
 
 class Retention:
@@ -102,7 +106,10 @@ class Retention:
         if snapshots.is_pending or snapshots.is_backing_off or core.apply_paused:
             return
         grown = core.applied - snapshots.index >= policy.entries
-        if grown or snapshots.failed or core.log.bytes_from(snapshots.index + 1) >= policy.log_bytes:
+        state_bytes = 0 if snapshots.newest is None else snapshots.newest.content_bytes
+        log_bytes = max(policy.log_bytes, policy.state_multiple * state_bytes)
+        if grown or snapshots.failed or core.log.bytes_from(snapshots.index + 1) >= log_bytes:
+            self.hold("fallback", self._fallback, log_bytes)
             snapshots.request()
 
     def _fallback(self) -> int:

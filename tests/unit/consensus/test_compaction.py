@@ -19,13 +19,14 @@ RECORD = 40 + 100
 """Bytes on disk of an entry of 100 bytes."""
 
 
-def retention(policy, *, entries=100, leads=True, previous=0, newest=0, failed=False, rests=False):
+def retention(policy, *, entries=100, leads=True, previous=0, newest=0, failed=False, rests=False, state_bytes=0):
     fake = FakeCore(("n2", "n3"), leads=leads)
     fake.write(*[1] * entries, size=100)
     fake.commit(entries)
     asked = []
     snapshots = SimpleNamespace(
         index=newest,
+        newest=SimpleNamespace(content_bytes=state_bytes),
         previous_index=previous,
         is_pending=False,
         is_backing_off=rests,
@@ -150,3 +151,18 @@ def test_a_failed_snapshot_is_retried_however_short_the_log_is(failed, rests, as
     _, _, keeper, asked = retention(policy(log_bytes=1 << 30), failed=failed, rests=rests)
     keeper.tick()
     assert len(asked) == asks
+
+
+@pytest.mark.parametrize(
+    ("multiple", "state_bytes", "is_due"), [(2, 50 * RECORD, True), (2, 50 * RECORD + 1, False), (0, 1 << 40, True)]
+)
+def test_the_threshold_can_grow_with_the_state(multiple, state_bytes, is_due):
+    *_, kept, asked = retention(policy(log_bytes=RECORD, state_multiple=multiple), state_bytes=state_bytes)
+    kept.tick()
+    assert bool(asked) == is_due
+
+
+def test_the_fallback_grows_with_the_threshold():
+    *_, kept, _ = retention(policy(log_bytes=RECORD, state_multiple=2), state_bytes=40 * RECORD, previous=31)
+    kept.tick()
+    assert kept.first_kept() == 30
