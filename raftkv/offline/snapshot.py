@@ -28,6 +28,7 @@ from raftkv.store.rdb.rebuild import (
     pieces,
 )
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.util.paths import is_dir, is_file
 
 _SNAPSHOTS: Final = "snapshots"
 LARGEST_SHOWN: Final = 10
@@ -40,9 +41,9 @@ OTHERS: Final = b"(others)"
 
 def snapshot_directory(path: Path) -> Path:
     """Return a data directory's snapshot directory, or ``path`` itself. Raises RaftKVError if it is not a directory."""
-    if (path / _SNAPSHOTS).is_dir():
+    if is_dir(path / _SNAPSHOTS):
         return path / _SNAPSHOTS
-    if path.is_dir():
+    if is_dir(path):
         return path
     raise RaftKVError(f"{path}: no such directory; specify a node's data directory or its snapshots subdirectory")
 
@@ -50,7 +51,7 @@ def snapshot_directory(path: Path) -> Path:
 def list_snapshots(path: Path) -> list[dict[str, Any]]:
     """List the snapshots in a directory by header, oldest first, or describe a single file. Raises RaftKVError."""
     with _translate_errors(path):
-        if path.is_file():
+        if is_file(path):
             return [_to_dict(look_at_snapshot(str(path), OsFiles(), everything=False))]
         return [_to_dict(view) for view in look_at_snapshots(str(snapshot_directory(path)), OsFiles())]
 
@@ -87,7 +88,7 @@ def _to_dict(one: SnapshotView) -> dict[str, Any]:
 def newest(path: Path) -> Path:
     """Return ``path`` if it is a file, otherwise the newest snapshot in that directory. Raises RaftKVError."""
     with _translate_errors(path):
-        if path.is_file():
+        if is_file(path):
             return path
         names = sorted(path.name for path in snapshot_directory(path).iterdir() if path.name.endswith(SUFFIX))
         if not names:

@@ -13,6 +13,7 @@ from persistence.records import ENTRY, FLAG_LZ4, FLAG_VOTED, HARD_STATE, KIND_NA
 from persistence.segment import SUFFIX
 from raftkv.errors import RaftKVError
 from raftkv.offline.entries import explain
+from raftkv.util.paths import is_dir
 
 _LOG: Final = "log"
 _LOCK: Final = "lock"
@@ -23,9 +24,9 @@ def log_directory(path: Path) -> Path:
     """Return a data directory's log directory, or ``path`` if it is one. Raises RaftKVError if it is neither."""
     try:
         for item in (path / _LOG, path):
-            if item.is_dir() and any(item.glob("*" + SUFFIX)):
+            if is_dir(item) and any(item.glob("*" + SUFFIX)):
                 return item
-        what = "no segments of a log" if path.is_dir() else "no such directory"
+        what = "no segments of a log" if is_dir(path) else "no such directory"
     except OSError as error:
         raise RaftKVError(f"cannot read {path}: {error.strerror or error}") from error
     raise RaftKVError(f"{path}: {what}; specify a node's data directory or its log subdirectory")

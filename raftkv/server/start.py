@@ -32,6 +32,7 @@ from raftkv.server.node import ServerNode
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock, SystemClock
+from raftkv.util.paths import exists
 from raftkv.util.setting_types import listening_hosts, split_address
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ def _open(
 ) -> tuple[RecoveredDisk, EventualStorage | None]:
     """Load the stored state of the linearizable and the eventual databases."""
     disk = open_disk(settings, directory, clock, metrics, progress)
-    if not (settings.eventual or disk.machine.eventual or Path(directory.path, "eventual-log").exists()):
+    if not (settings.eventual or disk.machine.eventual or exists(Path(directory.path, "eventual-log"))):
         return disk, None
     try:
         from raftkv.server.eventual import open_storage

@@ -15,6 +15,7 @@ import typer
 
 from raftkv.config import SETTINGS
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.util.paths import is_dir
 
 if TYPE_CHECKING:
     from raftkv.offline.points import RestoredState, RestoreTarget
@@ -119,7 +120,7 @@ def _point(source: Path, archive: Path | None, target: RestoreTarget) -> Restore
     from raftkv.offline.backup import translate_errors
 
     with translate_errors(str(source)):
-        is_archive = source.is_dir()
+        is_archive = is_dir(source)
     if is_archive:
         if archive is not None:
             raise RaftKVError(

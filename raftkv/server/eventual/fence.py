@@ -21,6 +21,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.server.telemetry import Logger
 from raftkv.server.writes import DRAIN_HOLD_S
+from raftkv.util.paths import exists
 
 FILE: Final = "eventual-fenced"
 CONFIRM_AGAIN_S: Final = 0.5
@@ -38,7 +39,7 @@ class WriteFence:
         self._raft = raft
         self._monotonic = monotonic
         self._log = log
-        self._fenced = self._path.exists()
+        self._fenced = exists(self._path)
         self._removal_until = monotonic() + DRAIN_HOLD_S if self._fenced else 0.0
         """The time until which an announced removal may still be committed."""
         self._confirm_at = 0.0

@@ -21,6 +21,7 @@ from raftkv.consensus.node import RaftNode
 from raftkv.machine.machine import StateMachine
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.telemetry import Logger
+from raftkv.util.paths import exists
 from raftkv.versions import V1
 
 MARKER: Final = "from-version-1"
@@ -40,7 +41,7 @@ class Lineage(Component):
         self._machine = machine
         self._directory = directory
         self._log = log
-        machine.native_locks = raft.links.from_version_1 = (Path(directory) / MARKER).exists()
+        machine.native_locks = raft.links.from_version_1 = exists(Path(directory) / MARKER)
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.on_link)
