@@ -50,6 +50,8 @@ FRAGMENTS_PER_ITERATION: Final = 8
 """Fragments written per event loop iteration, so that a very fast link cannot starve other work."""
 NOT_SENT_BYTES: Final = FRAGMENT_BYTES
 """The approximate limit on unsent data in the kernel, which buffers megabytes by default."""
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""Pythons built against an old C library, such as conda-forge's, lack the name. 25 is Linux's number."""
 
 
 class Outbound(asyncio.Protocol):
@@ -91,8 +93,7 @@ class Outbound(asyncio.Protocol):
         raw = writer.get_extra_info("socket")
         if raw is not None:
             self._thread_socket = socket.socket(fileno=os.dup(raw.fileno()))
-            if hasattr(socket, "TCP_NOTSENT_LOWAT"):  # Linux, macOS
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, NOT_SENT_BYTES)
+            raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, NOT_SENT_BYTES)
 
     def send(self, message: Message) -> bool:
         """Write or queue ``message``. Return False if the link is closed or full."""
