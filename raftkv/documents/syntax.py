@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 
 from jsonpath import JSONPath, JSONPathEnvironment, JSONPathError, JSONPathSyntaxError, Parser, selectors, token
 from jsonpath import filter as nodes
+from jsonpath.lex import Lexer
 from jsonpath.segments import JSONPathRecursiveDescentSegment
 from jsonpath.stream import TokenStream
 from jsonpath.unescape import unescape_string
@@ -32,10 +33,29 @@ _PIECES: Final = re.compile(
         | (?P<dots>\.\.?) (?: (?P<name>[^\x00-\x20.\[\]()*,'"\\=!<>&|?]+) | (?=\[) )""",
     re.VERBOSE | re.DOTALL,
 )
+NEWER_LETTERS: Final = (
+    "\u1c89-\u1c8a\ua7cb-\ua7cd\ua7da-\ua7dc\U000105c0-\U000105f3\U00010d40-\U00010d85\U00010ec2-\U00010ec4"
+    "\U0001123f-\U00011240\U00011380-\U000113d3\U000116d0-\U000116e3\U00011bc0-\U00011bf9\U00011f02-\U00011f59"
+    "\U0001342f-\U000143fa\U00016100-\U00016139\U00016d40-\U00016d79\U00018cff\U0001b132\U0001b155"
+    "\U0001ccf0-\U0001d2d3\U0001df25-\U0001e06d\U0001e4d0-\U0001e5fa\U0002b739\U0002ebf0-\U0002ee5d"
+    "\U00031350-\U000323af"
+)
+"""Ranges that hold the letters and digits of Unicode 15 and 16, and none of Unicode 14, which Python 3.11 uses."""
 
 
 class _UnsupportedSyntaxError(Exception):
     """Syntax that python-jsonpath accepts or ignores, but that RedisJSON and RFC 9535 do not allow."""
+
+
+class _Lexer(Lexer):
+    def compile_rules(self) -> re.Pattern[str]:
+        """End a keyword at the same characters in every Python version.
+
+        The library's word boundary follows the interpreter's Unicode version. It decides which token an error quotes,
+        and a script can store that error.
+        """
+        rules = super().compile_rules()
+        return re.compile(rules.pattern.replace(r"\b", rf"(?:\b|(?=[{NEWER_LETTERS}]))"), rules.flags)
 
 
 class _Parser(Parser):
@@ -58,6 +78,7 @@ class _Parser(Parser):
 
 
 class _Environment(JSONPathEnvironment):
+    lexer_class = _Lexer
     parser_class = _Parser
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import re
 import sys
 from contextlib import suppress
 from random import Random
@@ -167,3 +168,17 @@ def test_malformed_paths_raise_only_command_errors(count):
             walk = PathEvaluator([ODD], WorkBudget())
             walk.satisfies(parse_condition(path[2:-1].encode()), walk.root)
     assert accepted > count / 20
+
+
+@pytest.mark.parametrize(
+    ("letter", "quoted"), [("é", "trueé"), ("\U0001e4d0", "\U0001e4d0"), ("\u1c89", "\u1c89")], ids=["1.1", "15", "16"]
+)
+def test_an_error_does_not_depend_on_the_unicode_version(letter, quoted):
+    with pytest.raises(CommandError, match=f"unexpected '{quoted}'"):
+        parse_path(f"$[?@.a==true{letter}]".encode())
+
+
+def test_every_letter_newer_than_unicode_14_is_listed():
+    """If this fails on a new Python, add the letters and digits of its Unicode version to NEWER_LETTERS."""
+    characters = "".join(map(chr, range(sys.maxunicode + 1)))
+    assert len(re.sub(rf"[\W{syntax.NEWER_LETTERS}]+", "", characters)) == 133_548
