@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from typing import Final
 
 from chaos.fuzz.cases import Step, describe, select, size_of
@@ -105,8 +106,8 @@ def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozense
     commands, cpu_s, printed_at = 0, 0.0, time.monotonic()
     reports = []
     with (
-        ProcessPoolExecutor(jobs, initializer=_prepare_worker) as runners,
-        ProcessPoolExecutor(1, initializer=_prepare_worker) as shrinker,
+        ProcessPoolExecutor(jobs, get_context("fork"), initializer=_prepare_worker) as runners,
+        ProcessPoolExecutor(1, get_context("fork"), initializer=_prepare_worker) as shrinker,
     ):
         for case, (failure, seconds) in zip(cases, runners.map(_run, cases, [only] * len(cases)), strict=True):
             commands, cpu_s = commands + case.length, cpu_s + seconds

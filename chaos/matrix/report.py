@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from multiprocessing import get_context
 from typing import Final
 
 from chaos.matrix.cells import Cell, cells, find_failpoints, run_cell
@@ -69,7 +70,7 @@ def run(names: Sequence[str], *, full: bool, jobs: int = 1, call: int | None = N
     if jobs == 1:
         matrix.results = [run_one(item) for item in work]
     else:
-        with ProcessPoolExecutor(jobs) as pool:
+        with ProcessPoolExecutor(jobs, get_context("fork")) as pool:
             matrix.results = list(pool.map(run_one, work, chunksize=16))
     return matrix
 

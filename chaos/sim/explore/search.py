@@ -9,6 +9,7 @@ from collections.abc import Generator, Iterable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from multiprocessing import get_context
 from typing import Final
 
 from chaos.sim.explore.coverage import matrix
@@ -92,7 +93,7 @@ def runner(jobs: int) -> Iterator[Runner]:
     if jobs == 1:
         yield Runner(1, None)
         return
-    with ProcessPoolExecutor(jobs, initializer=_silence_engine) as pool:
+    with ProcessPoolExecutor(jobs, get_context("fork"), initializer=_silence_engine) as pool:
         yield Runner(jobs, pool)
 
 
