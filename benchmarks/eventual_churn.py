@@ -26,7 +26,7 @@ from raftkv.admin.connection import Connection
 from raftkv.admin.resp import ErrorText, encode
 from raftkv.eventual.disk_format import dump, load
 from raftkv.eventual.replication import Limits
-from raftkv.server.start import GC_GENERATIONS
+from raftkv.server.memory import GC_GENERATIONS
 
 HOUR_S = 3600
 REPORT_S = 600

@@ -24,7 +24,7 @@ from raftkv.machine.batch import PLAIN, Group, encode_group, header
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
-from raftkv.server.start import GC_GENERATIONS
+from raftkv.server.memory import GC_GENERATIONS
 from raftkv.versions import LATEST
 
 PIPELINE: Final = 2000

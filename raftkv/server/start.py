@@ -27,6 +27,7 @@ from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
 from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_error, open_disk
+from raftkv.server.memory import GC_GENERATIONS
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
@@ -41,10 +42,6 @@ if TYPE_CHECKING:
 
 EXIT_STOPPED: Final = 0
 EXIT_REFUSED: Final = 2
-GC_GENERATIONS: Final = (50_000, 1, 350)
-"""Full collections are made rare: the state has no cycles, and collecting a million objects stalls the node. The middle
-generation is kept small for the same reason.
-"""
 
 
 def run(settings: Settings) -> int:

@@ -71,7 +71,7 @@ SERVER_MAY_IMPORT: Final = {
     "process": "runtime telemetry tls analytics client_state access",
     "group": "runtime telemetry analytics writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process",
     "node": "runtime telemetry tls client_state disk pubsub access memory eventual commands connections monitoring process group",
-    "start": "telemetry tls client_state disk access eventual connections monitoring http_api node",
+    "start": "telemetry tls client_state disk access memory eventual connections monitoring http_api node",
 }
 """The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
 IMPORTED_BY_MODULE: Final = frozenset({"commands"})

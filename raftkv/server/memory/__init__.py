@@ -4,9 +4,10 @@ from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.server.memory.manager import MemoryManager
 from raftkv.server.memory.system import memory_available
-from raftkv.server.memory.young_generation import YoungGenerationLimit
+from raftkv.server.memory.young_generation import GC_GENERATIONS, YoungGenerationLimit
 
 __all__ = [
+    "GC_GENERATIONS",
     "SLACK_BYTES_MIN",
     "EvictionSelector",
     "MemoryBudget",

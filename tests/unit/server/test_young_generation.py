@@ -7,7 +7,8 @@ from itertools import count
 
 import pytest
 
-from raftkv.server.memory.young_generation import MAX_YOUNG_OBJECTS, YoungGenerationLimit
+from raftkv.server.memory import young_generation
+from raftkv.server.memory.young_generation import INCREMENTAL, MAX_YOUNG_OBJECTS, YoungGenerationLimit
 
 THRESHOLD = MAX_YOUNG_OBJECTS
 ROUNDS = 40
@@ -44,11 +45,28 @@ def test_the_limit_keeps_the_young_generation_near_its_threshold():
     assert largest_young_generation(limit.step) < THRESHOLD + 2 * PER_ROUND
 
 
+@pytest.mark.skipif(INCREMENTAL, reason="the incremental collector has no third generation")
 def test_extra_collections_do_not_bring_a_full_collection_closer():
     limit = YoungGenerationLimit(count().__next__)
     largest_young_generation(limit.step)
     assert gc.get_count()[2] > 3
     assert gc.get_threshold()[2] - gc.get_count()[2] == 3
+
+
+def test_an_incremental_collector_runs_only_young_and_rare_full_collections(monkeypatch):
+    monkeypatch.setattr(young_generation, "INCREMENTAL", True)
+    monkeypatch.setattr(young_generation, "FULL_COLLECTION_OBJECTS", 5 * MAX_YOUNG_OBJECTS)
+    gc.set_threshold(0)
+    gc.collect()
+    limit, kept, generations = YoungGenerationLimit(count().__next__), [], []
+    gc.callbacks.append(lambda phase, info: phase == "start" and generations.append(info["generation"]))
+    try:
+        for _ in range(6):
+            kept += [set() for _ in range(MAX_YOUNG_OBJECTS + 1000)]
+            limit.step()
+    finally:
+        gc.callbacks.pop()
+    assert generations == [0, 0, 0, 0, 2, 0]
 
 
 def test_an_idle_process_does_not_count_its_objects(monkeypatch):
