@@ -27,7 +27,7 @@ from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
 from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_error, open_disk
-from raftkv.server.memory import GC_GENERATIONS
+from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
@@ -49,6 +49,7 @@ def run(settings: Settings) -> int:
 
     Return the exit code. If the node cannot start, the reason is written to standard error.
     """
+    use_one_arena()
     _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
     gc.set_threshold(*GC_GENERATIONS)

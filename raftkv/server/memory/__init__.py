@@ -1,5 +1,6 @@
 """``maxmemory``: memory accounting, the limit, and eviction."""
 
+from raftkv.server.memory.allocator import use_one_arena
 from raftkv.server.memory.budget import SLACK_BYTES_MIN, MemoryBudget
 from raftkv.server.memory.eviction import EvictionSelector
 from raftkv.server.memory.manager import MemoryManager
@@ -14,4 +15,5 @@ __all__ = [
     "MemoryManager",
     "YoungGenerationLimit",
     "memory_available",
+    "use_one_arena",
 ]
