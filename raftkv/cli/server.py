@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv.cli.lean_imports import lean_imports
 from raftkv.config import OTHER_FLAGS, SETTINGS, load
 from raftkv.errors import RaftKVError
 from raftkv.util.setting_types import YesNo
@@ -53,7 +54,8 @@ def serve(given: dict[str, Any]) -> int:
     if file is None:
         file = os.environ.get("RAFTKV_CONFIG") or None
     settings = load(None if file is None else Path(file), os.environ, given)
-    from raftkv.server import start
+    with lean_imports():
+        from raftkv.server import start
 
     try:
         return start.run(settings)

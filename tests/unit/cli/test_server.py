@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -64,11 +65,24 @@ def test_arguments_other_than_settings_are_left_to_typer(words: list[str]):
     assert server.parse_flags(words) is None
 
 
-def test_a_node_does_not_import_the_cli_libraries():
-    """Typer and its dependencies would cost a serving process 13 MiB."""
-    code = (
-        "import sys, raftkv.cli.main, raftkv.server.start;"
-        "print({'typer', 'click', 'rich', 'pydantic', 'prompt_toolkit', 'chaos'} & set(sys.modules))"
+NODE_IMPORTS = """
+import os, sys, raftkv.cli.main
+from raftkv.cli.lean_imports import lean_imports
+
+environment = dict(os.environ)
+with lean_imports():
+    import raftkv.server.start
+unused = {"typer", "click", "rich", "pydantic", "prompt_toolkit", "chaos", "cryptography", "jsonpath", "re2", "redis"}
+print(unused & set(sys.modules))
+assert os.environ == environment
+import cryptography.x509
+"""
+
+
+def test_a_node_imports_no_libraries_that_it_does_not_use():
+    """Typer and its dependencies would cost a serving process 13 MiB, and cryptography 6 MiB."""
+    environment = os.environ | {"SSL_CERT_FILE": "own.pem"}
+    done = subprocess.run(
+        [sys.executable, "-c", NODE_IMPORTS], env=environment, capture_output=True, text=True, check=True
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "set()\n"
