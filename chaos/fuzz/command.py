@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 from typing import Annotated
 
@@ -30,6 +31,14 @@ def fuzz(
         Path | None,
         typer.Option("--release", metavar="DIR", help="The source tree of a release with cluster version 3."),
     ] = None,
+    python: Annotated[
+        Path | None,
+        typer.Option(
+            "--python",
+            metavar="PATH",
+            help="The interpreter of the other process in the modes process and release. It needs raftkv installed.",
+        ),
+    ] = None,
     only: Annotated[
         str | None,
         typer.Option("--only", metavar="1-3,7", help="Only these items of the case, as a report lists them."),
@@ -56,9 +65,13 @@ def fuzz(
         raise ConfigError("--mode release and --release must be given together")
     if release is not None and not (release / "raftkv" / "machine").is_dir():
         raise ConfigError(f"--release is {release}, which is not a source tree of raftkv; extract one with git archive")
+    if python is not None and mode not in {"process", "release"}:
+        raise ConfigError("--python needs --mode process or --mode release")
+    if python is not None and shutil.which(python) is None:
+        raise ConfigError(f"--python is {python}, which is not a program; name the bin/python of a virtual environment")
     chosen = plan.parse_seeds(seeds)
     if commands is not None:
         chosen = range(chosen.start, chosen.start - (-commands // length))
-    cases = [modes.Case.of(mode, seed, length, release) for seed in chosen]
+    cases = [modes.Case.of(mode, seed, length, release, python) for seed in chosen]
     items = None if only is None else plan.parse_faults(only, "--only")
     raise typer.Exit(1 if search.search(cases, jobs=jobs, shrink_runs=shrink, only=items) else 0)

@@ -35,11 +35,12 @@ class Case(NamedTuple):
     length: int
     """The approximate number of generated commands, not counting those that populate keys."""
     release: Path | None = None
+    python: Path | None = None
 
     @classmethod
-    def of(cls, mode: str, seed: int, length: int, release: Path | None = None) -> Case:
+    def of(cls, mode: str, seed: int, length: int, release: Path | None = None, python: Path | None = None) -> Case:
         """Create a fuzz case. If ``mode`` is :data:`MIXED`, the seed selects one of the other fuzzing modes."""
-        return cls(_MIX[seed % len(_MIX)] if mode == MIXED else mode, seed, length, release)
+        return cls(_MIX[seed % len(_MIX)] if mode == MIXED else mode, seed, length, release, python)
 
     def steps(self) -> list[Step]:
         """Generate the steps. The result is the same in every process."""
@@ -54,7 +55,7 @@ class Case(NamedTuple):
         """Run all or some of the case's steps and return the failure, if any."""
         try:
             if self.mode in {"process", "release"}:
-                processes.run(steps, self.release)
+                processes.run(steps, self.release, self.python)
             else:
                 {"replicated": replicated, "single": single, "eventual": eventual}[self.mode].run(steps)
         except CheckError as error:

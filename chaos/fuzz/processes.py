@@ -1,6 +1,7 @@
 """Compares this process with a second process that applies the same log.
 
-The second process uses the pure-Python fast path and a different hash seed. It runs this code or an earlier release.
+The second process uses the pure-Python fast path and a different hash seed. It runs this code or an earlier release,
+on this interpreter or another.
 """
 
 from __future__ import annotations
@@ -17,21 +18,24 @@ from chaos.fuzz.checks import CheckError, check_equal
 from raftkv.admin.children import PYTHON, search_path
 
 
-def run(steps: Sequence[Step], release: Path | None = None) -> None:
+def run(steps: Sequence[Step], release: Path | None = None, python: Path | None = None) -> None:
     """Apply the log entries ``steps`` in this process and in a child process. Raise CheckError if replies or digests
     differ.
 
     ``release`` optionally gives the source tree of an earlier raftkv release for the child to run. If an entry halts
     that release, both processes skip the entry, because the release could never have acknowledged it.
+
+    ``python`` optionally gives the child's interpreter, which must have raftkv installed.
     """
     log = [(step.position, step.entry()) for step in steps]
     environment = {
-        **search_path(release),
+        # Another interpreter cannot use the libraries of this one.
+        **(search_path(release) if python is None else {"PYTHONPATH": str(release or "")}),
         "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1",
         "RAFTKV_FAST_PATH": "python",
     }
     done = subprocess.run(
-        [*PYTHON, replay.__file__],
+        [python or PYTHON[0], *PYTHON[1:], replay.__file__],
         input=json.dumps([(index, entry.hex()) for index, entry in log]),
         env=os.environ | environment,
         capture_output=True,

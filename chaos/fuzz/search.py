@@ -33,6 +33,8 @@ def replay_command(case: Case, only: Sequence[int] = ()) -> str:
     args = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
     if case.release is not None:
         args += ["--release", str(case.release)]
+    if case.python is not None:
+        args += ["--python", str(case.python)]
     if only:
         kept = set(only)
         spans = zip([n for n in only if n - 1 not in kept], [n for n in only if n + 1 not in kept], strict=True)

@@ -60,6 +60,16 @@ def test_a_process_without_c_and_with_another_hash_seed_agrees():
     assert_passes(Case("process", 1, LENGTH))
 
 
+def test_the_other_process_runs_on_the_given_interpreter(tmp_path):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\necho "[$PYTHONPATH]" >"$0.ran"\nexec {shlex.quote(sys.executable)} "$@"\n')
+    python.chmod(0o755)
+    case = Case("process", 1, 50, python=python)
+    assert_passes(case)
+    assert (tmp_path / "python.ran").read_text() == "[]\n"
+    assert shlex.split(search.replay_command(case))[-2:] == ["--python", str(python)]
+
+
 def test_version_3_entries_do_what_they_did_in_the_last_release(release):
     assert_passes(Case("release", 1, LENGTH, release))
 
