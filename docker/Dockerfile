@@ -2,10 +2,11 @@
 #
 #   docker build -f docker/Dockerfile -t raftkv .
 #
-# BASE may be any Debian-based image with Python 3.11 or newer, from Debian's packages or from python.org.
+# BASE may be any Debian-based image with Python 3.11 or newer, from Debian's packages or from python.org. The
+# default is the official image, whose Python is built with profile-guided and link-time optimization.
 # docker-compose passes an empty BASE when the variable is unset.
 ARG BASE
-ARG IMAGE=${BASE:-python:3.11-slim-bookworm}
+ARG IMAGE=${BASE:-python:3.14-slim-trixie}
 
 FROM ${IMAGE} AS dependencies
 # The first line selects a custom package index. None of these arguments reach the final image.
@@ -31,11 +32,13 @@ RUN python3 -m venv /tools && /tools/bin/pip install -q --upgrade pip setuptools
 
 FROM dependencies AS build
 ARG PIP_CONSTRAINT=/src/locked.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
-# The import fails the build if the compiled fast path is missing. Otherwise raftkv would silently fall back to Python.
+# The imports fail the build if a C extension is missing. Otherwise raftkv would silently fall back to Python.
 COPY . .
 RUN /tools/bin/pip wheel -q --no-build-isolation --no-deps --wheel-dir /own . && \
     /tools/bin/pip --python /opt/raftkv/bin/python install -q --no-index --no-deps /own/* && \
-    /opt/raftkv/bin/python -I -c 'import raftkv.fast._fast'
+    /opt/raftkv/bin/python -I -c 'import importlib, tomllib; \
+      project = tomllib.load(open("pyproject.toml", "rb")); \
+      [importlib.import_module(extension["name"]) for extension in project["tool"]["setuptools"]["ext-modules"]]'
 
 FROM ${IMAGE}
 # The client address is set in a file, which has the lowest precedence. The HTTP address is a variable, because the health check reads it.
