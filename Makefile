@@ -1,13 +1,16 @@
 # Developer commands. Run `make` without a target to list them.
 
-# The system's Python comes first, because distributions optimize their builds: Debian's runs 1.5 times as fast as
-# pyenv's. An interpreter qualifies if it is new enough and can create a virtual environment.
-CANDIDATES := /usr/bin/python3 python3.11 python3.12 python3.13 python3
-USABLE := import sys, ensurepip; sys.exit(sys.version_info < (3, 11))
+# The newest optimized system Python comes first: Debian's build runs 1.5 times as fast as pyenv's. Distributions optimize
+# theirs, and a build in /usr/local says whether it is. Any interpreter must be able to create a virtual environment.
+SUPPORTED := python3.14 python3.13 python3.12 python3.11
+SYSTEM := $(wildcard $(foreach name,$(SUPPORTED),/usr/bin/$(name) /usr/local/bin/$(name)))
+USABLE := import sys, sysconfig, ensurepip; assert sys.version_info >= (3, 11)
+OPTIMIZED := $(USABLE); assert sys.prefix == "/usr" or "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
+first = $(shell for name in $(1); do $$name -c '$(2)' 2>/dev/null && echo $$name && break; done)
 ifndef PYTHON
-PYTHON := $(or $(shell for name in $(CANDIDATES); do $$name -c '$(USABLE)' 2>/dev/null && echo $$name && break; done),python3)
+PYTHON := $(or $(call first,$(SYSTEM),$(OPTIMIZED)),$(call first,$(SUPPORTED),$(USABLE)),python3)
 endif
-PYTHONS ?= python3.12 python3.13
+PYTHONS ?= $(SUPPORTED)
 VENV := .venv
 LOCK := requirements/locked.txt
 BIN := $(VENV)/bin
@@ -23,7 +26,7 @@ SCALE ?= 1
 .NOTPARALLEL:
 # Without bytecode caches, every test worker and subprocess compiles its imports again.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run test test-docker check lint types unit docs bench soak frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages docker-dependencies
+.PHONY: help run test test-docker check lint types unit docs bench soak sanitize frameworks fuzz lock newest lowest pythons clean all-tests static-and-docker collect setup system-packages docker-dependencies
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -57,9 +60,12 @@ docs: $(INSTALLED) ## build the manual into build/site; a broken link or anchor 
 bench: $(INSTALLED) ## benchmark raftkv, etcd and Redis, one at a time; ARGS="--quick" for a short run
 	@$(BIN)/python -m benchmarks.compare $(ARGS)
 
-soak: setup ## run the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
+soak: setup sanitize ## run the sanitizers and the long tests (SCALE=1 multiplies their seeds), then the regular suite with the fast path in Python
 	@SOAK_SCALE=$(SCALE) $(BIN)/python -m pytest -m soak $(SPREAD)
 	@RAFTKV_FAST_PATH=python $(BIN)/python -m pytest $(SPREAD) --timeout 600
+
+sanitize: $(INSTALLED) ## test and fuzz the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer (SCALE=1)
+	@SOAK_SCALE=$(SCALE) $(BIN)/python -m tests.sanitize
 
 frameworks: setup ## test task queues, caches and clients in seven languages across a leader crash; ARGS="-k celery" selects some
 	@$(BIN)/python -m pytest -m soak tests/integration/frameworks $(ARGS)
@@ -87,10 +93,17 @@ lowest: ## run all tests with the lowest dependency versions that pyproject.toml
 	@$(MAKE) --no-print-directory setup all-tests VENV=build/lowest LOCK=requirements/lowest.txt
 
 # A pyenv shim such as python3.12 works only if its version is selected, so select every installed version.
-pythons: ## run the unit tests on PYTHONS="python3.12 python3.13"
-	@export PYENV_VERSION="$$(pyenv versions --bare 2>/dev/null | paste -sd: -)"; set -e; for python in $(PYTHONS); do \
-	  $(MAKE) --no-print-directory unit PYTHON="$$python" VENV="build/$${python##*/}"; \
-	done
+pythons: $(INSTALLED) ## run the unit tests on PYTHONS (3.11 to 3.14), and check that each applies a log like the default Python
+	@export PYENV_VERSION="$$(pyenv versions --bare 2>/dev/null | paste -sd: -)"; set -e; missing=; for python in $(PYTHONS); do \
+	  if ! "$$python" -c '$(USABLE)' 2>/dev/null; then missing="$$missing $$python"; continue; fi; \
+	  venv="build/$${python##*/}"; \
+	  $(MAKE) --no-print-directory unit PYTHON="$$python" VENV="$$venv"; \
+	  $(BIN)/raftkv fuzz --mode process --python "$$venv/bin/python" --commands 50000 --jobs $(WORKERS); \
+	done; \
+	if [ -n "$$missing" ]; then \
+	  echo "NOT TESTED:$$missing (not found, or without the venv module). Install them, or list paths in PYTHONS." >&2; \
+	  exit 1; \
+	fi
 
 clean: ## remove build output, virtual environments and benchmark results; keep DATA
 	rm -rf $(VENV) build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis benchmarks/.build benchmarks/out
@@ -129,11 +142,13 @@ system-packages:
 
 # Install the build tools first and disable build isolation, which would ignore their locked versions.
 # Precompile the bytecode, or every start would recompile everything when PYTHONDONTWRITEBYTECODE is set.
+# An environment of another Python version is replaced, because `venv` would keep its interpreter.
 # The stamp file lets later runs skip the installation until a prerequisite changes.
 INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --upgrade $(LOCK:%=--constraint %)
-$(INSTALLED): pyproject.toml $(LOCK) $(wildcard raftkv/fast/*.[ch])
+$(INSTALLED): pyproject.toml $(LOCK) $(shell find raftkv persistence -name '*.[ch]')
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("raftkv needs Python 3.11 or newer: PYTHON=...")'
 	@echo "installing into $(VENV)"
+	@if [ -e $(BIN)/python ] && [ "$$($(BIN)/python -V)" != "$$($(PYTHON) -V)" ]; then $(PYTHON) -m venv --clear $(VENV); fi
 	@$(PYTHON) -m venv $(VENV)
 	@$(INSTALL) pip setuptools
 	@$(INSTALL) --no-build-isolation --editable '.[dev]'

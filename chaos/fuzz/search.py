@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
+from pathlib import Path
 from typing import Final
 
 from chaos.fuzz.cases import Step, describe, select, size_of
@@ -82,7 +83,9 @@ def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] 
 
 
 def _prepare_worker() -> None:
-    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    # The limit is on growth, because AddressSanitizer has already mapped terabytes.
+    limit = int(Path("/proc/self/statm").read_bytes().split()[5]) * resource.getpagesize() + MEMORY_BYTES_MAX
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))
     logging.disable()  # silence redis.log in scripts
     gc.freeze()
     gc.set_threshold(200_000)  # each database allocates 16384 dicts, which would start a collection every time

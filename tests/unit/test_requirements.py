@@ -15,15 +15,16 @@ from packaging.version import Version
 ROOT = Path(__file__).parents[2]
 FILES = ("requirements/locked.txt", "requirements/lowest.txt")
 FRAMEWORKS = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("requirements/frameworks/*.txt"))
-C_SOURCES = sorted(path.relative_to(ROOT).as_posix() for path in ROOT.glob("raftkv/fast/*.c"))
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+EXTENSIONS = PROJECT["tool"]["setuptools"]["ext-modules"]
+C_SOURCES = [file for extension in EXTENSIONS for file in (*extension["sources"], *extension.get("depends", ())[:1])]
 
 
 def declared_requirements() -> list[Requirement]:
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    extras = project["project"]["optional-dependencies"].values()
+    extras = PROJECT["project"]["optional-dependencies"].values()
     texts = [
-        *project["build-system"]["requires"],
-        *project["project"]["dependencies"],
+        *PROJECT["build-system"]["requires"],
+        *PROJECT["project"]["dependencies"],
         *(item for extra in extras for item in extra),
     ]
     return [Requirement(text) for text in texts]

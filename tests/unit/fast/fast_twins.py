@@ -1,7 +1,7 @@
 """Differential testing of :mod:`raftkv.fast`: two states get the same commands, on the fast and on the general path.
 
 ``python -m tests.unit.fast.fast_twins SECONDS [SEED]`` fuzzes for that much CPU time, including with damaged input. ``make
-soak`` runs it with sanitizers.
+sanitize`` runs it with sanitizers.
 """
 
 from __future__ import annotations

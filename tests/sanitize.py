@@ -1,0 +1,100 @@
+"""``make sanitize``: tests and fuzzes the C extensions under AddressSanitizer and UndefinedBehaviorSanitizer.
+
+Every extension in ``pyproject.toml`` is built in a copy of the packages that comes first on the import path, so the
+normal build stays as it is. The first invalid access aborts the run with a stack trace.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tomllib
+from pathlib import Path
+
+from tests.repetition import scaled
+
+ROOT = Path(__file__).resolve().parents[1]
+BUILD = ROOT / "build" / "sanitize"
+SETUPTOOLS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["setuptools"]
+EXTENSIONS = SETUPTOOLS["ext-modules"]
+FLAGS = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+OTHER_TESTS = [
+    "tests/unit/protocol",
+    "tests/unit/store/test_keyspace.py",
+    "tests/unit/commands/test_bitmaps.py",
+    "tests/unit/commands/test_expiry.py",
+    "tests/unit/commands/test_streams.py",
+]
+"""Tests of C code outside the folders that mirror the extensions' packages."""
+FUZZ_S = 30
+FUZZ_COMMANDS = 40_000
+
+
+def built(extension):
+    return BUILD / (extension["name"].replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
+
+
+def run(*words, env=None):
+    print(shlex.join(map(str, words)), flush=True)
+    if status := subprocess.run(words, cwd=ROOT, env=env, check=False).returncode:
+        sys.exit(f"sanitize: the last command failed with status {status}")
+
+
+def build():
+    shutil.rmtree(BUILD, ignore_errors=True)
+    for pattern in SETUPTOOLS["packages"]["find"]["include"]:
+        package = pattern.removesuffix("*")
+        shutil.copytree(ROOT / package, BUILD / package, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
+    for extension in EXTENSIONS:
+        includes = [sysconfig.get_path("include"), *extension.get("include-dirs", ())]
+        run(
+            *("gcc", "-shared", "-fPIC", *extension.get("extra-compile-args", ()), *FLAGS),
+            *(f"-I{folder}" for folder in includes),
+            *(*extension["sources"], "-o", built(extension)),
+            *(f"-l{name}" for name in extension.get("libraries", ())),
+            *extension.get("extra-link-args", ()),
+        )
+
+
+def library(name):
+    """Return the path of a library that gcc knows."""
+    found = subprocess.run(["gcc", f"-print-file-name={name}"], capture_output=True, text=True, check=True)
+    if not Path(path := found.stdout.strip()).is_absolute():
+        sys.exit(f"sanitize: gcc is installed without {name}")
+    return path
+
+
+def environment():
+    return os.environ | {
+        # The sanitizer intercepts C++ exceptions, which RE2 throws, and must find the real function at startup.
+        "LD_PRELOAD": f"{library('libasan.so')} {library('libstdc++.so.6')}",
+        "ASAN_OPTIONS": "detect_leaks=0:allocator_may_return_null=1",  # CPython does not free everything at exit
+        "UBSAN_OPTIONS": "print_stacktrace=1",
+        "PYTHONMALLOC": "malloc",  # the sanitizer cannot see the bounds of objects in Python's own pools
+        "PYTHONPATH": f"{BUILD}{os.pathsep}{ROOT}",
+        "PYTHONSAFEPATH": "1",
+        "RAFTKV_FAST_PATH": "",
+    }
+
+
+def main():
+    env = environment()
+    build()
+    for extension in EXTENSIONS:  # otherwise everything below could pass on the Python implementation
+        check = f"import {extension['name']} as found; assert found.__file__ == {str(built(extension))!r}"
+        run(sys.executable, "-c", check, env=env)
+    packages = {extension["name"].removeprefix("raftkv.").partition(".")[0] for extension in EXTENSIONS}
+    tests = [*sorted(Path("tests/unit", package) for package in packages), *OTHER_TESTS]
+    # Capturing the descriptors would lose the sanitizer's report when the process aborts.
+    run(sys.executable, "-m", "pytest", "-q", "--capture=sys", "-o", "pythonpath=", *tests, env=env)
+    seed = os.getpid()
+    run(sys.executable, "-m", "tests.unit.fast.fast_twins", f"{scaled(FUZZ_S)}", f"{seed}", env=env)
+    run(sys.executable, "-m", "raftkv", "fuzz", f"--seeds={seed}", f"--commands={scaled(FUZZ_COMMANDS)}", env=env)
+
+
+if __name__ == "__main__":
+    main()
