@@ -6,7 +6,7 @@
 # default is the official image, whose Python is built with profile-guided and link-time optimization.
 # docker-compose passes an empty BASE when the variable is unset.
 ARG BASE
-ARG IMAGE=${BASE:-python:3.14-slim-trixie}
+ARG IMAGE=${BASE:-python:3.14-slim-bookworm}
 
 FROM ${IMAGE} AS dependencies
 # The first line selects a custom package index. None of these arguments reach the final image.
