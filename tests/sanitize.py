@@ -24,6 +24,7 @@ EXTENSIONS = SETUPTOOLS["ext-modules"]
 FLAGS = ["-O1", "-g", "-fno-omit-frame-pointer", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 OTHER_TESTS = [
     "tests/unit/protocol",
+    "tests/unit/consensus/test_messages.py",
     "tests/unit/store/test_keyspace.py",
     "tests/unit/commands/test_bitmaps.py",
     "tests/unit/commands/test_expiry.py",
