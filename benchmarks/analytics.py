@@ -42,7 +42,7 @@ def instrument() -> None:
 
         return call
 
-    for owner, name in ((Accounting, "_sample"), (Accounting, "_sample_rows"), (Sampler, "step")):
+    for owner, name in ((Accounting, "_sample"), (Sampler, "step")):
         setattr(owner, name, timed(getattr(owner, name)))
     declare = command("SPENT", arity=1, flags="", group="server", since="", summary="", scope="server")
     declare(lambda *_: {b"counting": spent, b"process": time.process_time_ns()})

@@ -19,13 +19,13 @@ from chaos.fuzz.checks import (
 )
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, Position
-from raftkv.fast import MemoryAccounting
-from raftkv.machine.batch import PLAIN, Group
+from raftkv.fast import MemoryAccounting, split_replies
+from raftkv.machine.batch import PLAIN, Group, commands_in
 from raftkv.machine.events import KeyspaceNotifier
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.origins import Skipped
 from raftkv.machine.stepper import ABORTED, QUARANTINED
-from raftkv.protocol.encoder import encode, encode_many
+from raftkv.protocol.encoder import encode, encode_commands, encode_many
 from raftkv.versions import V4
 
 _ABORT_REPLIES: Final = re.compile(
@@ -36,7 +36,7 @@ _ABORT_REPLIES: Final = re.compile(
 
 class _Pipeline(NamedTuple):
     """Stands in for the client connection that sent a pipeline and wants its replies already encoded as RESP.
-    Implements :class:`raftkv.machine.results.Requester`.
+    Implements :class:`raftkv.machine.results.Requester`, and with ``rows`` the pipelines of several clients.
     """
 
     raw: Any
@@ -44,12 +44,36 @@ class _Pipeline(NamedTuple):
     database: int
     proto: int
     parsed: list[Argv] | None = None
+    rows: list[bytes] | None = None
+    sizes: Sequence[int] = ()
     encoded: bool = True
     max_reply_bytes: int = 1 << 30
 
 
 def _is_pipeline(group: Group) -> bool:
     return group.kind == PLAIN and group.run is None
+
+
+def _requester(group: Group, proto: int, rng: Random) -> _Pipeline:
+    """Return the sender of a group. Half of the pipelines are cut into the rows of a shared batch."""
+    pipeline = _Pipeline(group.data, group.commands, group.database, proto)
+    if not _is_pipeline(group) or not group.commands or rng.random() < 0.5:
+        return pipeline
+    commands, rows, sizes = commands_in(group), [], []
+    while commands:
+        sizes.append(min(rng.choice((1, 1, 2, 6)), len(commands)))
+        rows.append(encode_commands(commands[: sizes[-1]]))
+        del commands[: sizes[-1]]
+    return pipeline._replace(rows=rows, sizes=sizes)
+
+
+def _joined(requester: _Pipeline, result: Any) -> bytes:
+    """Return the encoded replies of a pipeline, after checking that each row has only its own."""
+    if requester.rows is None:
+        return bytes(result.replies)
+    rows = [getattr(row, "replies", row) for row in result]
+    check_equal("a row has another row's replies", split_replies(b"".join(rows), list(requester.sizes)), rows)
+    return b"".join(rows)
 
 
 def _encoded(group: Group, result: Any, proto: int) -> bytes:
@@ -83,7 +107,8 @@ def _index_entries(machine: StateMachine) -> list[object]:
 class Replicas:
     """Three state machines that apply the same log through different code paths.
 
-    * ``leader`` runs pipelines through the fast path, accounts for memory and serves reads between entries.
+    * ``leader`` runs pipelines, shared batches, transactions and session requests through the fast path, accounts for
+      memory and serves reads between entries.
     * ``observed`` runs every command through its Python function, with keyspace notifications on. It applies half of
       the entries one command at a time, as a node does to find out which command of an entry fails.
     * ``follower`` discards the replies to pipelines. Before each entry that the fuzz case marks with a fault, its state
@@ -122,15 +147,14 @@ class Replicas:
                 check_equal("memory accounting has other keys", database.size, len(database.ledger))
 
     def _apply_as_leader(self, step: Step, entry: bytes, proto: int) -> list[bytes]:
-        requesters: list[Any] = [
-            [_Pipeline(group.data, group.commands, group.database, proto)] for group in step.groups
-        ]
+        rng = Random(step.position)  # noqa: S311 -- seeded on purpose
+        requesters: list[Any] = [[_requester(group, proto, rng)] for group in step.groups]
         self.leader.prepare(entry, [[SimpleNamespace(owners=requesters)]] if step.forwarded else requesters)
         results = _apply(self.leader, step, entry)
         self.leader.forget(entry)
         return [
-            getattr(result[0], "replies", result[0]) if _is_pipeline(group) else _encoded(group, result, proto)
-            for group, result in results
+            _joined(requester, result[0]) if _is_pipeline(group) else _encoded(group, result, proto)
+            for (group, result), (requester,) in zip(results, requesters, strict=False)
         ]
 
     def check_round_trips(self, source: StateMachine, *, in_place: bool = False) -> None:

@@ -1,9 +1,11 @@
 """The fast path: a few hot functions, in C if the extension could be built, otherwise in Python.
 
 * :func:`parse` splits bytes into commands;
-* :func:`scan` classifies a pipeline without creating an object for any argument;
+* :func:`scan` classifies a pipeline without creating an object for any argument, and :func:`scan_groups` does the same
+  for transactions and session requests;
 * :func:`run` executes the most common commands from RESP bytes to encoded replies, directly on the dicts of a database,
-  and :func:`run_each` does the same for many clients that sent one command each;
+  and :func:`run_each` does the same for the input of many clients;
+* :func:`split_replies` and :func:`decode_scalars` take encoded replies apart;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
   :func:`apply_strings` applies such operations from other members;
 * :class:`MemoryAccounting` tracks the size and the LRU/LFU data of each key while memory is limited, :func:`weigh`
@@ -40,6 +42,7 @@ try:
         MemoryAccounting,
         apply_strings,
         capture_strings,
+        decode_scalars,
         delete_keys,
         locate,
         murmur,
@@ -49,6 +52,8 @@ try:
         run,
         run_each,
         scan,
+        scan_groups,
+        split_replies,
         stream_node,
         weigh,
         write_replies,
@@ -58,6 +63,7 @@ except ImportError:
         ClientSocket,
         apply_strings,
         capture_strings,
+        decode_scalars,
         delete_keys,
         locate,
         murmur,
@@ -67,6 +73,8 @@ except ImportError:
         run,
         run_each,
         scan,
+        scan_groups,
+        split_replies,
         stream_node,
         write_replies,
     )
@@ -82,6 +90,7 @@ __all__ = [
     "MemoryAccounting",
     "apply_strings",
     "capture_strings",
+    "decode_scalars",
     "delete_keys",
     "locate",
     "murmur",
@@ -91,6 +100,8 @@ __all__ = [
     "run",
     "run_each",
     "scan",
+    "scan_groups",
+    "split_replies",
     "stream_node",
     "weigh",
     "write_replies",

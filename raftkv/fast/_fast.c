@@ -6,6 +6,7 @@
 #include "commands.h"
 #include "eventual.h"
 #include "listpacks.h"
+#include "replies.h"
 #include "sockets.h"
 #include "values.h"
 
@@ -57,61 +58,6 @@ static PyObject *parse(PyObject *Py_UNUSED(module), PyObject *args)
     if (PyErr_Occurred())
         Py_CLEAR(commands);
     return commands ? Py_BuildValue("(Nn)", commands, at) : NULL;
-}
-
-/* ---------------------------------------------------------------- scan */
-enum { LOCAL, READ, WRITE };
-
-/* Consume a PING at *at, in array or inline form. Return whether there was one. */
-static inline int read_ping(const char **at, const char *end)
-{
-    static const char ARRAY[] = "*1\r\n$4\r\nPING\r\n", *LINE = ARRAY + 8;
-    const char *ping = **at == '*' ? ARRAY : LINE;
-    Py_ssize_t size = (Py_ssize_t)strlen(ping);
-    if (end - *at < size || memcmp(*at, ping, size))
-        return 0;
-    *at += size;
-    return 1;
-}
-
-static PyObject *scan(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
-{
-    Py_buffer data;
-    Py_ssize_t arg_bytes_max;
-    int counts[COUNT] = {0}, count = 0, kind = LOCAL, allowed;
-    const char *p, *end;
-    const Command *command = NULL;
-    PyObject *found, *permit = nargs == 3 ? args[2] : NULL;
-    if (nargs != 2 && nargs != 3) {
-        PyErr_SetString(PyExc_TypeError, "scan(data, word_bytes_max, permit=None)");
-        return NULL;
-    }
-    arg_bytes_max = PyLong_AsSsize_t(args[1]);
-    if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
-        return NULL;
-    p = data.buf;
-    end = p + data.len;
-    while (p < end && read_ping(&p, end))
-        count++;
-    allowed = !count || permits(permit, name_ping, NULL, 0);
-    while (allowed && p < end) {
-        Arg argv[ARGS_MAX];
-        int given;
-        command = count && kind == LOCAL ? NULL : read_command(&p, end, arg_bytes_max, argv, &given);
-        if (!command)
-            break;
-        allowed = permits(permit, names[command - COMMANDS], argv, given);
-        counts[command - COMMANDS]++;
-        kind = command->writes ? WRITE : Py_MAX(kind, READ);
-        count++;
-    }
-    PyBuffer_Release(&data);
-    if (!allowed || !count || p < end)
-        Py_RETURN_NONE;
-    if (kind == LOCAL)
-        return Py_BuildValue("(ii{y:i}y)", count, kind, "PING", count, "PING");
-    found = tally(counts);
-    return found ? Py_BuildValue("(iiNO)", count, kind, found, names[command - COMMANDS]) : NULL;
 }
 
 /* ---------------------------------------------------------------- run */
@@ -209,40 +155,62 @@ static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize
     return outcome;
 }
 
-/* Run rows of one command each until one needs the general path. */
+/* A position in a list of rows. */
+typedef struct {
+    Py_ssize_t row, offset;
+} Cursor;
+
+/* Prepare a window of commands from the rows, and set `after` to the position behind each. Return their number. */
+static int prepare_rows(const Run *run, PyObject *rows, Cursor next, Prepared *ready, Cursor *after)
+{
+    int count = 0;
+    for (; count < WINDOW && next.row < PyList_GET_SIZE(rows); count++) {
+        PyObject *row = PyList_GET_ITEM(rows, next.row);
+        const char *start, *at;
+        if (!PyBytes_CheckExact(row))
+            break;
+        start = PyBytes_AS_STRING(row);
+        at = start + next.offset;
+        if (!prepare_command(run, &at, start + PyBytes_GET_SIZE(row), &ready[count]))
+            break;
+        next = at - start == PyBytes_GET_SIZE(row) ? (Cursor){next.row + 1, 0} : (Cursor){next.row, at - start};
+        after[count] = next;
+    }
+    return count;
+}
+
+static Outcome append_new(PyObject *list, PyObject *item)
+{
+    Outcome outcome = item && !PyList_Append(list, item) ? DONE : FAILED;
+    Py_XDECREF(item);
+    return outcome;
+}
+
+/* Run the rows' commands until one needs the general path, or a row's replies reach their size limit. */
 static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
 {
     Prepared ready[WINDOW];
+    Cursor next = {0, 0}, after[WINDOW];
     Outcome outcome = DONE;
-    Py_ssize_t next = 0;
-    while (outcome == DONE && next < PyList_GET_SIZE(rows)) {
-        int count = 0;
-        for (; count < WINDOW && next + count < PyList_GET_SIZE(rows); count++) {
-            PyObject *row = PyList_GET_ITEM(rows, next + count);
-            const char *at, *end;
-            if (!PyBytes_CheckExact(row))
-                break;
-            at = PyBytes_AS_STRING(row);
-            end = at + PyBytes_GET_SIZE(row);
-            if (!prepare_command(run, &at, end, &ready[count]) || at != end)
-                break;
-        }
-        if (!count)
-            break;
+    Py_ssize_t done = 0, misses = 0; /* the commands of the current row, and the nil replies of the earlier rows */
+    for (int count; outcome == DONE && (count = prepare_rows(run, rows, next, ready, after));) {
         prefetch_keys(run, ready, count);
         for (int i = 0; i < count && outcome == DONE; i++) {
-            PyObject *reply;
-            run->replies.size = 0;
-            outcome = run_one(run, &ready[i]);
+            outcome = run->replies.size < run->replies.room ? run_one(run, &ready[i]) : FALLBACK;
             if (outcome != DONE)
                 break;
-            reply = PyBytes_FromStringAndSize(run->replies.bytes, run->replies.size);
-            if (!reply || PyList_Append(replies, reply))
-                outcome = FAILED;
-            Py_XDECREF(reply);
+            next = after[i];
+            done++;
+            if (next.offset)
+                continue;
+            outcome = append_new(replies, PyBytes_FromStringAndSize(run->replies.bytes, run->replies.size));
+            run->replies.size = done = 0;
+            misses = run->misses;
         }
-        next += count;
     }
+    if (done && run->changed && outcome != FAILED)
+        return append_new(replies, Py_BuildValue("(y#nn)", run->replies.bytes, run->replies.size, done, next.offset));
+    run->misses = misses; /* an unfinished row of reads runs again from its start */
     return outcome;
 }
 
@@ -379,6 +347,9 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
 static PyMethodDef FUNCTIONS[] = {
     {"parse", parse, METH_VARARGS, NULL},
     {"scan", (PyCFunction)(void (*)(void))scan, METH_FASTCALL, NULL},
+    {"scan_groups", (PyCFunction)(void (*)(void))scan_groups, METH_FASTCALL, NULL},
+    {"split_replies", split_replies, METH_VARARGS, NULL},
+    {"decode_scalars", decode_scalars, METH_O, NULL},
     {"run", (PyCFunction)(void (*)(void))run, METH_FASTCALL, NULL},
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},
     {"delete_keys", (PyCFunction)(void (*)(void))delete_keys, METH_FASTCALL, NULL},

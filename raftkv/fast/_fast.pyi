@@ -1,6 +1,7 @@
 from raftkv.fast.plain import ClientSocket as ClientSocket
 from raftkv.fast.plain import apply_strings as apply_strings
 from raftkv.fast.plain import capture_strings as capture_strings
+from raftkv.fast.plain import decode_scalars as decode_scalars
 from raftkv.fast.plain import delete_keys as delete_keys
 from raftkv.fast.plain import locate as locate
 from raftkv.fast.plain import murmur as murmur
@@ -10,6 +11,8 @@ from raftkv.fast.plain import read_sockets as read_sockets
 from raftkv.fast.plain import run as run
 from raftkv.fast.plain import run_each as run_each
 from raftkv.fast.plain import scan as scan
+from raftkv.fast.plain import scan_groups as scan_groups
+from raftkv.fast.plain import split_replies as split_replies
 from raftkv.fast.plain import stream_node as stream_node
 from raftkv.fast.plain import write_replies as write_replies
 from raftkv.fast.plain_accounting import MemoryAccounting as MemoryAccounting

@@ -138,17 +138,4 @@ static int commands_init(void)
     return 1;
 }
 
-/* Return a dict of the nonzero command counts, by name. */
-static PyObject *tally(const int *counts)
-{
-    PyObject *found = PyDict_New();
-    for (int i = 0; found && i < COUNT; i++) {
-        PyObject *count = counts[i] ? PyLong_FromLong(counts[i]) : NULL;
-        if (counts[i] && (!count || PyDict_SetItem(found, names[i], count)))
-            Py_CLEAR(found);
-        Py_XDECREF(count);
-    }
-    return found;
-}
-
 #endif

@@ -7,6 +7,7 @@ between the items. Every client library sends this form, and it is the only form
 from __future__ import annotations
 
 import os
+import re
 import struct
 from contextlib import suppress
 from typing import Any, Final, Self, TypeAlias
@@ -20,6 +21,7 @@ _SHORT: Final = 1024
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 64)}
 _LENGTHS: Final = [b"$%d" % length for length in range(_SHORT)]
 _AT_ONCE_BYTES: Final = 64 * 1024
+_INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,17}")
 
 
 def parse(data: Buffer, at: int, most: int, words_max: int, word_bytes_max: int) -> tuple[list[list[bytes]], int]:
@@ -102,18 +104,98 @@ key prefixes.
 """
 
 
-def scan(
-    _data: Buffer, _word_bytes_max: int, _permit: Permit | None = None
-) -> tuple[int, int, dict[bytes, int], bytes] | None:
-    """Check whether the C fast path (:func:`run`) can execute a whole pipeline, and summarize the pipeline if so.
+CommandTable: TypeAlias = dict[bytes, tuple[bytes, bool, int]]
+"""The data commands that need no check but their arity, by spelling: (upper-case name, whether it writes, arity)."""
 
-    Every command must be complete, permitted, supported by :func:`run`, and in the shortest RESP encoding. Otherwise
-    return None. The Python version always returns None, so the ordinary command handlers run everything.
+
+def scan(
+    data: Buffer, word_bytes_max: int, permit: Permit | None = None, table: CommandTable | None = None
+) -> tuple[int, int, dict[bytes, int], bytes] | None:
+    """Summarize a pipeline that may start as it is, or return None.
+
+    Every command must be complete and canonical. It must also be one that :func:`run` supports and ``permit`` allows
+    or, if there is no ``permit``, one in ``table`` with a valid arity. The Python version knows only the latter.
 
     The summary is (number of commands, kind, count of each upper-case command name, name of the last command). The kind
     is WRITE if any command writes, LOCAL if all are PING (which needs no state and may be inline), and otherwise READ.
     """
+    if table is None or permit is not None:
+        return None
+    commands, end = parse(data, 0, len(data), len(data), word_bytes_max)
+    if not commands or end < len(data):
+        return None
+    kind, name = READ, b""
+    counts: dict[bytes, int] = {}
+    for argv in commands:
+        if argv[0] not in table:
+            return None
+        name, writes, arity = table[argv[0]]
+        if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
+            return None
+        counts[name] = counts.get(name, 0) + 1
+        if writes:
+            kind = WRITE
+    return len(commands), kind, counts, name
+
+
+ScannedGroup: TypeAlias = tuple[bytes, bytes, int, bytes | None, tuple[bytes, int, int] | None]
+"""A transaction or session request: (the input, its data commands, their number, the upper-case name of the command or
+None for a transaction, the session's (id, sequence, acknowledged) or None).
+"""
+
+
+def scan_groups(
+    _data: Buffer, _word_bytes_max: int, _permit: Permit | None = None, _table: CommandTable | None = None
+) -> list[ScannedGroup] | None:
+    """Split input that consists of whole transactions and session requests, or return None.
+
+    A transaction is MULTI, data commands, and either EXEC, if one of them writes, or a ``RAFT.SESSION RUN`` of EXEC.
+    The data commands must be acceptable to :func:`scan`. The caller must check that a restricted user may run MULTI and
+    EXEC, and owns the session. The Python version returns None: the server's general path defines the behaviour.
+    """
     return None
+
+
+def split_replies(data: Buffer, counts: list[int]) -> list[bytes] | None:
+    """Cut RESP2 or RESP3 replies into parts of ``counts[i]`` replies each. Return None if the counts do not add up."""
+    data, parts, at = bytes(data), [], 0
+    for count in counts:
+        start, missing = at, count
+        while missing > 0:
+            end = data.find(b"\n", at)
+            if end < at + 2 or data[end - 1 : end] != b"\r" or not data[at]:
+                return None
+            mark, text, at, missing = data[at], data[at + 1 : end - 1], end + 1, missing - 1
+            if mark in b"$=!*~>%":
+                if not _INTEGER.fullmatch(text):
+                    return None
+                if mark not in b"$=!":
+                    missing += max(0, int(text)) * (2 if mark == ord("%") else 1)
+                elif int(text) >= 0:
+                    at += int(text) + 2
+        parts.append(data[start:at])
+    return parts if at == len(data) else None
+
+
+def decode_scalars(data: Buffer) -> list[str | int | bytes | None]:
+    """Return the values of RESP2 replies, each a simple string, an integer, a bulk string or nil. Raises ValueError."""
+    data, at = bytes(data), 0
+    values: list[str | int | bytes | None] = []
+    while at < len(data):
+        end = data.index(b"\r\n", at)
+        mark, text, at = data[at : at + 1], data[at + 1 : end], end + 2
+        if mark == b"+":
+            values.append(text.decode())
+        elif mark == b":":
+            values.append(int(text))
+        elif mark == b"$" and text == b"-1":
+            values.append(None)
+        elif mark == b"$" and text.isdigit() and data.startswith(b"\r\n", at + int(text)):
+            values.append(data[at : at + int(text)])
+            at += int(text) + 2
+        else:
+            raise ValueError("a reply is not a string, an integer or nil")
+    return values
 
 
 def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tuple[int, int, int, int, bytes]:
@@ -129,11 +211,12 @@ def run(_data: Buffer, at: int, _most: int, _proto: int, *_database: Any) -> tup
     return at, 0, 0, 0, b""
 
 
-def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[bytes], int, int]:
-    """Like :func:`run`, for a list of byte strings (``_rows``) that each hold one RESP command.
+def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[Any], int, int]:
+    """Like :func:`run`, for a list of byte strings (``_rows``) that each hold the commands of one client.
 
-    Return the replies to the commands that were executed, the change in the number of keys, and the number of nil
-    replies. Execution stops before the first item that is not exactly one command that the fast path supports.
+    Return the replies of each row that was executed, the change in the number of keys, and the number of nil replies.
+    If execution stops inside a row and writes are allowed, the last item is (the row's replies so far, the number of
+    its commands that were executed, the offset of the next). An unfinished row of reads is left out.
     """
     return [], 0, 0
 
@@ -191,11 +274,15 @@ def stream_node(_block: tuple[Any, ...]) -> bytes | None:
 
 _RECEIVE_BYTES: Final = 64 * 1024
 
-Lane: TypeAlias = tuple[int, int, bool]
-"""The key by which unpipelined commands are batched: database, RESP version, and whether writes are allowed."""
-CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[bytes], bool, dict[bytes, int]]"
-"""Unpipelined commands from several clients that can run together: (the batching key that the clients share, the
-clients, their commands, whether the commands write, the command counts by name).
+BATCH_BYTES: Final = 64 * 1024
+BATCH_COMMANDS: Final = 1024
+"""The limits of a batch with more than one row, so that any log entry or forwarding message can hold it."""
+
+Lane: TypeAlias = tuple[int, int]
+"""The key by which the input of different clients is batched: database and RESP version."""
+CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[bytes], list[int], bool, dict[bytes, int]]"
+"""The input of several clients that can run together: (the batching key that the clients share, the clients, the input
+of each (its *row*), the number of commands in each row, whether every row writes, the command counts by name).
 """
 
 
@@ -217,10 +304,10 @@ class ClientSocket:
     )
 
     owner: Any
-    """The connection that this state belongs to."""
+    """The connection that this state belongs to. It stays set after a disconnect, because a batch may still reply."""
     lane: Lane | None
-    """The batching key (database, RESP version, whether writes are allowed) for the client's next unpipelined command,
-    or None if that command may not be batched. Keys are compared by identity.
+    """The batching key for the client's next input, or None if that may not be batched. Keys are compared by
+    identity.
     """
     permit: Permit | None
     """The commands that the client may run without a full ACL check, or None if its user is unrestricted."""
@@ -235,9 +322,9 @@ class ClientSocket:
     tls: Any
     """The :class:`raftkv.tls.transport.TlsTransport` that decrypts input and encrypts replies, or None."""
     in_flight: bool
-    """Whether an unpipelined command has been read and has no reply yet."""
+    """Whether the client has a row in a batch that has not replied yet."""
     input_pending: bool
-    """Whether more input has arrived while a command was in flight."""
+    """Whether more input has arrived while that row was in flight."""
     drained: bool
     """Whether the transport's write buffer is empty."""
 
@@ -251,27 +338,60 @@ class ClientSocket:
 
 
 def read_sockets(
-    events: list[tuple[int, int]], clients: dict[int, ClientSocket], _word_bytes_max: int, _now: float, _direct: bool
+    events: list[tuple[int, int]],
+    clients: dict[int, ClientSocket],
+    word_bytes_max: int,
+    now: float,
+    table: CommandTable | None,
 ) -> tuple[list[CommandBatch], list[tuple[int, bytes | None]]]:
     """Read the ready sockets in ``events``, and return (batches of commands, other input).
 
-    A batch combines single, unpipelined commands from clients that have the same :attr:`ClientSocket.lane`. A command
-    is not batched if that attribute is None, if :func:`run_each` does not support the command, or if ``_direct`` is
-    false. Only the C version builds batches.
+    A batch combines the input of clients that have the same :attr:`ClientSocket.lane` and nothing in flight, if
+    :func:`scan` accepts that input as data commands. Nothing is batched if ``table`` is None.
 
     Other input is a list of (socket, data) in arrival order. The data is ``b""`` if nothing has arrived yet, and None
     if the connection is closed.
     """
-    found: list[tuple[int, bytes | None]] = []
+    batches: list[CommandBatch] = []
+    others: list[tuple[int, bytes | None]] = []
     for socket, _ in events:
+        client = clients.get(socket)
         try:
-            data, client = os.read(socket, _RECEIVE_BYTES) or None, clients.get(socket)
-            found.append((socket, client.tls.decrypt(data) if data and client and client.tls else data))
+            data = os.read(socket, _RECEIVE_BYTES) or None
+            if data and client and client.tls:
+                data = client.tls.decrypt(data)
         except (BlockingIOError, InterruptedError):
-            found.append((socket, b""))
+            data = b""
         except OSError:
-            found.append((socket, None))
-    return [], found
+            data = None
+        if data and client and join_batch(batches, client, data, word_bytes_max, table):
+            client.last_interaction = now
+        else:
+            others.append((socket, data))
+    return batches, others
+
+
+def join_batch(
+    batches: list[CommandBatch], client: ClientSocket, row: bytes, word_bytes_max: int, table: CommandTable | None
+) -> bool:
+    """Add a client's input to one of ``batches`` or to a new one, if it may be batched. Return whether it may."""
+    lane = client.lane
+    if lane is None or client.in_flight or (found := scan(row, word_bytes_max, client.permit, table)) is None:
+        return False
+    size, kind, names, client.last_command = found
+    batch = next((batch for batch in reversed(batches) if batch[0] is lane and batch[4] == (kind == WRITE)), None)
+    if batch is None or sum(map(len, batch[2])) + len(row) > BATCH_BYTES or sum(batch[3]) + size > BATCH_COMMANDS:
+        batch = (lane, [], [], [], kind == WRITE, {})
+        batches.append(batch)
+    _, members, rows, sizes, _, counts = batch
+    members.append(client)
+    rows.append(row)
+    sizes.append(size)
+    for name, count in names.items():
+        counts[name] = counts.get(name, 0) + count
+    client.in_flight = True
+    client.commands += size
+    return True
 
 
 def write_replies(clients: list[ClientSocket], replies: list[bytes]) -> list[tuple[int, int]]:

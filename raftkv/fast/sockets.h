@@ -1,9 +1,9 @@
-/* Batched socket I/O for many clients. Unpipelined commands, which most clients send, go from the kernel to the
- * database and back without intermediate Python objects. */
+/* Batched socket I/O for many clients. Commands go from the kernel to the database and back without a Python
+ * object for any argument. */
 #ifndef RAFTKV_SOCKETS_H
 #define RAFTKV_SOCKETS_H
 
-#include "permits.h"
+#include "scan.h"
 
 #include <errno.h>
 #include <structmember.h>
@@ -12,7 +12,9 @@
 enum {
     ARENA_BYTES = 256 * 1024, /* bytes received before they are turned into objects */
     RECEIVE_MIN = 16 * 1024,  /* the least free space with which a socket is read */
-    BATCHES_MAX = 8,
+    BATCHES_MAX = 8,          /* open at the same time */
+    BATCH_BYTES = 64 * 1024,  /* see plain.py */
+    BATCH_COMMANDS = 1024,
 };
 
 /* ---------------------------------------------------------------- client state */
@@ -159,76 +161,87 @@ static Py_ssize_t receive(Arrival *arrivals, Py_ssize_t at, Py_ssize_t count, ch
     return at;
 }
 
-/* Clients that share a batching key (`lane`) and have each sent one command. Reads and writes are batched apart. */
+/* Clients that share a batching key (`lane`), each with its input as one row. Reads and writes are batched apart. The
+ * references are borrowed from the batch's tuple in Classifier.found. */
 typedef struct {
-    PyObject *lane, *clients, *rows;
-    int writes, counts[COUNT];
+    PyObject *lane, *clients, *rows, *sizes, *counts;
+    Py_ssize_t bytes, commands;
+    int kind;
 } CommandBatch;
 
 typedef struct {
-    PyObject *clients, *others;
+    PyObject *clients, *table, *found, *others;
     Py_ssize_t arg_bytes_max;
-    int direct, batch_count;
+    int batch_count;
     CommandBatch batches[BATCHES_MAX];
 } Classifier;
 
-static CommandBatch *batch_for_lane(Classifier *all, PyObject *lane, int writes)
+/* Return the batch that has room for a row. NULL if too many are open, or with an exception. */
+static CommandBatch *batch_for(Classifier *all, PyObject *lane, int kind, Py_ssize_t bytes, Py_ssize_t commands)
 {
-    CommandBatch *one = all->batches;
-    for (; one < all->batches + all->batch_count; one++)
-        if (one->lane == lane && one->writes == writes)
-            return one;
-    if (all->batch_count == BATCHES_MAX)
+    CommandBatch *one = all->batches, *end = one + all->batch_count;
+    PyObject *created;
+    int failed;
+    while (one < end && (one->lane != lane || one->kind != kind))
+        one++;
+    if (one < end && one->bytes + bytes <= BATCH_BYTES && one->commands + commands <= BATCH_COMMANDS)
+        return one;
+    if (one == all->batches + BATCHES_MAX)
         return NULL;
-    memset(one, 0, sizeof *one);
-    one->writes = writes;
-    one->clients = PyList_New(0);
-    one->rows = PyList_New(0);
-    one->lane = Py_NewRef(lane);
-    all->batch_count++;
-    return one->clients && one->rows ? one : NULL;
+    created = Py_BuildValue("(O[][][]O{})", lane, kind == WRITE ? Py_True : Py_False);
+    failed = !created || PyList_Append(all->found, created);
+    Py_XDECREF(created);
+    if (failed)
+        return NULL;
+    *one = (CommandBatch){.lane = lane, .clients = PyTuple_GET_ITEM(created, 1), .rows = PyTuple_GET_ITEM(created, 2),
+                          .sizes = PyTuple_GET_ITEM(created, 3), .counts = PyTuple_GET_ITEM(created, 5), .kind = kind};
+    all->batch_count += one == end;
+    return one;
 }
 
-/* Return the batch that the client's input joins, or NULL if it is not one fast-path command that may run at once. */
-static CommandBatch *batch_for_input(Classifier *all, const ClientSocket *client, const char *data, Py_ssize_t size, const Command **command)
+/* Add the client's input to a batch if it is whole data commands that may run at once. Return whether it was added; the
+ * caller must check for an exception. */
+static int join_batch(Classifier *all, ClientSocket *client, PyObject *row, double now)
 {
-    Arg argv[ARGS_MAX];
-    int given, writes;
-    const char *at = data;
-    if (!all->direct || !client->lane || !PyTuple_CheckExact(client->lane) || client->in_flight)
-        return NULL;
-    *command = read_command(&at, data + size, all->arg_bytes_max, argv, &given);
-    if (!*command || at != data + size || !permits(client->permit, names[*command - COMMANDS], argv, given))
-        return NULL;
-    writes = (*command)->writes != 0;
-    /* (database, RESP version, whether writes are allowed) */
-    if (PyTuple_GET_SIZE(client->lane) != 3 || (writes && PyTuple_GET_ITEM(client->lane, 2) != Py_True))
-        return NULL;
-    return batch_for_lane(all, client->lane, writes);
+    const Rules rules = {all->arg_bytes_max, client->permit, all->table};
+    const char *at = PyBytes_AS_STRING(row), *end = at + PyBytes_GET_SIZE(row);
+    Summary summary;
+    CommandBatch *batch;
+    PyObject *size;
+    int joined;
+    if (all->table == Py_None || !client->lane || client->lane == Py_None || client->in_flight)
+        return 0;
+    scan_commands(&at, end, &rules, &summary);
+    if (!summary.count || at < end)
+        return 0;
+    batch = batch_for(all, client->lane, summary.kind, PyBytes_GET_SIZE(row), summary.count);
+    size = batch ? PyLong_FromSsize_t(summary.count) : NULL;
+    joined = size && !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, row) &&
+             !PyList_Append(batch->sizes, size) && summary_tally(&summary, batch->counts);
+    Py_XDECREF(size);
+    if (!joined)
+        return 0;
+    batch->bytes += PyBytes_GET_SIZE(row);
+    batch->commands += summary.count;
+    client->in_flight = 1;
+    client->commands += summary.count;
+    client->last_interaction = now;
+    Py_XSETREF(client->last_command, Py_NewRef(summary.last));
+    return 1;
 }
 
 static int classify_arrival(Classifier *all, const Arrival *arrival, const char *data, double now)
 {
     PyObject *socket = PyLong_FromLong(arrival->socket), *created = NULL, *pair = NULL;
     ClientSocket *client = socket ? (ClientSocket *)Py_XNewRef(PyDict_GetItemWithError(all->clients, socket)) : NULL;
-    const Command *command = NULL;
-    CommandBatch *batch = NULL;
     int sorted = 0;
     created = arrival->size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(data, arrival->size);
     if (created && client && PyObject_TypeCheck(client, &ClientSocketType) && arrival->size > 0) {
         if (has_tls(client))
             Py_SETREF(created, apply_cipher(client, name_decrypt, created));
-        if (created && PyBytes_GET_SIZE(created))
-            batch = batch_for_input(all, client, PyBytes_AS_STRING(created), PyBytes_GET_SIZE(created), &command);
+        sorted = created && join_batch(all, client, created, now);
     }
-    if (created && batch) {
-        sorted = !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, created);
-        batch->counts[command - COMMANDS]++;
-        client->in_flight = 1;
-        client->commands++;
-        client->last_interaction = now;
-        Py_XSETREF(client->last_command, Py_NewRef(names[command - COMMANDS]));
-    } else if (created && socket && !PyErr_Occurred()) {
+    if (!sorted && created && socket && !PyErr_Occurred()) {
         pair = PyTuple_Pack(2, socket, created);
         sorted = pair && !PyList_Append(all->others, pair);
     }
@@ -237,25 +250,6 @@ static int classify_arrival(Classifier *all, const Arrival *arrival, const char 
     Py_XDECREF(client);
     Py_XDECREF(socket);
     return sorted;
-}
-
-static PyObject *batch_object(const CommandBatch *one)
-{
-    PyObject *counts = tally(one->counts);
-    return counts ? Py_BuildValue("(OOOON)", one->lane, one->clients, one->rows, one->writes ? Py_True : Py_False, counts)
-                  : NULL;
-}
-
-static PyObject *classifier_result(Classifier *all)
-{
-    PyObject *batches = PyList_New(0);
-    for (int i = 0; batches && i < all->batch_count; i++) {
-        PyObject *one = batch_object(&all->batches[i]);
-        if (!one || PyList_Append(batches, one))
-            Py_CLEAR(batches);
-        Py_XDECREF(one);
-    }
-    return batches ? Py_BuildValue("(NO)", batches, all->others) : NULL;
 }
 
 /* Convert epoll events to an array that the caller must free. Return NULL with an exception if they are malformed. */
@@ -297,25 +291,23 @@ static int read_all(Classifier *all, Arrival *arrivals, Py_ssize_t count, char *
 static PyObject *read_sockets(PyObject *Py_UNUSED(module), PyObject *args)
 {
     PyObject *events, *found = NULL;
-    Classifier all = {0};
+    Classifier all;
     Arrival *arrivals;
     char *arena;
     double now;
-    if (!PyArg_ParseTuple(args, "O!O!ndp", &PyList_Type, &events, &PyDict_Type, &all.clients, &all.arg_bytes_max, &now,
-                          &all.direct) ||
+    if (!PyArg_ParseTuple(args, "O!O!ndO", &PyList_Type, &events, &PyDict_Type, &all.clients, &all.arg_bytes_max, &now,
+                          &all.table) ||
         !(arrivals = arrivals_of(events)))
         return NULL;
+    all.batch_count = 0;
+    all.found = PyList_New(0);
     all.others = PyList_New(0);
     arena = PyMem_RawMalloc(ARENA_BYTES);
     if (!arena)
         PyErr_NoMemory();
-    else if (all.others && read_all(&all, arrivals, PyList_GET_SIZE(events), arena, now))
-        found = classifier_result(&all);
-    for (int i = 0; i < all.batch_count; i++) {
-        Py_XDECREF(all.batches[i].lane);
-        Py_XDECREF(all.batches[i].clients);
-        Py_XDECREF(all.batches[i].rows);
-    }
+    else if (all.found && all.others && read_all(&all, arrivals, PyList_GET_SIZE(events), arena, now))
+        found = PyTuple_Pack(2, all.found, all.others);
+    Py_XDECREF(all.found);
     Py_XDECREF(all.others);
     PyMem_RawFree(arena);
     PyMem_Free(arrivals);

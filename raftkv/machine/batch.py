@@ -26,9 +26,12 @@ FORWARDED  u64 origin | u64 sequence | u64 previous. Nested groups replace the R
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
+
+import msgspec
 
 from raftkv.errors import InvariantError
 from raftkv.fast import parse
@@ -62,6 +65,9 @@ _OPEN: Final = struct.Struct("!Q")
 _RUN: Final = struct.Struct("!16sQQB")
 _DIGEST: Final = struct.Struct("!QQ")
 _FORWARDED: Final = struct.Struct("!QQQ")
+_NO_WATCHES: Final = _COUNT.pack(0)
+_ENTRY_BYTES: Final = _ENTRY.size
+_GROUP_BYTES: Final = _GROUP.size
 
 SESSION_ID_BYTES: Final = 16
 COMMAND_BYTES_MIN: Final = 10
@@ -77,8 +83,7 @@ class WatchedKey:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class SessionRequest:
+class SessionRequest(msgspec.Struct, frozen=True):
     """Identifies a group of commands as one request of a client session, so that a retry is not executed twice."""
 
     session: bytes
@@ -105,6 +110,12 @@ class Group(NamedTuple):
     """(ttl_ms,) for OPEN; (index, digest) for DIGEST; (origin, sequence, previous) for FORWARDED."""
 
 
+new_group: Final = partial(tuple.__new__, Group)
+"""Makes a :class:`Group` from a tuple of all its fields, several times as fast as the constructor."""
+plain_head: Final = partial(_GROUP.pack, PLAIN)
+"""Encodes (database, commands, bytes), which precede the RESP bytes of independent commands."""
+
+
 def header(stamp_ms: int, version: int = 1) -> bytes:
     """Encode the header of an entry."""
     return _ENTRY.pack(0, version, stamp_ms)
@@ -112,7 +123,7 @@ def header(stamp_ms: int, version: int = 1) -> bytes:
 
 def plain(database: int, commands: int, chunks: Sequence[bytes]) -> list[bytes]:
     """Encode independent commands, given as RESP bytes in ``chunks``, for a log entry. Return buffers to be joined."""
-    return [_GROUP.pack(PLAIN, database, commands, sum(map(len, chunks))), *chunks]
+    return [plain_head(database, commands, sum(map(len, chunks))), *chunks]
 
 
 def encode_group(group: Group) -> bytes:
@@ -121,13 +132,12 @@ def encode_group(group: Group) -> bytes:
     If ``group.run`` is set, the commands belong to a client session. The item is then encoded with kind RUN, which adds
     the session ID and sequence number so that a retry is not executed twice.
     """
-    head = _encode_head(group)
-    kind = group.kind
-    if group.run is not None:
-        run = group.run
+    kind, database, commands, data, watches, run, _ = group
+    head = b"" if kind == PLAIN else _NO_WATCHES if kind == TXN and not watches else _encode_head(group)
+    if run is not None:
         head = _RUN.pack(run.session, run.sequence, run.acknowledged, kind) + head
         kind = RUN
-    return _GROUP.pack(kind, group.database, group.commands, len(head) + len(group.data)) + head + group.data
+    return _GROUP.pack(kind, database, commands, len(head) + len(data)) + head + data
 
 
 def _encode_head(group: Group) -> bytes:
@@ -147,41 +157,40 @@ def _encode_head(group: Group) -> bytes:
 
 def timestamp_of(entry: bytes) -> int:
     """Return the leader's timestamp of an entry. Raise InvariantError if it is damaged or of an unknown version."""
-    if len(entry) < _ENTRY.size:
+    if len(entry) < _ENTRY_BYTES:
         msg = f"log entry of {len(entry)} bytes ends inside its header"
         raise InvariantError(msg)
+    stamp_ms: int
     _, version, stamp_ms = _ENTRY.unpack_from(entry)
     if not 1 <= version <= VERSION:
         msg = f"log entry of version {version}, this node reads 1 to {VERSION}: upgrade it"
         raise InvariantError(msg)
-    return int(stamp_ms)
+    return stamp_ms
 
 
-def groups(entry: bytes | memoryview) -> Iterator[Group]:
-    """Iterate over the command groups in a log entry, whose ``data`` are slices of the entry.
-
-    Raises InvariantError if the entry is damaged.
-    """
-    return _groups(entry, _ENTRY.size)
-
-
-def groups_in(forwarded: Group) -> Iterator[Group]:
-    """Yield the command groups in a batch that a follower forwarded. Raises InvariantError if the batch is damaged."""
-    for group in _groups(forwarded.data, 0):
+def groups_in(forwarded: Group) -> list[Group]:
+    """Return the command groups in a batch that a follower forwarded. Raises InvariantError if the batch is damaged."""
+    found = groups(forwarded.data, 0)
+    for group in found:
         if group.kind not in FORWARDABLE:
             msg = f"log entry holds a forwarded group of kind {group.kind}, which no node forwards"
             raise InvariantError(msg)
-        yield group
+    return found
 
 
-def _groups(entry: bytes | memoryview, at: int) -> Iterator[Group]:
+def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
+    """Return the command groups in a log entry, whose ``data`` are slices of the entry.
+
+    Raises InvariantError if the entry is damaged.
+    """
+    found = []
     end = len(entry)
     while at < end:
-        if at + _GROUP.size > end:
+        if at + _GROUP_BYTES > end:
             msg = f"log entry of {end} bytes ends inside the head of a group"
             raise InvariantError(msg)
         kind, database, commands, size = _GROUP.unpack_from(entry, at)
-        at += _GROUP.size
+        at += _GROUP_BYTES
         if at + size > end:
             msg = f"log entry ends inside a group: {at + size} bytes declared, {end} there"
             raise InvariantError(msg)
@@ -189,10 +198,11 @@ def _groups(entry: bytes | memoryview, at: int) -> Iterator[Group]:
             msg = f"log entry holds a group of {size} bytes that declares {commands} commands"
             raise InvariantError(msg)
         if kind == PLAIN:
-            yield Group(PLAIN, database, commands, entry[at : at + size])
+            found.append(new_group((PLAIN, database, commands, entry[at : at + size], (), None, ())))
         else:
-            yield _decode(kind, database, commands, entry[at : at + size])
+            found.append(_decode(kind, database, commands, entry[at : at + size]))
         at += size
+    return found
 
 
 def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -> Group:
@@ -225,7 +235,7 @@ def _decode(kind: int, database: int, commands: int, body: bytes | memoryview) -
     if run is not None and kind not in {PLAIN, TXN}:
         msg = f"log entry holds a session's request of kind {kind}, which no session makes"
         raise InvariantError(msg)
-    return Group(kind, database, commands, body[at:], watches, run, numbers)
+    return new_group((kind, database, commands, body[at:], watches, run, numbers))
 
 
 def _decode_watches(body: bytes | memoryview, at: int) -> tuple[tuple[WatchedKey, ...], int]:

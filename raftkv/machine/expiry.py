@@ -29,8 +29,9 @@ WORK_PER_ENTRY: Final = 512
 class Expiry:
     """Removes expired keys while a log entry is applied.
 
-    Call :meth:`before` before running the entry's commands. If :attr:`has_backlog` is then true, expired keys remain:
-    also call :meth:`after` once the commands have run. Both methods return the number of keys removed.
+    If any key has expired, call :meth:`before` before running the entry's commands. If :attr:`has_backlog` is then
+    true, expired keys remain: also call :meth:`after` once the commands have run. Both methods return the number of
+    keys removed.
     """
 
     def __init__(self) -> None:

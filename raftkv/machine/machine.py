@@ -58,7 +58,7 @@ from raftkv.machine.users import USERS, Users
 from raftkv.machine.watches import ChangeListener, Watch, Watches
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import NIL_ARRAY, OK, Reply
-from raftkv.protocol.sizes import exceeds
+from raftkv.protocol.sizes import SMALL, exceeds
 from raftkv.store.digest import StateDigest
 from raftkv.store.dump import dump
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
@@ -179,23 +179,27 @@ class StateMachine:
         if index <= before:
             msg = f"entry {index} would be applied after entry {before}"
             raise InvariantError(msg)
-        stamp_ms = max(self.stamp_ms, timestamp_of(entry))
-        found = list(groups(memoryview(entry)))
+        stamp_ms = timestamp_of(entry)
+        found = groups(memoryview(entry))
+        keyspace, runner = self.keyspace, self.runner
         self.index = self.watches.index = self.blocked.index = index
-        self.cluster_version = max(self.cluster_version, entry[1])
-        self.keyspace.now_ms = self.stamp_ms = stamp_ms
-        self.keyspace.local = False
-        stepper = self.runner.failed = None
+        if entry[1] > self.cluster_version:  # noqa: PLR1730 -- max() costs a call for every entry
+            self.cluster_version = entry[1]
+        if stamp_ms > self.stamp_ms:  # noqa: PLR1730 -- likewise
+            self.stamp_ms = stamp_ms
+        keyspace.now_ms = self.stamp_ms
+        keyspace.local = False
+        stepper = runner.failed = None
         if aborted or on_step is not None or self.quarantine.strikes:
-            stepper = self._stepper(entry, aborted, on_step)
-        self.runner.stepper, self._group, self._ordinal = stepper, None, -1
+            stepper = runner.stepper = self._stepper(entry, aborted, on_step)
+        self._ordinal = -1
         try:
             return self._apply_entry(entry, found)
         except Exception as error:
             self.index = before
             raise ApplyFailedError(index, self._locate() if stepper is None else stepper.position, error) from error
         finally:
-            self.runner.stepper = self._group = None
+            runner.stepper = self._group = None
 
     def _stepper(
         self, entry: bytes, aborted: Sequence[Position], on_step: Callable[[Position], None] | None
@@ -233,39 +237,46 @@ class StateMachine:
         return Position(self._ordinal, commands.index(failed)) if commands.count(failed) == 1 else None
 
     def _apply_entry(self, entry: bytes, found: Sequence[Group]) -> list[GroupResult]:
-        runner, stepper = self.runner, self.runner.stepper
+        keyspace, runner, version = self.keyspace, self.runner, entry[1]
+        stepper = runner.stepper
         housekeeping = stepper is None or stepper.admit_housekeeping()
+        has_backlog = False
         if housekeeping:
-            self.expired_keys += self._expiry.before(self.keyspace, entry[1])
+            if keyspace.overdue():
+                self.expired_keys += self._expiry.before(keyspace, version)
+                has_backlog = self._expiry.has_backlog
             self._expire_state()
-        prepared = self._prepared.get(id(entry))
-        known = prepared[1] if prepared is not None and prepared[0] is entry else None
-        # An entry that this node proposed may be applied from a different bytes object, which the lookup above misses.
-        # Its replies are still needed.
-        needs_replies = self._collect_replies or bool(self._prepared)
-        gate = None if self.refusal is None and not runner.observers else runner
-        context = Context(self.keyspace, 0, self.index, None, gate, entry[1], self.publish, self.refused)
+        known = None
+        needs_replies = self._collect_replies
+        if self._prepared:
+            # An entry that this node proposed may be applied from a different bytes object, which this lookup misses.
+            # Its replies are still needed.
+            needs_replies = True
+            prepared = self._prepared.get(id(entry))
+            if prepared is not None and prepared[0] is entry:
+                known = prepared[1]
+        gate = None if runner.refusal is None and not runner.observers else runner
+        context = Context(keyspace, 0, self.index, None, gate, version, self.publish, self.refused)
         context.out_of_memory, context.monitor = runner.full, self.monitor
         context.native_locks = self.native_locks and self.cluster_version == V1
         if runner.serve_blocked is not None and housekeeping:
             runner.serve_blocked(context)  # clients blocked on a key that has expired
-        results = [
-            self._run_group(context, group, None if known is None else known[position], needs_replies)
-            for position, group in enumerate(found)
-        ]
+        results: list[GroupResult] = []
+        for group in found:
+            results.append(
+                self._run_group(context, group, None if known is None else known[len(results)], needs_replies)
+            )
         if stepper is not None:
             stepper.move_to(HOUSEKEEPING)
-        if housekeeping:
-            if self._expiry.has_backlog:
-                self.expired_keys += self._expiry.after(self.keyspace)
-                if runner.serve_blocked is not None:
-                    runner.serve_blocked(context)
-            if entry[1] < V4:
-                self.verifier.after_entry(
-                    self.index,
-                    self.blocked.checksum + sum([component.checksum for component in self.components.values()]),
-                )
-        self.origins.finish()
+        if has_backlog:
+            self.expired_keys += self._expiry.after(keyspace)
+            if runner.serve_blocked is not None:
+                runner.serve_blocked(context)
+        if version < V4 and housekeeping:
+            checksum = sum([component.checksum for component in self.components.values()])
+            self.verifier.after_entry(self.index, self.blocked.checksum + checksum)
+        if self.origins.local_results:
+            self.origins.finish()
         return results
 
     def _run_group(
@@ -303,7 +314,7 @@ class StateMachine:
             self.idempotency.collect(now_ms)
         if self.watches.by_key:
             self.watches.collect(now_ms)
-        if self.blocked.next_expiry_ms is not None:
+        if self.blocked.by_origin and self.blocked.next_expiry_ms is not None:
             self.blocked.expire_timeouts(now_ms)
 
     def validate_group(self, group: Group) -> list[Argv] | None:
@@ -387,10 +398,10 @@ class StateMachine:
         aborted = self.runner.transaction_refusal(commands)
         if aborted is not None:
             return aborted
-        if not all(map(self.watches.unchanged, group.watches)):
+        if group.watches and not all(map(self.watches.unchanged, group.watches)):
             return NIL_ARRAY
-        replies: list[Reply] = []
-        for argv in commands:
+        replies = self.runner.run_scalars(context, group.data, commands)
+        for argv in commands[len(replies) :]:
             if stepper is not None:
                 stepper.enter(len(replies))
             if argv[0].upper() == b"SELECT" and len(argv) == 2:
@@ -416,9 +427,9 @@ class StateMachine:
         reply = (
             self._run_transaction(context, group, commands)
             if group.kind == TXN
-            else self.runner.run(context, commands)[0]
+            else self._run_alone(context, group, commands)
         )
-        if exceeds((reply,), SESSION_REPLY_BYTES_MAX):
+        if type(reply) not in SMALL and exceeds((reply,), SESSION_REPLY_BYTES_MAX):
             # Encoding the reply could exhaust memory on every replica at the same entry.
             reply = CommandError(
                 f"the command was applied, but a session does not keep replies above {SESSION_REPLY_BYTES_MAX} bytes; "
@@ -427,6 +438,13 @@ class StateMachine:
         encoded = encode(reply, 2), encode(reply, 3)
         self.sessions.store_reply(run, encoded)
         return encoded
+
+    def _run_alone(self, context: Context, group: Group, commands: list[Argv]) -> Reply:
+        """Run the commands of a session request outside a transaction, and return the first reply. Servers log one."""
+        replies = self.runner.run_scalars(context, group.data, commands)
+        if len(replies) < len(commands):
+            replies += self.runner.run(context, commands[len(replies) :])
+        return replies[0]
 
     def reset_for_new_cluster(self) -> None:
         """Drop the state that is tied to the old cluster, so that a new cluster can start from this data.
@@ -454,11 +472,13 @@ class StateMachine:
         alive. So the caller must discard the replies if the read found an expired key whose deadline
         (:attr:`Keyspace.observed_expiry_ms`) is later than :attr:`stamp_ms`.
         """
-        self.keyspace.now_ms = max(self.stamp_ms, now_ms)
-        self.keyspace.observed_expiry_ms = 0
-        self.keyspace.local = True
-        gate = None if self.refusal is None else self.runner
-        return Context(self.keyspace, 0, self.index, rng, gate, on_denied=self.refused, monitor=self.monitor)
+        keyspace = self.keyspace
+        keyspace.now_ms = now_ms if now_ms > self.stamp_ms else self.stamp_ms  # noqa: FURB136 -- cheaper than max()
+        keyspace.observed_expiry_ms = 0
+        keyspace.local = True
+        context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
+        context.on_denied, context.monitor = self.refused, self.monitor
+        return context
 
     def run(self, context: Context, database: int, commands: Sequence[Argv]) -> list[Reply]:
         """Run read-only commands on the current state."""
@@ -472,6 +492,8 @@ class StateMachine:
     @property
     def next_expiry_ms(self) -> int | None:
         """A lower bound on the time of the next key expiry or blocking timeout, or None if there is none."""
+        if not (self.quarantine.strikes or self.blocked.by_origin or self.keyspace.expiring()):
+            return None
         due = [self.quarantine.next_expiry_ms]
         if not self.quarantine.refuses(HOUSEKEEPING_COMMAND):
             due += [self.blocked.next_expiry_ms, *(database.next_expiry_ms for database in self.keyspace.expiring())]

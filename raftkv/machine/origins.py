@@ -91,7 +91,8 @@ class ForwardingSessions:
         self.last: dict[int, int] = {}
         """The last sequence number applied for each origin, least recently used first."""
         self.local: LocalOrigin | None = None
-        self._local_results: list[tuple[int, list[object]]] = []
+        self.local_results: list[tuple[int, list[object]]] = []
+        """The results that :meth:`finish` has yet to deliver, by sequence number."""
 
     @property
     def checksum(self) -> int:
@@ -113,7 +114,7 @@ class ForwardingSessions:
         if batch is None:
             return [self._run_group(context, group, None, needs_replies) for group in groups_in(group)]
         results = self._run_for(context, group, batch)
-        self._local_results.append((sequence, results))
+        self.local_results.append((sequence, results))
         return results
 
     def _run_for(self, context: Context, group: Group, batch: Batch) -> list[object]:
@@ -143,8 +144,8 @@ class ForwardingSessions:
 
         Call this only after the whole log entry is applied, because a failed entry is rolled back.
         """
-        if self._local_results and self.local is not None:
-            done, self._local_results = self._local_results, []
+        if self.local_results and self.local is not None:
+            done, self.local_results = self.local_results, []
             for sequence, results in done:
                 self.local.applied(sequence, results)
 
@@ -159,4 +160,4 @@ class ForwardingSessions:
             self.last = msgspec.msgpack.decode(packed, type=dict[int, int]) if packed else {}
         except msgspec.DecodeError as error:
             raise InvariantError(f"the forwarding sessions of a snapshot are damaged: {error}") from error
-        self._local_results.clear()
+        self.local_results.clear()

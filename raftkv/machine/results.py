@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
@@ -25,13 +26,24 @@ class EncodedReplies(NamedTuple):
     """The commands that failed, with their errors."""
 
 
+new_replies: Final = partial(tuple.__new__, EncodedReplies)
+"""Makes :class:`EncodedReplies` from a tuple of all its fields, several times as fast as the constructor."""
+RowReplies: TypeAlias = list[Any]
+"""The replies of each row of a :class:`SharedRequester`: RESP bytes, or :class:`EncodedReplies` if one is an error or
+they are too large.
+"""
+
+
 def encode_replies(commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room: int) -> EncodedReplies:
     """Encode the replies to ``commands`` in RESP version ``proto``, unless they exceed ``room`` bytes."""
-    errors = [(argv, reply) for argv, reply in zip(commands, replies, strict=True) if isinstance(reply, RaftKVError)]
+    errors = []
+    for argv, reply in zip(commands, replies, strict=True):
+        if isinstance(reply, RaftKVError):
+            errors.append((argv, reply))
     if exceeds(replies, room):
         return EncodedReplies(b"", payload_bytes(replies), 0, errors)
     raw = encode_many(replies, proto)
-    return EncodedReplies(raw, len(raw), replies.count(None), errors)
+    return new_replies((raw, len(raw), replies.count(None), errors))
 
 
 class Requester(Protocol):
@@ -50,6 +62,10 @@ class Requester(Protocol):
         """The commands in canonical RESP form."""
 
     @property
+    def rows(self) -> list[bytes] | None:
+        """None, unless this is a :class:`SharedRequester`."""
+
+    @property
     def database(self) -> int: ...
     @property
     def encoded(self) -> bool:
@@ -64,9 +80,21 @@ class Requester(Protocol):
         """The maximum total size of the replies, in bytes."""
 
 
-class PerRequestResults(list[Any]):
-    """The results of commands that ran together, one result per client request.
+class SharedRequester(Requester, Protocol):
+    """The pipelines of several clients, which get their replies separately. ``max_reply_bytes`` applies to each."""
 
-    Each result is the RESP bytes of a short successful reply, an :class:`EncodedReplies`, or a list of values if the
-    request wants Python values rather than RESP.
+    @property
+    def rows(self) -> list[bytes]:
+        """``raw`` by client."""
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of commands in each row."""
+
+
+class PerRequestResults(list[Any]):
+    """The results of commands that ran together, one result per request.
+
+    Each result is :data:`RowReplies` for a :class:`SharedRequester`, an :class:`EncodedReplies`, or a list of values if
+    the request wants Python values rather than RESP.
     """

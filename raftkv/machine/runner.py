@@ -8,14 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from raftkv.commands.registry import TABLE, Argv, Context, lookup
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError, UnknownOutcomeError
-from raftkv.fast import parse
+from raftkv.fast import decode_scalars, parse
 from raftkv.machine.alarms import any_takes_space, takes_space
 from raftkv.machine.growth import GrowthLimit
-from raftkv.machine.results import EncodedReplies, PerRequestResults, Requester, encode_replies
+from raftkv.machine.results import (
+    EncodedReplies,
+    PerRequestResults,
+    Requester,
+    RowReplies,
+    SharedRequester,
+    encode_replies,
+    new_replies,
+)
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.replies import Reply
@@ -28,6 +37,14 @@ GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
+_SCALAR_NAMES: Final = b"""
+    GET SET SETNX SETEX PSETEX GETDEL GETEX MSET APPEND STRLEN INCR DECR INCRBY DECRBY EXISTS DEL UNLINK TYPE EXPIRE
+    PEXPIRE TTL PTTL PERSIST HSET HMSET HGET HLEN HEXISTS HINCRBY HDEL LPUSH RPUSH LPOP RPOP LLEN SADD SREM SISMEMBER
+    SCARD ZADD ZREM ZCARD XADD
+"""
+SCALAR_COMMANDS: Final = frozenset((_SCALAR_NAMES + _SCALAR_NAMES.lower()).split())
+"""The commands whose fast-path reply is always a string, an integer or nil, so that its RESP2 form gives its value."""
+_NAME: Final = itemgetter(0)
 
 
 class Observer(ChangeListener, Protocol):
@@ -187,6 +204,20 @@ class Runner:
             return command.function(context, argv)
         return CommandError(f"'{command.full_name.lower()}' cannot be part of a replicated batch")
 
+    def run_scalars(self, context: Context, raw: Buffer, commands: Sequence[Argv]) -> list[Reply]:
+        """Run the leading ``commands``, whose RESP form is ``raw``, on the fast path, and return the same values as the
+        general path would. The caller runs the rest.
+
+        Nothing runs unless all are SCALAR_COMMANDS. :attr:`growth` tracks none of those, so it has nothing to check
+        before or after them.
+        """
+        if not (self._accepts_writes and self.stepper is None and SCALAR_COMMANDS.issuperset(map(_NAME, commands))):
+            return []
+        if self.observers and self._is_observed(raw):
+            return []
+        database = context.keyspace.databases[context.db_index]
+        return decode_scalars(database.run(raw, 0, len(commands), 2, writes=True)[3])
+
     # ------------------------------------------------------------ RESP in, RESP out
     def run_encoded(
         self, context: Context, raw: Buffer, count: int, proto: int, room: int, *, writes: bool = True
@@ -211,7 +242,8 @@ class Runner:
         while count:
             if use_fast_path and (self._accepts_writes or not writes):  # a command may have filled the memory
                 wanted = proto if size <= room else 0
-                at, done, missed, part = context.db.run(raw, at, count, wanted, writes=writes)
+                database = context.keyspace.databases[context.db_index]
+                at, done, missed, part = database.run(raw, at, count, wanted, writes=writes)
                 if done:
                     together = 1
                     size += len(part)
@@ -225,8 +257,8 @@ class Runner:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
             together *= 2
             count -= len(commands)
-            brief = self._short_reply_commands.issuperset([argv[0] for argv in commands])
-            for some in (commands,) if brief else ([argv] for argv in commands):
+            brief = self._short_reply_commands.issuperset(map(_NAME, commands))
+            for some in (commands,) if brief else zip(commands):
                 replies = self.run(context, some)
                 if proto:
                     result = self._encoded(some, replies, proto, room - size, writes=writes)
@@ -238,39 +270,66 @@ class Runner:
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
         if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
             return EncodedReplies(b"", size, misses, errors)
-        return EncodedReplies(parts[0] if len(parts) == 1 else b"".join(parts), size, misses, errors)
+        return new_replies((b"".join(parts), size, misses, errors))
 
-    def run_unpipelined(
-        self, context: Context, rows: list[bytes], proto: int, *, writes: bool = True
-    ) -> tuple[list[bytes], int]:
-        """Run single commands from different clients on the fast path, stopping at the first that needs
-        :meth:`run_encoded`.
+    def run_rows(self, context: Context, batch: SharedRequester, *, writes: bool = True) -> tuple[RowReplies, int]:
+        """Run the pipelines of several clients, and return the replies of each and the number of nil replies.
 
-        ``rows`` has the RESP bytes of each command. Return the encoded replies and the number of nil replies.
+        The fast path and the ordinary handlers alternate as in :meth:`run_encoded`, but row by row.
         """
-        if writes and (self.observers or not self._accepts_writes or self.stepper is not None):
-            return [], 0
-        return context.db.run_each(rows, proto, writes=writes)
+        rows = batch.rows
+        results: RowReplies = []
+        misses, together = 0, 1
+        use_fast_path = not writes or (self.stepper is None and not (self.observers and self._is_observed(batch.raw)))
+        while len(results) < len(rows):
+            if use_fast_path and (self._accepts_writes or not writes):
+                database = context.keyspace.databases[context.db_index]
+                replies, missed = database.run_each(rows[len(results) :], batch.proto, writes=writes)
+                if replies:
+                    results += replies
+                    misses += missed
+                    together = 1
+                    if type(replies[-1]) is tuple:
+                        misses += self._finish_row(context, batch, results)
+                    if len(results) == len(rows):
+                        break
+            for row in range(len(results), min(len(results) + together, len(rows))):
+                result = self._run_row(context, batch, row, writes=writes)
+                results.append(result if result.errors or not result.replies else result.replies)
+                misses += result.misses
+            together *= 2
+        return results, misses
+
+    def _run_row(self, context: Context, batch: SharedRequester, row: int, *, writes: bool) -> EncodedReplies:
+        raw, count = batch.rows[row], batch.sizes[row]
+        if count > GENERAL_PATH_MAX:
+            return self.run_encoded(context, raw, count, batch.proto, batch.max_reply_bytes, writes=writes)
+        commands, _ = parse(raw, 0, count, len(raw), len(raw))
+        return self._encoded(commands, self.run(context, commands), batch.proto, batch.max_reply_bytes, writes=writes)
+
+    def _finish_row(self, context: Context, batch: SharedRequester, results: RowReplies) -> int:
+        """Run the rest of the row in which the fast path stopped, and complete its entry, the last in ``results``.
+        Return the number of further nil replies.
+        """
+        head, done, at = results.pop()
+        row, room = len(results), batch.max_reply_bytes - len(head)
+        tail = self.run_encoded(context, batch.rows[row][at:], batch.sizes[row] - done, batch.proto, room)
+        replies = head + tail.replies if tail.replies else b""
+        results.append(EncodedReplies(replies, len(head) + tail.size, tail.misses, tail.errors))
+        return tail.misses
 
     def _is_observed(self, raw: Buffer) -> bool:
         return any(observer.concerns(raw) for observer in self.observers)
 
-    def run_requests(
-        self, context: Context, requests: Sequence[Requester], *, writes: bool = True
-    ) -> PerRequestResults:
-        """Run several requests for the same database, and return a separate result for each."""
+    def run_requests(self, context: Context, requests: Sequence[Any], *, writes: bool = True) -> PerRequestResults:
+        """Run several requests (:class:`Requester`) for the same database, and return a separate result for each."""
         context.db_index = requests[0].database
         results = PerRequestResults()
-        together = len({(request.encoded, request.proto) for request in requests}) == 1 and requests[0].encoded
-        rows = [request.raw for request in requests] if together else []
-        while len(results) < len(requests):
-            request = requests[len(results)]
-            if together and request.parsed is None and request.count == 1:
-                replies, _ = self.run_unpipelined(context, rows[len(results) :], request.proto, writes=writes)
-                results += replies
-                if replies:
-                    continue
-            results.append(self.run_request(context, request, writes=writes))
+        for request in requests:
+            if request.rows is None:
+                results.append(self.run_request(context, request, writes=writes))
+            else:
+                results.append(self.run_rows(context, request, writes=writes)[0])
         return results
 
     def run_request(self, context: Context, request: Requester, *, writes: bool) -> EncodedReplies | list[Reply]:
@@ -282,7 +341,7 @@ class Runner:
         parsed = request.parsed
         if not request.encoded:
             return self.run(context, parsed or [])
-        if parsed is None or (len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset([argv[0] for argv in parsed])):
+        if parsed is None or (len(parsed) > GENERAL_PATH_MAX and not _SCRIPTS.issuperset(map(_NAME, parsed))):
             return self.run_encoded(
                 context, request.raw, request.count, request.proto, request.max_reply_bytes, writes=writes
             )

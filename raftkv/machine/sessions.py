@@ -71,8 +71,9 @@ class Sessions:
         session.used_ms = now_ms
         if run.acknowledged > session.acknowledged:
             session.acknowledged = run.acknowledged
-            for sequence in [reply for reply in session.replies if reply <= run.acknowledged]:
-                del session.replies[sequence]
+            for sequence in [*session.replies]:
+                if sequence <= run.acknowledged:
+                    del session.replies[sequence]
         known = session.replies.get(run.sequence)
         if known is not None:
             return known

@@ -79,7 +79,7 @@ class ServerNode:
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))
         self.routing = Routing(settings, clock, group.raft, group.machine, group.client_address)
-        self.batch_reader: SocketReader = BatchReader(self)
+        self.batch_reader: SocketReader = BatchReader(self, group.input_round)
 
         # This is the order of settings changes, of steps and of shutdown.
         self._components = ComponentSet(

@@ -21,6 +21,7 @@ from __future__ import annotations
 from binascii import crc_hqx
 from collections.abc import Iterable, Iterator
 from itertools import compress
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from raftkv.documents.indexes import Collections
@@ -48,6 +49,8 @@ path.
 
 _NO_KEYS: Final[list[dict[bytes, Any]]] = [{}] * SLOTS
 """The shared empty slots that fast-path reads use for a database that has not allocated its own."""
+
+_EXPIRES: Final = attrgetter("_expires")
 
 SLOTS_PER_STEP: Final = 512
 """The number of slots freed per step when a database is cleared (see :mod:`raftkv.util.chunking`)."""
@@ -158,18 +161,19 @@ class Database:
         at, done, grown, misses, replies = run(
             data, at, max_commands, proto, *self._fast_path_args(changed_keys, writes=writes)
         )
-        self._after_fast_path(grown, changed_keys)
+        if grown or changed_keys:
+            self._after_fast_path(grown, changed_keys)
         return at, done, misses, replies
 
-    def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[bytes], int]:
-        """Like :meth:`run`, for a list of byte strings (``rows``) that each hold one RESP command.
+    def run_each(self, rows: list[bytes], proto: int, *, writes: bool) -> tuple[list[Any], int]:
+        """Like :meth:`run`, for a list of byte strings (``rows``) that each hold the commands of one client.
 
-        Return the replies and the number of nil replies. Execution stops at the first item that is not exactly one
-        command that the fast path supports.
+        Return the replies by row, as :func:`raftkv.fast.run_each` does, and the number of nil replies.
         """
         changed_keys: list[bytes] = []
         replies, grown, misses = run_each(rows, proto, *self._fast_path_args(changed_keys, writes=writes))
-        self._after_fast_path(grown, changed_keys)
+        if grown or changed_keys:
+            self._after_fast_path(grown, changed_keys)
         return replies, misses
 
     def _fast_path_args(self, changed_keys: list[bytes], *, writes: bool) -> tuple[Any, ...]:
@@ -559,11 +563,15 @@ class Keyspace:
 
     def expiring(self) -> list[Database]:
         """Return the databases in which some key has a TTL."""
-        return [database for database in self.databases if database._expires]
+        return [*filter(_EXPIRES, self.databases)]
 
     def overdue(self) -> list[Database]:
         """Return the databases that hold expired keys."""
-        return [database for database in self.databases if database._expires and database.due_keys(1)]
+        found = []
+        for database in filter(_EXPIRES, self.databases):  # runs for every entry, so it avoids a comprehension's frame
+            if database._by_deadline.due(self.now_ms, 1):
+                found.append(database)  # noqa: PERF401 -- see above
+        return found
 
     def swap(self, a: int, b: int) -> None:
         """Swap the contents of two databases (SWAPDB).

@@ -11,10 +11,12 @@ from chaos.sim.profiles import PROFILES
 from chaos.sim.simulation import simulate
 from raftkv.errors import UnknownOutcomeError
 from raftkv.machine.origins import ForwardingSessions, Skipped
+from raftkv.server.client_state import SharedBatch
 from raftkv.server.writes.forward_session import ForwardSession
 
 SHORT = replace(PROFILES["forwarding"], storm_s=4.0, calm_s=0.5)
 _admit = ForwardingSessions.admit
+_complete_rows = SharedBatch.complete_rows
 
 
 def admits_duplicates(self, origin, sequence, previous):
@@ -27,7 +29,12 @@ def gives_up(self, _peer):
         self._fail(batch, UnknownOutcomeError("the link broke"))
 
 
+def crosses_rows(self, replies):
+    _complete_rows(self, replies[::-1])
+
+
 BUGS = {
+    "a shared batch crosses its replies": (SharedBatch, "complete_rows", crosses_rows, {"reply", "stale read"}),
     "no deduplication": (ForwardingSessions, "admit", admits_duplicates, {"reply", "applied twice", "stale read"}),
     "a new leader overtakes its session": (ForwardSession, "has_unapplied", False, {"reply", "order"}),
     "no resend": (ForwardSession, "link_broke", gives_up, {"failover noticed"}),

@@ -17,7 +17,7 @@ REPLY_BYTES_MAX: Final = 1 << 30
 
 class FastPathMachine(StateMachine):
     """A state machine that runs ordinary pipelined commands directly from their RESP bytes, through :mod:`raftkv.fast`
-    where possible. Other requests, such as transactions, use the base class.
+    where possible. The base class does so for transactions and session requests.
     """
 
     def _apply_group(self, context: Context, group: Group, commands: list[Argv], ordinal: int) -> GroupResult:
@@ -32,5 +32,8 @@ class FastPathMachine(StateMachine):
 
 def machine_of(node_id: str, digest_interval: int) -> StateMachine:
     """Return a fast-path state machine for odd-numbered nodes, and the general one for the rest."""
-    kind = FastPathMachine if int(node_id[1:]) % 2 else StateMachine
-    return kind(digest_interval=digest_interval)
+    if int(node_id[1:]) % 2:
+        return FastPathMachine(digest_interval=digest_interval)
+    machine = StateMachine(digest_interval=digest_interval)
+    machine.runner.run_scalars = lambda *_: []  # type: ignore[method-assign]  # leaves every command to its handler
+    return machine

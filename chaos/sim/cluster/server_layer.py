@@ -11,17 +11,21 @@ from chaos.sim.cluster.network import Network
 from chaos.sim.cluster.node import Node
 from raftkv.consensus.transport.messages import Application, Message
 from raftkv.errors import RaftKVError
+from raftkv.fast.plain import ClientSocket, CommandBatch, CommandTable, join_batch
 from raftkv.machine.batch import Group, commands_in, encode_group, header
 from raftkv.machine.blocked_clients import OVER
 from raftkv.replicator import Applied
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, OriginState, ReplyDispatcher
-from raftkv.server.client_state import PendingGroup
+from raftkv.server.client_state import PendingGroup, SharedBatch
 from raftkv.server.pubsub import PeerSubscriptions, PubSub
 from raftkv.server.runtime import GroupEvents
+from raftkv.server.telemetry import Metrics
 from raftkv.server.writes import tick_group
 from raftkv.versions import LATEST, V3
 
 STEP_S: Final = 0.1
+REPLY_BYTES_MAX: Final = 1024
+_TABLE: Final[CommandTable] = {b"RPUSH": (b"RPUSH", True, -3)}
 
 
 class ServerLayer:
@@ -34,6 +38,7 @@ class ServerLayer:
         self._incarnation = member.incarnation
         self._network = network
         self._send = send
+        self._metrics = Metrics()
         self._inbound: dict[str, int] = {}
         """The epoch of each peer's inbound connection."""
         self.forwarder = Forwarding(member, lambda peer: self.supports(peer, V3), self.send).forwarder
@@ -99,6 +104,16 @@ class ServerLayer:
             self.dispatcher.resend_deliveries(peer)
         if peer == self._member.replica.leader_id:
             self.blocked_clients.resubmit_all()
+
+    # ------------------------------------------------------------ as a server's batch reader
+    def receive(self, rows: list[tuple[ClientSocket, bytes]]) -> None:
+        """Submit the writes that idle clients have sent at the same time, in shared batches."""
+        batches: list[CommandBatch] = []
+        for client, row in rows:
+            joined = join_batch(batches, client, row, len(row), _TABLE)
+            assert joined, "the client is idle and sends only commands of the table"
+        for batch in batches:
+            self.forwarder.submit(SharedBatch(batch, REPLY_BYTES_MAX, self._metrics))
 
     # ------------------------------------------------------------ as a server's forwarder
     def _submit(self, group: Group, done: Applied) -> None:

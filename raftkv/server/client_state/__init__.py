@@ -18,12 +18,11 @@ from raftkv.server.client_state.requests import (
     PendingGroup,
     PendingRequest,
     by_group,
-    complete_each,
     complete_group,
     encode_groups,
 )
 from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
-from raftkv.server.client_state.unpipelined import UnpipelinedBatch, UnpipelinedConnection
+from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
 
 __all__ = [
     "CHANNEL",
@@ -34,6 +33,7 @@ __all__ = [
     "SESSION_RUN_WORDS",
     "SHARD",
     "Accounting",
+    "BatchedConnection",
     "Client",
     "ClientRegistry",
     "Consistency",
@@ -42,12 +42,10 @@ __all__ = [
     "PendingRequest",
     "ReplicaOptions",
     "ResolvedCommand",
+    "SharedBatch",
     "SubscriptionType",
     "TrackingOptions",
-    "UnpipelinedBatch",
-    "UnpipelinedConnection",
     "by_group",
-    "complete_each",
     "complete_group",
     "completed",
     "describe_client",

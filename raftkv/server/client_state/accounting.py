@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from random import Random
-from typing import Final
+from typing import Final, cast
 
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
@@ -18,8 +18,8 @@ from raftkv.server.client_state.client import Client
 from raftkv.server.client_state.monitors import Monitors
 from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.client_state.resolved import SESSION_RUN_WORDS, ResolvedCommand
-from raftkv.server.client_state.unpipelined import UnpipelinedBatch
-from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain
+from raftkv.server.client_state.shared_batch import SharedBatch
+from raftkv.server.telemetry import CommandStat, Metrics, Slowlog, contain, containment
 from raftkv.store.keyspace import DATABASES
 from raftkv.util.clock import Clock
 
@@ -72,53 +72,70 @@ class Accounting:
             return self._cache_stat(name, request.first.command)
         return self._stat(name, next((argv for argv in request.commands if argv[0] == name), [name]))
 
-    @contain("listener")
     def record_requests(self, requests: Sequence[PendingRequest], started: float) -> None:
         """Record the statistics of finished requests that started together.
 
         A request that another node forwarded is skipped, because that node counts it.
         """
-        seconds = self.monotonic() - started
-        counts: dict[bytes, int] = {}
-        samples: dict[bytes, PendingRequest] = {}
-        for request in requests:
-            if request.client is not None:
-                for name, count in (request.counts or Counter([argv[0] for argv in request.commands])).items():
-                    counts[name] = counts.get(name, 0) + count
-                    samples[name] = request
-        total = 0
-        for name, count in counts.items():
-            total += count
-            (self._stats.get(name) or self._stat_in(name, samples[name])).observe_many(count, seconds)
-        if self.sampler.skip >= total:
-            self.sampler.skip -= total
-        else:
-            self._sample(requests)
-        if self.monitors.clients:
+        try:
+            seconds = self.monotonic() - started
+            sampler = self.sampler
             for request in requests:
-                if request.client is not None:
-                    self.monitors.finished(request.client, request.commands, request.database)
-        micros = int(seconds * 1e6)
-        if micros >= self._slowlog.threshold_us >= 0:
-            for request in requests[:MAX_SLOWLOG_RECORDS]:
-                client = request.client
-                if client is not None:
-                    self._slowlog.record(
-                        unwrap_script(request.commands[0]), micros, client.address, client.name, self._wall_s
-                    )
+                counts = request.counts
+                if counts is None:
+                    if request.client is None:
+                        continue
+                    commands = request.commands
+                    counts = {commands[0][0]: 1} if request.count == 1 else Counter([argv[0] for argv in commands])
+                for name in counts:
+                    (self._stats.get(name) or self._stat_in(name, request)).observe_many(counts[name], seconds)
+                if sampler.skip >= request.count:
+                    sampler.skip -= request.count
+                else:
+                    self._sample(request)
+            if self.monitors.clients or seconds * 1e6 >= self._slowlog.threshold_us >= 0:
+                self._show(requests, int(seconds * 1e6))
+        except Exception as error:  # noqa: BLE001 -- the replies have been sent
+            containment.handle("listener", error)
 
-    def _sample(self, requests: Sequence[PendingRequest]) -> None:
+    def _show(self, requests: Sequence[PendingRequest], micros: int) -> None:
+        """Pass finished requests to MONITOR clients and to the slow log."""
+        if self.monitors.clients:
+            for client, request in _by_client(requests):
+                self.monitors.finished(client, request.commands, request.database)
+        if micros >= self._slowlog.threshold_us >= 0:
+            for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
+                argv = unwrap_script(request.commands[0])
+                self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
+
+    def _sample(self, request: PendingRequest) -> None:
         """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
         sampler = self.sampler
-        for request in requests:
-            if request.client is None:
-                continue
-            if sampler.skip >= request.count:
-                sampler.skip -= request.count
-                continue
+        if request.rows is None:
             if request.parsed is None:
                 sampler.charge_parsing(len(request.raw or b""))
             sampler.offer(request.database, request.commands)
+            return
+        for row, size in zip(request.rows, cast("SharedBatch", request).sizes, strict=True):
+            if sampler.skip >= size:
+                sampler.skip -= size
+            else:
+                sampler.charge_parsing(len(row))
+                sampler.offer(request.database, parse_commands(row))
+
+    def record_unseen(self, names: tuple[bytes, ...], sampled: int, started: float) -> bool:
+        """Count the commands ``names``, which succeeded, unless MONITOR, the slow log or the key sampler needs their
+        arguments. Return False in that case, and the caller must use :meth:`record_command`.
+
+        ``sampled`` is the number of data commands that ran. Only the last of ``names`` took any time.
+        """
+        seconds, sampler = self.monotonic() - started, self.sampler
+        if self.monitors.clients or sampler.skip < sampled or seconds * 1e6 >= self._slowlog.threshold_us >= 0:
+            return False
+        sampler.skip -= sampled
+        for name in names:
+            (self._stats.get(name) or self._stat(name, [name])).observe_many(1, seconds if name is names[-1] else 0.0)
+        return True
 
     @contain("listener")
     def record_transaction(self, database: int, commands: list[Argv]) -> None:
@@ -129,32 +146,6 @@ class Accounting:
                 self.sampler.offer(database, commands[start:at])
                 database, start = int(argv[1]), at + 1
         self.sampler.offer(database, commands[start:])
-
-    @contain("listener")
-    def record_unpipelined(self, batch: UnpipelinedBatch, started: float) -> None:
-        """Record a finished batch of unpipelined commands."""
-        self._metrics.bytes_out += batch.reply_bytes
-        seconds = self.monotonic() - started
-        for name, count in batch.counts.items():
-            stat = self._stats.get(name) or self._stat(name, [name])
-            stat.observe_many(count, seconds)
-        sampler, rows = self.sampler, batch.rows
-        if sampler.skip >= len(rows):
-            sampler.skip -= len(rows)
-        else:
-            self._sample_rows(batch.database, rows)
-        if self.monitors.clients:
-            for connection, row in batch:
-                self.monitors.broadcast(connection.client, parse_commands(row))
-        if seconds * 1e6 >= self._slowlog.threshold_us >= 0:
-            for connection, row in islice(batch, MAX_SLOWLOG_RECORDS):
-                client, argv = connection.client, parse_commands(row)[0]
-                self._slowlog.record(argv, int(seconds * 1e6), client.address, client.name, self._wall_s)
-
-    def _sample_rows(self, database: int, rows: list[bytes]) -> None:
-        for at in self.sampler.picks(len(rows)):
-            self.sampler.charge_parsing(len(rows[at]))
-            self.sampler.record(database, parse_commands(rows[at])[0])
 
     def record_errors(self, failed: Iterable[tuple[Argv, Reply]]) -> None:
         """Count the error replies among the given (command, reply) pairs."""
@@ -200,3 +191,11 @@ class Accounting:
     @property
     def _wall_s(self) -> int:
         return self._clock.wall_ms() // 1000
+
+
+def _by_client(requests: Sequence[PendingRequest]) -> Iterator[tuple[Client, PendingRequest]]:
+    """Yield the requests of this node's clients, with shared batches split."""
+    for request in requests:
+        for part in request.split():
+            if part.client is not None:
+                yield part.client, part

@@ -11,8 +11,8 @@ from typing import Any
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, RaftKVError
-from raftkv.machine.batch import Group, encode_group, plain
-from raftkv.machine.results import EncodedReplies, PerRequestResults
+from raftkv.machine.batch import Group, encode_group, plain_head
+from raftkv.machine.results import EncodedReplies, PerRequestResults, RowReplies
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
@@ -24,7 +24,7 @@ class PendingRequest:
     """Consecutive commands from one sender that are waiting for their replies.
 
     ``raw`` is their canonical RESP encoding, if available. Exactly one of :meth:`complete`, :meth:`complete_encoded`,
-    :meth:`complete_raw` and :meth:`fail` is called, once.
+    :meth:`complete_raw`, :meth:`complete_rows` and :meth:`fail` is called, once.
     """
 
     __slots__ = ("count", "database", "parsed", "raw")
@@ -39,6 +39,8 @@ class PendingRequest:
     """The number of commands by name, if known."""
     first: ResolvedCommand | None = None
     """The first command as the client sent it, if it has been resolved."""
+    rows: list[bytes] | None = None
+    """``raw`` by client, if several clients share this request (:mod:`raftkv.server.client_state.shared_batch`)."""
     encoded = False
     """Whether the replies are wanted in RESP (:meth:`complete_encoded`) rather than as values (:meth:`complete`)."""
 
@@ -55,6 +57,10 @@ class PendingRequest:
         if self.parsed is None:
             self.parsed = parse_commands(self.raw or b"")
         return self.parsed
+
+    def split(self) -> Iterable[PendingRequest]:
+        """Return one request per sender. Completing these takes the place of completing this request."""
+        return (self,)
 
     def successors(self) -> Iterable[PendingRequest]:
         """Return the later pending requests of the same client. This base implementation returns none, which is right
@@ -79,6 +85,10 @@ class PendingRequest:
 
     def complete_raw(self, replies: bytes) -> None:
         """Deliver replies that the leader has encoded in this sender's protocol version."""
+        raise NotImplementedError
+
+    def complete_rows(self, replies: RowReplies) -> None:
+        """Deliver the replies of each row. Called only if :attr:`rows` is set."""
         raise NotImplementedError
 
     def fail(self, error: RaftKVError) -> None:
@@ -122,17 +132,6 @@ class PendingGroup(PendingRequest):
         self._done(None, error)
 
 
-def complete_each(requests: Iterable[PendingRequest], results: PerRequestResults) -> None:
-    """Complete each request with its own result."""
-    for request, result in zip(requests, results, strict=True):
-        if type(result) is bytes:
-            request.complete_raw(result)
-        elif request.encoded:
-            request.complete_encoded(result)
-        else:
-            request.complete(result)
-
-
 def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
     """Partition requests by the :class:`raftkv.machine.batch.Group` that will carry them in a log entry.
 
@@ -163,11 +162,15 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
         if first.group is not None:
             parts.append(encode_group(first.group))
         else:
-            parts += plain(
-                first.database,
-                sum([request.count for request in requests]),
-                [request.raw or b"" for request in requests],
-            )
+            head = len(parts)
+            parts.append(b"")
+            count = size = 0
+            for request in requests:
+                raw = request.raw or b""
+                parts.append(raw)
+                count += request.count
+                size += len(raw)
+            parts[head] = plain_head(first.database, count, size)
     return parts
 
 
@@ -176,13 +179,19 @@ def complete_group(requests: Sequence[PendingRequest], result: Any) -> None:
     :class:`raftkv.machine.batch.Group` of a log entry.
     """
     try:
-        if type(result) is AbortedError:
+        if type(result) is PerRequestResults and requests[0].group is None:
+            for request, replies in zip(requests, result, strict=True):
+                if request.rows is not None:
+                    request.complete_rows(replies)
+                elif request.encoded:
+                    request.complete_encoded(replies)
+                else:
+                    request.complete(replies)
+        elif type(result) is AbortedError:
             for request in requests:
                 request.fail(result)
         elif requests[0].group is not None:
             requests[0].complete((result,))
-        elif type(result) is PerRequestResults:
-            complete_each(requests, result)
         else:
             at = 0
             for request in requests:

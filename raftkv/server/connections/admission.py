@@ -41,8 +41,7 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     if client.rights is not None and resolved.wrapped is not None:
         wrapped = resolved.unwrap()
         node.access.check(client, wrapped.command, wrapped.argv)
-        identity, signed = argv[2][: 2 * SESSION_ID_BYTES], argv[2][2 * SESSION_ID_BYTES :]
-        if not hmac.compare_digest(signed, session_signature(client, identity)):
+        if not owns_session(client, argv[2]):
             raise AuthError("the session does not belong to this user: open a new one", code=SessionError.code)
     if client.in_subscribed_mode and command.full_name not in _ALLOWED_WHILE_SUBSCRIBED:
         raise CommandError(
@@ -56,6 +55,12 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
     refusal = node.routing.refusal(command)
     if refusal is not None:
         raise refusal
+
+
+def owns_session(client: Client, session: bytes) -> bool:
+    """Return whether a session id, as the client sent it, carries the signature of the client's restricted user."""
+    identity, signed = session[: 2 * SESSION_ID_BYTES], session[2 * SESSION_ID_BYTES :]
+    return hmac.compare_digest(signed, session_signature(client, identity))
 
 
 def is_batchable(rights: Rights, command: Command, argv: Argv) -> bool:

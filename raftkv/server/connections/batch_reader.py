@@ -1,8 +1,9 @@
 """Reads all client sockets in one event loop callback.
 
 For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
-callback reads every ready socket and batches the simple commands, which are then executed and replied to together. Any
-other input goes to ``connection.data_received``, as usual in asyncio.
+callback reads every ready socket and batches the data commands of idle connections, which are then executed and replied
+to together (:mod:`raftkv.server.client_state.shared_batch`). Any other input goes to ``connection.data_received``, as
+usual in asyncio.
 
 The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
 """
@@ -15,8 +16,9 @@ import select
 from typing import Final
 
 from raftkv.fast import ClientSocket, read_sockets
-from raftkv.server.client_state import UnpipelinedBatch
+from raftkv.server.client_state import SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
+from raftkv.server.runtime import InputRound
 from raftkv.server.telemetry import containment
 from raftkv.tls.transport import TlsTransport
 
@@ -27,8 +29,9 @@ SOCKETS_MAX: Final = 256
 class BatchReader:
     """Polls a node's client sockets with its own epoll instance and batches their commands."""
 
-    def __init__(self, node: ConnectionHost) -> None:
+    def __init__(self, node: ConnectionHost, input_round: InputRound) -> None:
         self._node = node
+        self._round = input_round
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
         self._epoll = select.epoll()
@@ -67,21 +70,37 @@ class BatchReader:
     # ------------------------------------------------------------ reading
     def _read(self) -> None:
         node = self._node
+        settings, routing = node.settings, node.routing
         events = self._epoll.poll(0, SOCKETS_MAX)
         try:
-            batches, others = read_sockets(
-                events, self._socket_states, node.settings.proto_max_bulk_len, node.now, not node.routing.slow_path_only
-            )
+            table = None if routing.slow_path_only else routing.table
+            batches, others = read_sockets(events, self._socket_states, settings.proto_max_bulk_len, node.now, table)
         except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
             _close([self._socket_states[socket] for socket, _ in events if socket in self._socket_states], error)
             return
-        for batch in batches:
-            _, socket_states, rows, *_ = batch
-            node.metrics.bytes_in += sum(map(len, rows))
-            try:
-                socket_states[0].owner.reader.add_unpipelined(UnpipelinedBatch(batch))
-            except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
-                _close(socket_states, error)
+        self._round.is_open = True
+        try:
+            for found in batches:
+                try:
+                    batch = SharedBatch(found, settings.client_output_buffer_limit, node.metrics)
+                    if node.account.monitors.clients:
+                        self._show_scripts(batch)
+                    if batch.writes:
+                        batch.socket_states[0].owner.writer.submit(batch)
+                    else:
+                        batch.socket_states[0].owner.reader.add(batch)
+                except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
+                    _close(found[1], error)
+            if others:
+                self._dispatch(others)
+        finally:
+            self._round.finish()
+
+    def _show_scripts(self, batch: SharedBatch) -> None:
+        for socket_state, row in zip(batch.socket_states, batch.split(), strict=True):
+            self._node.account.monitors.submitted(socket_state.owner.client, row.commands)
+
+    def _dispatch(self, others: list[tuple[int, bytes | None]]) -> None:
         for socket, data in others:
             socket_state = self._socket_states.get(socket)
             if socket_state is None:
@@ -99,5 +118,4 @@ def _close(socket_states: list[ClientSocket], error: Exception) -> None:
     """
     containment.handle("connection", error)
     for socket_state in socket_states:
-        if socket_state.owner is not None:
-            socket_state.owner.client.close()
+        socket_state.owner.client.close()

@@ -52,10 +52,12 @@ def run_blocking(
         return True
 
     def on_blocked() -> None:
-        if had_hung_up or connection.is_half_closed:  # the client may be gone, so it must not stay blocked
-            node.blocked_clients.unblock(client.id, lambda _result, _error: None)
-        else:
+        if not (had_hung_up or connection.is_half_closed):
             client.blocked = True
+        elif run is None:  # the client may be gone, so it must not stay blocked
+            node.blocked_clients.unblock(client.id, lambda _result, _error: None)
+        else:  # unblocking would leave nil in the session, and the client's retry would get it before its timeout
+            connection.close()
 
     client.on_close(node.blocked_clients, lambda closed: node.blocked_clients.release(closed.id))
     node.blocked_clients.block(client.id, BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run))

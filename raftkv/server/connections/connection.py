@@ -1,9 +1,10 @@
-"""A client connection: parses input, and chooses between the fast paths and the general path.
+"""A client connection: chooses between the fast path and the general path for input that joined no shared batch.
 
-On the fast path a whole pipeline becomes one request. It is either all reads, or data commands that include a write. In
-the second case the reads go through the log too, so that a mixed pipeline costs one round trip. Everything else takes
-the general path, one command at a time (:mod:`raftkv.server.connections.dispatcher`): server commands, transactions,
-and clients in a special mode (not authenticated, replies switched off).
+The fast path starts input without parsing it: a pipeline of data commands as one request, and whole transactions and
+session requests as one request each (:mod:`raftkv.server.connections.scanned_groups`). If a pipeline includes a write,
+its reads go through the log too, so that it costs one round trip. Everything else is parsed and takes the general path
+(:mod:`raftkv.server.connections.dispatcher`): server commands, input that is cut mid-command or has to wait, and
+clients in a special mode (not authenticated, replies switched off).
 :mod:`raftkv.server.connections.reply_sequencer` keeps the replies in order.
 
 Limits: reading pauses while MAX_PENDING requests are queued. The parser limits the size of incomplete input.
@@ -13,22 +14,21 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections import Counter
 from dataclasses import replace
 from typing import cast
 
-from raftkv.commands.registry import TABLE, Argv
-from raftkv.fast import scan
-from raftkv.fast.plain import LOCAL
+from raftkv.commands.registry import TABLE
+from raftkv.fast import scan, scan_groups
+from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
 from raftkv.server.client_state import Client
-from raftkv.server.connections.admission import is_batchable
 from raftkv.server.connections.dispatcher import Dispatcher
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.listener import limits_of
-from raftkv.server.connections.reply_sequencer import MAX_PENDING, PendingPipeline, Resolution
+from raftkv.server.connections.reply_sequencer import MAX_PENDING, PendingPipeline
 from raftkv.server.connections.reply_writer import address_of
+from raftkv.server.connections.scanned_groups import PendingScannedGroup, is_authorized
 from raftkv.server.connections.state import CLOSED, FAST, IDLE_STATES, READY, WAITING
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import contain
@@ -102,10 +102,7 @@ class Connection(Dispatcher):
         if socket_state.in_flight:
             self._wait_for_batch()
         try:
-            found = None
-            if self.state is FAST and not self._routing.slow_path_only:
-                found = scan(data, self._parser.limits.bulk, socket_state.permit)
-            if found is None or not self._start_scanned(data, *found):
+            if self.state is not FAST or self._routing.slow_path_only or not self._start_scanned(data):
                 self._parse(data)
             if not self._requests:
                 self._enable_batching()
@@ -150,7 +147,7 @@ class Connection(Dispatcher):
     def connection_lost(self, _exc: Exception | None) -> None:
         client = self.client
         self.node.batch_reader.remove(client.socket_state)
-        client.socket_state.owner = client.socket_state.lane = None
+        client.socket_state.lane = None
         self._mark_closed()
         self._backlog.clear()
         if self._task is not None:
@@ -179,47 +176,47 @@ class Connection(Dispatcher):
         return self._parser.buffered, self.transport.get_write_buffer_size()
 
     # ------------------------------------------------------------ pipelines
-    def _start_scanned(self, data: bytes, count: int, kind: int, counts: dict[bytes, int], last: bytes) -> bool:
-        """Start a pipeline of ``count`` commands straight from its raw bytes. :func:`raftkv.fast.scan` has already
-        determined the pipeline's ``kind``, such as read or write.
-
-        Return False if the pipeline must wait, because this connection has requests of another kind in flight.
+    def _start_scanned(self, data: bytes) -> bool:
+        """Start the commands in ``data`` without parsing them. Return False if they need the general path, or must wait
+        because this connection has requests of another kind in flight.
         """
-        if self._requests and kind != self._kind:
-            return False
-        client = self.client
-        client.socket_state.commands += count
-        client.socket_state.last_interaction = self.node.now
-        client.socket_state.last_command = last
-        if kind == LOCAL:
-            self.write(b"+PONG\r\n" * count)
-            self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
+        socket_state, bulk, table = self.client.socket_state, self._parser.limits.bulk, self._routing.table
+        found = scan(data, bulk, socket_state.permit, table)
+        if found is None:
+            groups = scan_groups(data, bulk, socket_state.permit, table)
+            if groups is None or not self._start_groups(groups):
+                return False
         else:
-            self._submit(kind, PendingPipeline(self, None, count, data, counts, mute=False))
-            if len(self._requests) >= MAX_PENDING:
-                self._stop_reading()
+            count, kind, counts, last = found
+            if self._requests and kind != self._kind:
+                return False
+            socket_state.commands += count
+            socket_state.last_command = last
+            if kind == LOCAL:
+                self.write(b"+PONG\r\n" * count)
+                self.node.metrics.stat(TABLE[last]).observe_many(count, 0.0)
+            else:
+                self._submit(kind, PendingPipeline(self, None, count, data, counts, mute=False))
+        socket_state.last_interaction = self.node.now
+        if len(self._requests) >= MAX_PENDING:
+            self._stop_reading()
         return True
 
-    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
-        routing, client = self._routing, self.client
-        if self.fast_path and not routing.slow_path_only:
-            last = commands[-1][0]
-            if len(commands) == 1:
-                kind, counts = routing.kinds.get(last, 0), {last: 1}
-            else:
-                counts = Counter([argv[0] for argv in commands])
-                kind = routing.classify(counts.keys())
-            rights = client.rights
-            if kind and (
-                rights is None or all(is_batchable(rights, routing.batchable[argv[0]], argv) for argv in commands)
-            ):
-                if self._requests and kind != self._kind:
-                    self._hold(commands, raw, first)
-                else:
-                    client.socket_state.last_command = last
-                    self._submit(kind, PendingPipeline(self, commands, len(commands), raw, counts, mute=False))
-                return
-        self._dispatch(commands, first)
+    def _start_groups(self, groups: list[ScannedGroup]) -> bool:
+        client = self.client
+        # The general path shows MULTI to MONITOR clients at once, and attaches the watched keys.
+        if (self._requests and self._kind != WRITE) or client.watches or self.node.account.monitors.clients:
+            return False
+        if client.rights is not None and not all(is_authorized(client, client.rights, group) for group in groups):
+            return False
+        self._kind = WRITE
+        for group in groups:
+            if self.state is CLOSED:  # the reply to a refused request closed it
+                break
+            request = PendingScannedGroup(self, group)
+            self._requests.append(request)
+            self.writer.submit(request)
+        return True
 
     # ------------------------------------------------------------ AUTH, CONFIG SET
     def _select_paths(self) -> None:

@@ -3,7 +3,8 @@
 1. **Resolve** looks the command up in the registry. The :class:`ResolvedCommand` is passed to every later step, and is
    kept while the command waits in the backlog or in a transaction.
 2. **Admit** decides whether this client may run the command now (:mod:`raftkv.server.connections.admission`).
-3. **Route** queues it in the open transaction, starts it on the read or write path, redirects it, or runs it here.
+3. **Route** queues it in the open transaction, redirects it, or runs it here. A data command starts on the read or
+   write path, as one request with the data commands that follow it.
 
 A command that has to wait is admitted again when it is retried, because permissions and alarms may have changed.
 """
@@ -13,6 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import takewhile
+from operator import itemgetter
 from typing import Final
 
 from raftkv.commands.registry import Argv
@@ -43,6 +46,7 @@ from raftkv.server.connections.sessions import (
 from raftkv.server.connections.state import RUNNING
 from raftkv.server.connections.transactions import exec_, watch
 
+_NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
 _SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] = {
@@ -71,21 +75,21 @@ class Dispatcher(ReplySequencer):
         self._task: asyncio.Task[None] | None = None
         """The task that awaits the reply to an asynchronous server command."""
 
-    def _dispatch(self, commands: list[Argv], first: Resolution | None) -> None:
+    def _run(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         """Run commands one at a time, and send their replies in one write. A system call per reply would cost more than
         the commands themselves.
         """
         if len(commands) == 1 or self._coalesced is not None:
-            self._dispatch_each(commands, first)
+            self._dispatch_each(commands, raw, first)
             return
         self._coalesced = bytearray()
         try:
-            self._dispatch_each(commands, first)
+            self._dispatch_each(commands, raw, first)
             self._flush()
         finally:
             self._coalesced = None
 
-    def _dispatch_each(self, commands: list[Argv], first: Resolution | None) -> None:
+    def _dispatch_each(self, commands: list[Argv], raw: bytes | None, first: Resolution | None) -> None:
         at = 0
         while at < len(commands):
             if self.state is not RUNNING:
@@ -99,11 +103,11 @@ class Dispatcher(ReplySequencer):
             elif (error := self._admit(resolved)) is not None:
                 consumed = self._reject(resolved.argv, resolved, error)
             elif resolved.command.scope == "data" and self.client.transaction is None:
-                consumed = self._route_data(resolved, commands, at)
+                consumed = self._route_data(resolved, commands, at, raw)
             else:
                 consumed = self._route_local(resolved)
             if not consumed:
-                self._hold(commands[at:], None, resolved)
+                self._hold(commands[at:], None if at else raw, resolved)
                 return
             at += consumed
 
@@ -166,9 +170,9 @@ class Dispatcher(ReplySequencer):
         return 1
 
     # ------------------------------------------------------------ route: data commands
-    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int) -> int:
+    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         """Route ``commands[at]``, which reads or writes keys: reply MOVED, run it as a blocking command, or start it in
-        a batch with the commands that follow it.
+        a batch with the commands that follow it. ``raw`` is the encoding of all ``commands``, if available.
 
         Return the number of commands consumed, or 0 if the command must wait.
         """
@@ -180,6 +184,9 @@ class Dispatcher(ReplySequencer):
         moved = None
         if self.writer is self.node.forwarder:
             moved = self._routing.moved(command, resolved.argv, self.reader.consistency)
+        end = at + 1
+        if timeout_ms is None and moved is None:
+            kind, end = self._extend_batch(kind, commands, end)
         if self._requests and (kind != self._kind or timeout_ms is not None or moved is not None):
             return 0
         if moved is not None:
@@ -189,31 +196,36 @@ class Dispatcher(ReplySequencer):
         if timeout_ms is not None:
             run_blocking(self, resolved, timeout_ms)
             return 1
-        batch = commands[at : self._end_of_batch(kind, commands, at + 1)]
-        self._start_batch(kind, resolved, batch)
-        return len(batch)
+        self._start_batch(kind, resolved, commands[at:end], raw if end - at == len(commands) else None)
+        return end - at
 
-    def _end_of_batch(self, kind: int, commands: list[Argv], end: int) -> int:
-        """Return the index of the first command, from ``end`` on, that cannot be batched with the preceding commands of
-        this ``kind`` (READ or WRITE).
+    def _extend_batch(self, kind: int, commands: list[Argv], start: int) -> tuple[int, int]:
+        """Extend a batch of ``kind`` READ or WRITE with the commands from index ``start`` on that may join it. Return
+        the batch's kind, which is WRITE if any of its commands writes, and its end.
         """
         routing, rights = self._routing, self.client.rights
-        if self.fast_path and not routing.slow_path_only:
-            while end < len(commands) and routing.kinds.get(name := commands[end][0]) == kind:
-                if rights is not None and not is_batchable(rights, routing.batchable[name], commands[end]):
+        if start == len(commands) or not self.fast_path or routing.slow_path_only:
+            return kind, start
+        kinds = map(routing.kinds.get, map(_NAME, map(commands.__getitem__, range(start, len(commands)))))
+        # Reads such as MEMORY USAGE report on this node, so they must not follow a write into the log.
+        found = [*takewhile(bool if commands[start - 1][0] in routing.kinds else {kind}.__contains__, kinds)]
+        if rights is not None:
+            for count, argv in enumerate(commands[start : start + len(found)]):
+                if not is_batchable(rights, routing.batchable[argv[0]], argv):
+                    del found[count:]
                     break
-                end += 1
-        return end
+        return WRITE if WRITE in found else kind, start + len(found)
 
-    def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv]) -> None:
+    def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv], raw: bytes | None) -> None:
         client, counts = self.client, None
         client.socket_state.last_command = first.command.full_name if len(batch) == 1 else batch[-1][0]
         if client.rights is not None:
             counts = Counter([argv[0] for argv in batch])
-            batch[0] = self.node.access.attach_rights(client, batch[0])
+            batch[0] = self.node.access.attach_rights(client, first.argv)
+            raw = raw if batch[0] is first.argv else None
         is_tracked = client.tracking is not None and client.tracking.should_track_next() and kind == READ
         request_type = PendingTrackedRead if is_tracked else PendingResolvedPipeline
-        self._submit(kind, request_type(self, first, batch, counts, mute=self._muted()))
+        self._submit(kind, request_type(self, first, batch, raw, counts, mute=self._muted()))
 
     # ------------------------------------------------------------ route: server commands and transactions
     def _route_local(self, resolved: ResolvedCommand) -> int:

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from raftkv.fast import ClientSocket
 from raftkv.fast.plain import Lane
-from raftkv.server.client_state import Consistency, PendingRequest, UnpipelinedBatch, UnpipelinedConnection
+from raftkv.server.client_state import BatchedConnection, Consistency, PendingRequest
 from raftkv.server.connections.routing import Routing
 from raftkv.server.context import Node
 from raftkv.server.reads import Readers
@@ -31,30 +31,25 @@ class ReadPath(Protocol):
         """Queue a read-only request."""
         ...
 
-    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
-        """Queue a batch of unpipelined reads from clients that use the same database and protocol version."""
-        ...
-
     def lane(self, database: int, proto: int) -> Lane | None:
         """Return the batching key (:class:`Lane`) for clients that use this database and RESP version.
 
-        Unpipelined commands from different clients are batched together if their clients have the same batching key.
+        The reads of clients with the same key are batched together, and so are their writes.
         """
         ...
 
 
-class ReadableConnection(UnpipelinedConnection, Protocol):
+class ReadableConnection(BatchedConnection, Protocol):
     """The interface that a :class:`SocketReader` needs from a connection."""
 
     transport: asyncio.Transport
     reading: bool
     """Whether the connection currently accepts input."""
     reader: ReadPath
+    writer: WritePath
 
     def data_received(self, data: bytes) -> None:
-        """Handle input from the socket. Not called when the input is a single command that the reader can batch at once
-        with other clients' commands.
-        """
+        """Handle input from the socket that did not join a shared batch."""
         ...
 
 

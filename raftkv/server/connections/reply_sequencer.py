@@ -80,7 +80,7 @@ class ReplySequencer(ReplyWriter):
         """Whether the client has half-closed the connection."""
         self.reading = True
         self._lane: Lane | None = None
-        """The cached batching key for unpipelined commands, used while nothing is in flight."""
+        """The cached key for joining shared batches, used while nothing is in flight."""
         self.fast_path = True
         """Whether this client's pipelines may take the fast path."""
         self.reader: ReadPath = node.readers.linearizable
@@ -115,7 +115,7 @@ class ReplySequencer(ReplyWriter):
             self.writer.submit(request)
 
     def _enable_batching(self) -> None:
-        """Allow this client's next command to join a batch of unpipelined commands from other clients.
+        """Allow this client's next input to join a shared batch.
 
         Do nothing unless the connection is on the fast path and has no request in flight.
         """
@@ -430,11 +430,12 @@ class PendingResolvedPipeline(PendingPipeline):
         connection: ReplySequencer,
         first: ResolvedCommand,
         commands: list[Argv],
+        raw: bytes | None,
         counts: dict[bytes, int] | None,
         *,
         mute: bool,
     ) -> None:
-        super().__init__(connection, commands, len(commands), None, counts, mute=mute)
+        super().__init__(connection, commands, len(commands), raw, counts, mute=mute)
         self.first = first
 
 

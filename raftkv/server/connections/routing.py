@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from collections.abc import Set as AbstractSet
 
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
-from raftkv.fast.plain import READ, WRITE
+from raftkv.fast.plain import READ, WRITE, CommandTable
 from raftkv.machine.alarms import takes_space
 from raftkv.machine.machine import StateMachine
 from raftkv.server.client_state import LINEARIZABLE, Consistency
@@ -25,7 +24,7 @@ class MovedError(RaftKVError):
 
 
 class Routing(Component):
-    """Classifies pipelines, redirects to the leader, rejects writes during an alarm, and implements CLIENT PAUSE."""
+    """Lists the commands that may be batched, redirects to the leader, rejects writes during an alarm, and implements CLIENT PAUSE."""
 
     def __init__(
         self,
@@ -54,9 +53,13 @@ class Routing(Component):
         }
         self.batchable = plain
         """The commands that may join a whole-pipeline request, by upper-case and lower-case name."""
-        self._data_names = frozenset(plain)
-        self._read_names = frozenset(name for name, command in plain.items() if not command.write)
         self.kinds = {name: WRITE if command.write else READ for name, command in plain.items()}
+        self.table: CommandTable = {
+            name: (name.upper(), command.write, command.arity)
+            for name, command in plain.items()
+            if "no_multi" not in command.flags
+        }
+        """The same commands, as :func:`raftkv.fast.scan` takes them."""
         self.slow_path_only = False
         """Whether the fast path is disabled, because commands are being paused, redirected or rejected."""
         self.refresh()
@@ -69,17 +72,8 @@ class Routing(Component):
         self.refresh(settings)
 
     def step(self) -> None:
-        self.release_paused(self._clock.monotonic())
-
-    def classify(self, names: AbstractSet[bytes]) -> int:
-        """Classify a pipeline by its command names.
-
-        Return READ if all are reads, WRITE if all are data commands and not all are reads, or 0 if the commands must be
-        dispatched one at a time.
-        """
-        if names <= self._read_names:
-            return READ
-        return WRITE if names <= self._data_names else 0
+        if self._paused_until:
+            self.release_paused(self._clock.monotonic())
 
     # ------------------------------------------------------------ redirection
     def refresh(self, settings: Settings | None = None) -> None:

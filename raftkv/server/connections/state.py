@@ -42,7 +42,7 @@ class ConnectionState(Enum):
     SUSPENDED = auto()
     """A command has started and will reply later (EXEC, BLPOP, WAIT). Only that reply continues the connection."""
     BATCHED = auto()
-    """Input has arrived behind a command that is in an unpipelined batch, and waits for that command's reply."""
+    """Input has arrived behind a command that is in a shared batch, and waits for that command's reply."""
     CLOSED = auto()
     """The connection is closing or closed, and runs no more commands. This state is final."""
 

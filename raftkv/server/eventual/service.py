@@ -37,11 +37,11 @@ from raftkv.fast.plain import Lane
 from raftkv.machine.batch import OPEN, PLAIN, TXN, Group, commands_in
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.modes import modes_group
-from raftkv.machine.results import EncodedReplies, PerRequestResults
+from raftkv.machine.results import PerRequestResults, RowReplies
 from raftkv.offline.eventual import TERM
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, UnpipelinedBatch, complete_each
+from raftkv.server.client_state import LOCAL, Accounting, PendingGroup, PendingRequest, SharedBatch, complete_group
 from raftkv.server.eventual.eviction import Evictor
 from raftkv.server.eventual.fence import WriteFence
 from raftkv.server.eventual.storage import EventualStorage
@@ -119,7 +119,7 @@ class EventualDatabases:
         self._records: list[bytes] = []
         self._requests: list[tuple[PendingRequest, bool]] = []
         """Queued requests, each with whether it may write."""
-        self._unpipelined: list[UnpipelinedBatch] = []
+        self._shared: list[SharedBatch] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._pending_replies: deque[tuple[int, Callable[[RaftKVError | None], None]]] = deque()
         """Reply callbacks, each with the log index that must be durable before it runs."""
@@ -252,7 +252,7 @@ class EventualDatabases:
         """Do the periodic work: eviction, garbage collection, replication and snapshots."""
         self._propose_modes(now)
         self._fence.step(now)
-        if self._unpipelined or self._requests:
+        if self._shared or self._requests:
             self._schedule()
         if self._deferred:
             self._expire_deferred(now)
@@ -327,29 +327,32 @@ class EventualDatabases:
     def submit(self, request: PendingRequest) -> None:
         """Queue a request that contains writes."""
         opens = request.group is not None and request.group.kind == OPEN  # opening a session involves no database
-        if opens or not self._defer_until_eventual(request.database, lambda: self.submit(request), request.fail):
+        if isinstance(request, SharedBatch):
+            self._run_now(request)
+        elif opens or not self._defer_until_eventual(request.database, lambda: self.submit(request), request.fail):
             self._requests.append((request, True))
             self._schedule()
 
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
-        if not self._defer_until_eventual(request.database, lambda: self.add(request), request.fail):
+        if isinstance(request, SharedBatch):
+            self._run_now(request)
+        elif not self._defer_until_eventual(request.database, lambda: self.add(request), request.fail):
             self._requests.append((request, False))
             self._schedule()
 
-    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
-        """Run a batch of unpipelined commands immediately."""
-        self._unpipelined.append(batch)
+    def _run_now(self, batch: SharedBatch) -> None:
+        self._shared.append(batch)
         self._process_requests()
 
     def lane(self, database: int, proto: int) -> Lane | None:
-        """Return the dict key that groups the unpipelined commands of different clients into one batch.
+        """Return the key under which clients share batches.
 
         There is one key per database and RESP version. Return None if ``database`` is not eventually consistent yet.
         """
         if database not in self.store.views:
             return None
-        return self._lanes.setdefault((database, proto), (database, proto, True))
+        return self._lanes.setdefault((database, proto), (database, proto))
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -370,20 +373,20 @@ class EventualDatabases:
                 self._replicate()
         finally:
             self._scheduled = False
-            waiting = not held and (self._unpipelined or self._requests)  # from clients that just got their replies
+            waiting = not held and (self._shared or self._requests)  # from clients that just got their replies
             if self._records or waiting or self._evictor.pending:
                 self._schedule()
 
     def _run_all(self) -> None:
         started = self._clock.monotonic()
         self._evictor.before_commands()
-        batches, self._unpipelined = self._unpipelined, []
+        batches, self._shared = self._shared, []
         refusal = self._fence.refusal()
         for batch in batches:
             if refusal is not None and batch.writes:
                 batch.fail(refusal)
             else:
-                self._run_unpipelined(batch, started)
+                self._run_shared(batch, started)
         arrived, self._requests = self._requests, []
         for (_, writes, alone), found in groupby(arrived, key=_batch_key):
             if refusal is not None and writes:
@@ -436,41 +439,27 @@ class EventualDatabases:
             raise UnknownOutcomeError(INTERRUPTED)
         return result
 
-    def _run_unpipelined(self, batch: UnpipelinedBatch, started: float) -> None:
-        def run(context: Context) -> tuple[list[bytes], int, list[tuple[int, EncodedReplies]]]:
-            replies, missed = batch.run(self.runner, context)
-            rest = range(len(replies), len(batch))
-            return replies, missed, [(position, batch.run_one(self.runner, context, position)) for position in rest]
-
+    def _run_shared(self, batch: SharedBatch, started: float) -> None:
         try:
-            replies, missed, slow_replies = self._execute(batch.database, run, writes=batch.writes)
+            run = partial(self.runner.run_rows, batch=batch, writes=batch.writes)
+            replies, missed = self._execute(batch.database, run, writes=batch.writes)
         except RaftKVError as error:
             batch.fail(error)
             return
-        send_reply = partial(self._reply_unpipelined, batch, replies, slow_replies, started)
+        send_reply = partial(self._reply_shared, batch, replies, started)
         if batch.writes:
             self._reply_when_durable(send_reply)
         else:
-            missed += sum(answered.misses for _, answered in slow_replies)
             self._account.misses += missed
-            self._account.hits += len(batch) - missed
+            self._account.hits += batch.count - missed
             send_reply(None)
 
-    def _reply_unpipelined(
-        self,
-        batch: UnpipelinedBatch,
-        replies: list[bytes],
-        slow_replies: list[tuple[int, EncodedReplies]],
-        started: float,
-        error: RaftKVError | None,
-    ) -> None:
+    def _reply_shared(self, batch: SharedBatch, replies: RowReplies, started: float, error: RaftKVError | None) -> None:
         if error is None:
-            batch.send_replies(replies)
-            for position, answered in slow_replies:
-                batch.send_reply(position, answered)
+            batch.complete_rows(replies)
         else:
             batch.fail(error)
-        self._account.record_unpipelined(batch, started)
+        self._account.record_requests((batch,), started)
 
     def _run(self, requests: list[PendingRequest], started: float, *, writes: bool) -> None:
         for request in requests:
@@ -496,7 +485,7 @@ class EventualDatabases:
             for request in requests:
                 request.fail(error)
         elif isinstance(results, PerRequestResults):
-            complete_each(requests, results)
+            complete_group(requests, results)
             self._account.record_requests(requests, started)
         else:
             requests[0].complete(results)

@@ -23,7 +23,7 @@ from raftkv.server.process import ProcessServices
 from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub
 from raftkv.server.reads import Readers
 from raftkv.server.redis_replicas import RedisReplicas
-from raftkv.server.runtime import Component, ComponentSet, GroupEvents, Periodic
+from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
 from raftkv.server.telemetry import Progress
 from raftkv.server.tracking import Tracking
 from raftkv.server.watch import LogReplayer, WatchService
@@ -73,8 +73,9 @@ class RaftGroup(Component):
         clock, metrics, log = process.clock, process.metrics, process.log
 
         self.events = GroupEvents()
+        self.input_round = InputRound(self._loop.call_soon)
         self.machine = machine = disk.machine
-        self._time = LeaderTime(clock, lambda: machine.stamp_ms)
+        self._time = LeaderTime(clock, partial(getattr, machine, "stamp_ms"))
         self.raft = raft = make_replica(
             settings, directory, self._time, disk, process.run_id, process.tls.peer_connector()
         )
@@ -85,7 +86,7 @@ class RaftGroup(Component):
         self._make_copiers(settings, recovery.began)
 
         submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
-        self.readers = Readers(raft, machine, rng, self._loop.call_soon, process.account, self._ticker.tick)
+        self.readers = Readers(raft, machine, rng, self.input_round.call_soon, process.account, self._ticker.tick)
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(
             process.access, bootstrap_users, machine.users, raft, self.calls, submit, log
@@ -143,7 +144,7 @@ class RaftGroup(Component):
         raft.replica.on_applied = self._on_applied
 
     def _make_write_path(self, settings: Settings) -> None:
-        raft, machine, process, call_soon = self.raft, self.machine, self._process, self._loop.call_soon
+        raft, machine, process, call_soon = self.raft, self.machine, self._process, self.input_round.call_soon
         request_s = settings.request_timeout_ms / 1000
         self._versions = ClusterVersion(raft, machine, process.log)
         self._proposer: Proposer = Proposer(

@@ -18,6 +18,7 @@ own uses the leader's time from the latest barrier completed on this node, never
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, Protocol, TypeAlias
 
 from raftkv.errors import RaftKVError
@@ -68,15 +69,13 @@ class Gates:
                 return self._barrier
 
     def _barrier(self, done: ReadReady) -> None:
-        began = self._monotonic()
+        self._replicator.read_barrier(partial(self._passed, self._monotonic(), done))
 
-        def completed(now_ms: int, error: RaftKVError | None) -> None:
-            if error is None:
-                self._fresh_at = max(self._fresh_at, began)
-                self._now_ms = max(self._now_ms, now_ms)
-            done(now_ms, error)
-
-        self._replicator.read_barrier(completed)
+    def _passed(self, began: float, done: ReadReady, now_ms: int, error: RaftKVError | None) -> None:
+        if error is None:
+            self._fresh_at = max(self._fresh_at, began)
+            self._now_ms = max(self._now_ms, now_ms)
+        done(now_ms, error)
 
     def _bounded(self, bound_s: float, done: ReadReady) -> None:
         if self._monotonic() - self._fresh_at <= bound_s:

@@ -7,6 +7,7 @@ A read changes nothing, so one that raises unexpectedly gets a definite error, a
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from random import Random
 from weakref import WeakValueDictionary
 
@@ -17,7 +18,7 @@ from raftkv.machine.machine import StateMachine
 from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Applied, Replicator
-from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, UnpipelinedBatch
+from raftkv.server.client_state import LINEARIZABLE, Accounting, Consistency, PendingRequest, SharedBatch
 from raftkv.server.reads.gates import Gates
 from raftkv.server.telemetry import containment
 
@@ -75,7 +76,6 @@ class Reader:
         self._call_soon = call_soon
         self._account = account
         self._waiting: list[PendingRequest] = []
-        self._batches: list[UnpipelinedBatch] = []
         self._lanes: dict[tuple[int, int], Lane] = {}
         self._ahead: set[PendingRequest] = set()
         """Reads that saw a key as expired before any applied log entry had a timestamp that late. They are rerun once
@@ -84,62 +84,55 @@ class Reader:
 
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
-        if not (self._waiting or self._batches):
+        if not self._waiting:
             self._call_soon(self._flush)
         self._waiting.append(request)
 
-    def add_unpipelined(self, batch: UnpipelinedBatch) -> None:
-        """Queue a batch of unpipelined reads."""
-        if not (self._waiting or self._batches):
-            self._call_soon(self._flush)
-        self._batches.append(batch)
-
     def lane(self, database: int, proto: int) -> Lane:
-        """Return the dict key that groups the unpipelined reads of different clients into one batch. There is one key
-        per database and RESP version.
+        """Return the key under which clients of this consistency level share batches. There is one key per database and
+        RESP version.
         """
-        return self._lanes.setdefault((database, proto), (database, proto, False))
+        return self._lanes.setdefault((database, proto), (database, proto))
 
     def _flush(self) -> None:
         requests, self._waiting = self._waiting, []
-        batches, self._batches = self._batches, []
-        started = self._account.monotonic()
         try:
-            self._gate(lambda now_ms, error: self._ready(requests, batches, started, now_ms, error))
+            self._gate(partial(self._ready, requests, self._account.monotonic()))
         except Exception as error:  # noqa: BLE001 -- ends this round only
-            _abandon(requests, batches, error)
+            _abandon(requests, error)
 
-    def _ready(
-        self,
-        requests: list[PendingRequest],
-        batches: list[UnpipelinedBatch],
-        started: float,
-        now_ms: int,
-        error: RaftKVError | None,
-    ) -> None:
+    def _ready(self, requests: list[PendingRequest], started: float, now_ms: int, error: RaftKVError | None) -> None:
         if error is not None:
-            _fail(requests, batches, error)
-        else:
-            try:
-                context = self._machine.read_context(now_ms, self._rng)
-            except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
-                _abandon(requests, batches, failure)
-                return
+            for request in requests:
+                request.fail(error)
+            self._account.record_requests(requests, started)
+            return
+        try:
+            context = self._machine.read_context(now_ms, self._rng)
+        except Exception as failure:  # noqa: BLE001 -- must not reach the replica, which calls this
+            _abandon(requests, failure)
+            return
+        finished: list[PendingRequest] = []
+        separate: list[PendingRequest] = []
+        for request in requests:
+            if not isinstance(request, SharedBatch):
+                separate.append(request)
+            elif (done := self._run_shared(context, request)) == len(request.rows):
+                finished.append(request)
+            else:
+                rows = [*request.split()]
+                finished += rows[:done]
+                separate += rows[done:]
+        if separate:
             ahead: list[PendingRequest] = []
-            batches_ahead: list[UnpipelinedBatch] = []
-            for batch in batches:
-                self._run_unpipelined(context, batch, batches_ahead)
-            if requests:
-                self._run(context, requests, ahead)
-            if ahead or batches_ahead:
-                requests = [request for request in requests if request not in ahead]
-                self._run_later(ahead, batches_ahead, started)
-        self._account.record_requests(requests, started)
-        for batch in batches:
-            if len(batch):  # empty if every read was deferred
-                self._account.record_unpipelined(batch, started)
+            self._run(context, separate, ahead)
+            if ahead:
+                separate = [request for request in separate if request not in ahead]
+                self._run_later(ahead, started)
+            finished += separate
+        self._account.record_requests(finished, started)
 
-    def _run_later(self, requests: list[PendingRequest], batches: list[UnpipelinedBatch], started: float) -> None:
+    def _run_later(self, requests: list[PendingRequest], started: float) -> None:
         """Run reads again after a new log entry has advanced the state machine's time.
 
         These reads found a key expired by the clock, but no applied entry had a timestamp past the key's deadline yet.
@@ -149,14 +142,14 @@ class Reader:
 
         def passed(error: RaftKVError | None) -> None:
             self._ahead.difference_update(requests)
-            self._ready(requests, batches, started, 0, error)
+            self._ready(requests, started, 0, error)
 
         self._ahead.update(requests)
         try:
             self._advance_log_time(passed)
         except Exception as error:  # noqa: BLE001 -- ends these reads only
             self._ahead.difference_update(requests)
-            _abandon(requests, batches, error)
+            _abandon(requests, error)
 
     def _run(self, context: Context, requests: list[PendingRequest], ahead: list[PendingRequest]) -> None:
         """Execute read requests and send their replies. Requests that must run again later are added to ``ahead``
@@ -176,7 +169,7 @@ class Reader:
                 found = machine.runner.run_request(context, request, writes=False)
             except Exception as error:  # noqa: BLE001 -- fails this request only
                 keyspace.observed_expiry_ms = 0
-                _abandon([request], [], error)
+                _abandon([request], error)
                 continue
             if keyspace.observed_expiry_ms > machine.stamp_ms or (behind and request in behind):
                 keyspace.observed_expiry_ms = 0
@@ -193,56 +186,30 @@ class Reader:
         self._account.misses += missed
         self._account.hits += total - missed
 
-    def _run_unpipelined(self, context: Context, batch: UnpipelinedBatch, ahead: list[UnpipelinedBatch]) -> None:
-        """Execute a batch of single reads from different clients, and send the replies.
-
-        The fast path runs as many of the reads as it can, and the rest run one by one. Reads that must run again later
-        (see :meth:`_run_later`) are added to ``ahead``.
+    def _run_shared(self, context: Context, batch: SharedBatch) -> int:
+        """Execute the leading rows of a shared batch that the fast path can handle, and send their replies. Return the
+        number of these rows. The fast path stops at an expired key, so none of them has to run again.
         """
-        machine, keyspace = self._machine, context.keyspace
         try:
-            replies, missed = batch.run(machine.runner, context)
+            replies, missed = context.keyspace.databases[batch.database].run_each(batch.rows, batch.proto, writes=False)
         except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
             containment.handle("read", error)
-            replies, missed = [], 0
-        batch.send_replies(replies)
-        late = []
-        for index in range(len(replies), len(batch)):
-            try:
-                result = batch.run_one(machine.runner, context, index)
-            except Exception as error:  # noqa: BLE001 -- ends this command only
-                containment.handle("read", error)
-                keyspace.observed_expiry_ms = 0
-                batch.fail_one(index, InternalError())
-                continue
-            if keyspace.observed_expiry_ms > machine.stamp_ms:
-                keyspace.observed_expiry_ms = 0
-                late.append(index)
-                continue
-            missed += result.misses
-            batch.send_reply(index, result)
-        if late:
-            ahead.append(batch.split_off(late))
+            return 0
+        batch.complete_rows(replies)
         self._account.misses += missed
-        self._account.hits += len(batch) - missed
+        self._account.hits += sum(batch.sizes[: len(replies)]) - missed
+        return len(replies)
 
 
-def _fail(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: RaftKVError) -> None:
-    for request in requests:
-        request.fail(error)
-    for batch in batches:
-        batch.fail(error)
+def _abandon(requests: list[PendingRequest], error: Exception) -> None:
+    """Fail the reads in ``requests`` with an internal error, and empty the list.
 
-
-def _abandon(requests: list[PendingRequest], batches: list[UnpipelinedBatch], error: Exception) -> None:
-    """Fail the reads in ``requests`` and ``batches`` with an internal error, and empty both lists.
-
-    A pending read barrier may still hold these lists. Emptying them keeps its callback from running the failed reads.
+    A pending read barrier may still hold this list. Emptying it keeps its callback from running the failed reads.
     """
     containment.handle("read", error)
-    _fail(requests, batches, InternalError())
+    for request in requests:
+        request.fail(InternalError())
     requests.clear()
-    batches.clear()
 
 
 def _at_once(done: Callable[[RaftKVError | None], None]) -> None:

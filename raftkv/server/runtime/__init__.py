@@ -3,6 +3,7 @@
 from raftkv.server.runtime.component import Component, ComponentSet, Periodic
 from raftkv.server.runtime.events import Event, GroupEvents
 from raftkv.server.runtime.housekeeper import Housekeeper
+from raftkv.server.runtime.input_round import InputRound
 from raftkv.server.runtime.peer_router import PeerRouter
 
-__all__ = ["Component", "ComponentSet", "Event", "GroupEvents", "Housekeeper", "PeerRouter", "Periodic"]
+__all__ = ["Component", "ComponentSet", "Event", "GroupEvents", "Housekeeper", "InputRound", "PeerRouter", "Periodic"]

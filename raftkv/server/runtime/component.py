@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from raftkv.config import Settings
 from raftkv.server.runtime.events import GroupEvents
-from raftkv.server.telemetry import contain
+from raftkv.server.telemetry import containment
 
 
 class Component:
@@ -47,6 +47,7 @@ class ComponentSet(Component):
         disable.
         """
         self._components = [component for component in components if component is not None]
+        self._stepped = [component for component in self._components if type(component).step is not Component.step]
 
     def attach(self, events: GroupEvents) -> None:
         for component in self._components:
@@ -61,9 +62,11 @@ class ComponentSet(Component):
             await component.start()
 
     def step(self) -> None:
-        for component in self._components:
-            with contain("housekeeping"):
+        for component in self._stepped:
+            try:
                 component.step()
+            except Exception as error:  # noqa: BLE001 -- the other components still get their step
+                containment.handle("housekeeping", error)
 
     async def drain(self) -> None:
         for component in self._components:

@@ -13,6 +13,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from threading import Lock
 from typing import Final
 
@@ -47,6 +48,7 @@ ERROR_CODES_MAX: Final = 128
 """Error codes counted by name, as in Redis; any further one counts as ``OTHER``."""
 RATE_SAMPLES_MAX: Final = 16
 """Samples that INFO's rates are averaged over; the oldest is dropped."""
+_LATENCY_COUNTS: Final = attrgetter("latency.counts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,8 +245,11 @@ class Metrics:
 
     def observe_batch(self, commands: int, size_bytes: int) -> None:
         """Record a log entry that this node has proposed."""
-        self.batch_commands.observe(commands)
-        self.batch_bytes.observe(size_bytes)
+        by_commands, by_bytes = self.batch_commands, self.batch_bytes  # inlined: this runs for every entry
+        by_commands.counts[bisect_left(BATCH_COMMANDS_BOUNDS, commands)] += 1
+        by_commands.total += commands
+        by_bytes.counts[bisect_left(BATCH_BYTES_BOUNDS, size_bytes)] += 1
+        by_bytes.total += size_bytes
 
     def observe_fsync(self, seconds: float) -> None:
         """Record an fsync of the log. This is the only method that another thread may call."""
@@ -273,7 +278,8 @@ class Metrics:
 
     def sample(self, now: float) -> None:
         """Record the totals at ``now`` (Clock.monotonic()). Call this a few times a second for INFO's rates."""
-        self._samples.append((now, sum(stat.calls for stat in self._stats.values()), self.bytes_in, self.bytes_out))
+        calls = sum(map(sum, map(_LATENCY_COUNTS, self._stats.values())))
+        self._samples.append((now, calls, self.bytes_in, self.bytes_out))
 
     def statistics(self, *, expired_keys: int = 0, keyspace_hits: int = 0, keyspace_misses: int = 0) -> Statistics:
         """Return the statistics for INFO. The caller supplies the keyspace counters. Per-second rates are computed from

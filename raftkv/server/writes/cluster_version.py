@@ -184,9 +184,7 @@ class ClusterVersion:
         def refusal(need: VersionRequirement) -> CommandError:
             return _refusal(need, [version for version in known if version.limit < need.version])
 
-        return deque(
-            (kept, until) for request, until in held if (kept := screen(request, version, refusal)) is not None
-        )
+        return deque((kept, until) for request, until in held for kept in screen(request, version, refusal))
 
 
 def _refusal(need: VersionRequirement, members: list[MemberVersion]) -> CommandError:

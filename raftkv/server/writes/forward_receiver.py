@@ -71,7 +71,7 @@ class ForwardReceiver:
     def _parse_requests(self, peer: str, message: Message) -> list[PendingRequest]:
         numbers, protos = message.numbers, message.protos
         timestamp_of(message.entry)
-        found = list(groups(message.entry))
+        found = groups(message.entry)
         if not (len(numbers) == len(protos) == len(found) and {*protos} <= PROTOS):
             msg = f"{len(numbers)} numbers, {len(found)} groups, and of RESP versions {protos[:10]}"
             raise InvariantError(msg)

@@ -18,7 +18,7 @@ from typing import Final
 
 from raftkv.errors import ForwardedError, NodeStoppedError, NoLeaderError, RaftKVError, UnknownOutcomeError
 from raftkv.machine.origins import ForwardingSessions
-from raftkv.machine.results import EncodedReplies
+from raftkv.machine.results import EncodedReplies, RowReplies
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import Accounting, PendingRequest, by_group, complete_group
 from raftkv.server.writes.forward_protocol import BatchId, Rejection, Response, Send, deliver, request_message
@@ -59,10 +59,10 @@ class _Placeholder(PendingRequest):
     log. Stand-ins then take the places of the answered requests.
     """
 
-    __slots__ = ("encoded", "group")
+    __slots__ = ("encoded", "group", "rows")
 
     def __init__(self, request: PendingRequest) -> None:
-        self.count, self.group, self.encoded = request.count, request.group, request.encoded
+        self.count, self.group, self.encoded, self.rows = request.count, request.group, request.encoded, request.rows
 
     def complete(self, replies: Sequence[Reply]) -> None:
         """Do nothing, because the client already has its reply."""
@@ -72,6 +72,9 @@ class _Placeholder(PendingRequest):
 
     def complete_raw(self, replies: bytes) -> None:
         """Do nothing, because the client already has its reply."""
+
+    def complete_rows(self, replies: RowReplies) -> None:
+        """Do nothing, because the clients already have their replies."""
 
     def fail(self, error: RaftKVError) -> None:
         """Do nothing, because the client already has its reply."""
@@ -178,13 +181,18 @@ class ForwardSession:
         """Deliver the leader's response to a forwarded request, unless the request has already completed. Return False
         if the response is malformed.
         """
-        batch = self._open.pop(response.number, None)
+        batch = self._open.get(response.number)
         if batch is None:
             return True
+        request = batch.requests[response.number - batch.sequence]
+        if response.error is not None and not response.error[2] and len(request.rows or ()) > 1:
+            # The replies were too large to send. One client must not cost the others theirs, so wait for the local apply.
+            return True
+        del self._open[response.number]
         batch.open -= 1
         if not batch.open:
             del self.pending[batch.sequence]
-        fits = deliver(batch.requests[response.number - batch.sequence], response)
+        fits = deliver(request, response)
         if not batch.open:
             self._finished(batch)
         return fits

@@ -231,6 +231,8 @@ class Forwarder(Component):
         deadline = now + self.request_s + GRACE_S
         # The version appears to fall while this node replays its log from an older snapshot.
         has_session = self._machine.cluster_version >= V4 or bool(self._session.pending)
+        if not has_session:  # only in a session can this node make up for a response that is too large to send
+            self._held = deque((part, until) for request, until in self._held for part in request.split())
         while self._held and self._session.has_room:
             in_session = has_session and _is_forwardable(self._held[0][0])
             batch, commands = self._take(has_session=has_session)
@@ -295,6 +297,8 @@ class Forwarder(Component):
 
     def step(self) -> None:
         """Fail the writes that have timed out, and look for a leader for the others."""
+        if not (self._sent or self._held or self._session.pending):
+            return
         now, raft = self._clock.monotonic(), self._raft
         self._expire_sent(now)
         if self._session.pending:

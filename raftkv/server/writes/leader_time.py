@@ -33,6 +33,7 @@ class LeaderTime:
         time.
         """
         self._clock = clock
+        self.monotonic = clock.monotonic
         self._newest_stamp_ms = newest_stamp_ms
         self._now_ms = float(clock.wall_ms())
         self._since = clock.monotonic()
@@ -49,24 +50,25 @@ class LeaderTime:
         """
         return self._uncertainty_ms < math.inf
 
-    def monotonic(self) -> float:
-        return self._clock.monotonic()
-
     def wall_ms(self) -> int:
         """Return the current time, which never decreases. Only the leader may call this."""
-        since, self._since = self._since, self._clock.monotonic()
-        self._led_at = self._since
-        passed_ms = 1000 * (self._since - since)
+        # This runs for every entry and read round, so it compares instead of calling min() and max().
+        now = self.monotonic()
+        passed_ms = 1000 * (now - self._since)
+        self._since = self._led_at = now
         now_ms = self._now_ms + passed_ms
-        missing_ms = self._clock.wall_ms() - now_ms
-        if missing_ms <= JUMP_MS:
-            missing_ms = max(-SLEW * passed_ms, min(SLEW * passed_ms, missing_ms))
-        self._now_ms = max(now_ms + missing_ms, self._newest_stamp_ms())
+        missing_ms, slew_ms = self._clock.wall_ms() - now_ms, SLEW * passed_ms
+        if missing_ms < -slew_ms:
+            now_ms -= slew_ms
+        else:
+            now_ms += slew_ms if slew_ms < missing_ms <= JUMP_MS else missing_ms
+        newest_ms = self._newest_stamp_ms()
+        self._now_ms = now_ms if now_ms >= newest_ms else newest_ms  # noqa: FURB136 -- see above
         return int(self._now_ms)
 
     def follow(self, read_barrier: Callable[[ReadReady], None]) -> None:
         """Sample the leader's time if a sample is due. Call this frequently while another node leads."""
-        requested_at = self._clock.monotonic()
+        requested_at = self.monotonic()
         if requested_at < self._next_sample_at:
             return
         self._next_sample_at = requested_at + SAMPLE_INTERVAL_S
@@ -84,7 +86,7 @@ class LeaderTime:
         The leader took the reading at some moment after ``requested_at``. It is treated as the time now, so keys may
         expire slightly late but never early.
         """
-        now = self._clock.monotonic()
+        now = self.monotonic()
         uncertainty_ms = 1000 * (now - requested_at)
         if uncertainty_ms <= self._uncertainty_ms + 1000 * SLEW * (now - self._sampled_at):
             self._now_ms, self._uncertainty_ms = float(leader_ms), uncertainty_ms

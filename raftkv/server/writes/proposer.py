@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
@@ -94,7 +95,7 @@ class Proposer:
         self.governor: Governor | None = None
         self.versions = versions
         """Decides the cluster version of new entries. If None, entries carry the latest version and no request is
-        refused as too new.
+        refused as too new. It becomes None once the cluster has reached that version, which it never leaves.
         """
 
     def add(self, request: PendingRequest) -> None:
@@ -105,9 +106,14 @@ class Proposer:
         if size > ENTRY_BYTES_MAX:
             request.fail(too_large(size))
             return
-        if self._waiting_bytes + size > self._pending_bytes_max and self._waiting:
-            request.fail(self._busy(size))
-            return
+        if self._waiting_bytes + size > self._pending_bytes_max:
+            if request.rows is not None:  # some of its clients may still fit
+                for row in request.split():
+                    self.add(row)
+                return
+            if self._waiting:
+                request.fail(self._busy(size))
+                return
         self._waiting.append(request)
         self._waiting_bytes += size
         self._waiting_commands += request.count
@@ -122,24 +128,29 @@ class Proposer:
         )
 
     def _flush(self) -> None:
-        if self._waiting and self.versions is not None and not self.versions.is_settled:
-            self.versions.settle(self._settled)
-            return
+        if self.versions is not None:
+            if self._machine.cluster_version == LATEST:
+                self.versions = None
+            elif self._waiting and not self.versions.is_settled:
+                self.versions.settle(self._settled)
+                return
         self._scheduled = False
-        while self._waiting and (
-            self._in_flight < ENTRIES_IN_FLIGHT
-            or (
-                self._full
-                and self._in_flight < FULL_ENTRIES_IN_FLIGHT
-                and self._in_flight_bytes < self._pending_bytes_max
-                and (self.governor is None or self.governor.allows(self._in_flight_bytes))
-            )
-        ):
-            before = self._waiting_bytes
-            requests = self._take()
-            size = before - self._waiting_bytes
-            if requests := self._allowed(requests):
-                self._propose(requests, None if self.governor is None else self.governor.preface(size))
+        while self._waiting and (self._in_flight < ENTRIES_IN_FLIGHT or self._may_overlap()):
+            requests, commands, size = self._take()
+            if self.versions is not None:
+                requests = self._allowed(requests, self.versions)
+                commands = sum([request.count for request in requests])
+            if requests:
+                self._propose(requests, commands, None if self.governor is None else self.governor.preface(size))
+
+    def _may_overlap(self) -> bool:
+        """Return whether the waiting requests fill an entry that may be proposed while others are in flight."""
+        return (
+            (self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max)
+            and self._in_flight < FULL_ENTRIES_IN_FLIGHT
+            and self._in_flight_bytes < self._pending_bytes_max
+            and (self.governor is None or self.governor.allows(self._in_flight_bytes))
+        )
 
     def _settled(self, error: RaftKVError | None) -> None:
         if error is not None and error.code == "CLUSTERDOWN":
@@ -149,21 +160,16 @@ class Proposer:
                 request.fail(error)
         self._call_soon(self._flush)
 
-    def _allowed(self, requests: list[PendingRequest]) -> list[PendingRequest]:
+    @staticmethod
+    def _allowed(requests: list[PendingRequest], versions: ClusterVersion) -> list[PendingRequest]:
         """Reject the commands that need a higher cluster version than the current one, and return the requests that
         remain.
         """
-        versions = self.versions
-        if versions is None or (version := versions.current) == LATEST:
-            return requests
-        return [kept for request in requests if (kept := screen(request, version, versions.refusal)) is not None]
+        version = versions.current
+        return [kept for request in requests for kept in screen(request, version, versions.refusal)]
 
-    @property
-    def _full(self) -> bool:
-        return self._waiting_commands >= ENTRY_COMMANDS_MAX or self._waiting_bytes >= self._entry_bytes_max
-
-    def _take(self) -> list[PendingRequest]:
-        """Take as many requests as fit into one entry, and at least one."""
+    def _take(self) -> tuple[list[PendingRequest], int, int]:
+        """Take as many requests as fit into one entry, and at least one. Return them with their commands and bytes."""
         waiting = self._waiting
         taken: list[PendingRequest] = []
         commands = size = 0
@@ -181,7 +187,7 @@ class Proposer:
                 break
         self._waiting_bytes -= size
         self._waiting_commands -= commands
-        return taken
+        return taken, commands, size
 
     @property
     def version(self) -> int:
@@ -195,19 +201,19 @@ class Proposer:
         """Return the header for a log entry that is proposed now. It holds the current time and the cluster version,
         raised to ``least`` if that is higher.
         """
-        return header(self._clock.wall_ms(), max(least, LATEST if self.versions is None else self.versions.stamp()))
+        return header(self._clock.wall_ms(), LATEST if self.versions is None else max(least, self.versions.stamp()))
 
-    def _propose(self, requests: list[PendingRequest], preface: Preface | None) -> None:
+    def _propose(self, requests: list[PendingRequest], commands: int, preface: Preface | None) -> None:
         if preface is not None:
             (first, *others), done = preface
             requests = [_PrefaceRequest(first, done), *map(_PrefaceRequest, others), *requests]
         owners = by_group(requests)
         entry = b"".join([self.header(), *encode_groups(owners)])
         self._machine.prepare(entry, owners)
-        self._metrics.observe_batch(sum([request.count for request in requests]), len(entry))
         self._in_flight += 1
         self._in_flight_bytes += len(entry)
-        self._replicator.propose(entry, _EntryCallback(self, owners, entry, self._account.monotonic()))
+        self._replicator.propose(entry, partial(self.applied, owners, entry, self._account.monotonic()))
+        self._metrics.observe_batch(commands, len(entry))
 
     def applied(
         self, owners: list[list[PendingRequest]], entry: bytes, started: float, results: Any, error: RaftKVError | None
@@ -221,6 +227,7 @@ class Proposer:
         if error is None:
             for requests, result in zip(owners, results, strict=True):
                 complete_group(requests, result)
+            for requests in owners:
                 if requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:
@@ -253,23 +260,6 @@ class _PrefaceRequest(PendingGroup):
 
     def __init__(self, group: Group, done: Callable[[], None] = lambda: None) -> None:
         super().__init__(group, [], 2, lambda _result, _error: done())
-
-
-class _EntryCallback:
-    """The callback that passes the outcome of one proposed log entry to :meth:`Proposer.applied`. An object with slots
-    is cheaper than a closure.
-    """
-
-    __slots__ = ("_entry", "_owners", "_proposer", "_started")
-
-    def __init__(self, proposer: Proposer, owners: list[list[PendingRequest]], entry: bytes, started: float) -> None:
-        self._proposer = proposer
-        self._owners = owners
-        self._entry = entry
-        self._started = started
-
-    def __call__(self, results: object, error: RaftKVError | None) -> None:
-        self._proposer.applied(self._owners, self._entry, self._started, results, error)
 
 
 def too_large(size: int) -> RaftKVError:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from raftkv.commands.registry import TABLE
-from raftkv.errors import BusyError, RaftKVError
-from raftkv.fast import scan
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
+from raftkv.fast import scan, split_replies
 from raftkv.machine.batch import MODES, WAITING, Group, commands_in
 from raftkv.machine.blocked_clients import ASK
 from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
@@ -22,6 +22,17 @@ from raftkv.versions import LATEST
 
 def screen(
     request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
+) -> list[PendingRequest]:
+    """Return what may enter the log of ``request`` at cluster version ``version``, and refuse the rest. A shared batch
+    is split if any of its commands may be too new.
+    """
+    if version == LATEST or (request.group is None and _names_suffice(request, version)):
+        return [request]
+    return [kept for part in request.split() if (kept := _screen_one(part, version, refusal)) is not None]
+
+
+def _screen_one(
+    request: PendingRequest, version: int, refusal: Callable[[VersionRequirement], RaftKVError]
 ) -> PendingRequest | None:
     """Return ``request`` without the commands that are too new for cluster version ``version``. The client gets an
     error reply for each removed command.
@@ -29,16 +40,12 @@ def screen(
     A transaction is allowed or refused as a whole. If no command is allowed, complete the request with errors and
     return None.
     """
-    if version == LATEST:
-        return request
     if request.group is not None:
         need = group_requirement(request.group, request.parsed or ())
         if need.version <= version:
             return request
         _refuse_group(request, request.group, refusal(need))
         return None
-    if _names_suffice(request, version):
-        return request
     needs = map(command_requirement, request.commands)
     refused = {index: refusal(need) for index, need in enumerate(needs) if need.version > version}
     if not refused:
@@ -108,30 +115,13 @@ class _Remainder(PendingRequest):
         )
 
     def complete_raw(self, replies: bytes) -> None:
-        parts, start = [], 0
-        for index in range(self.whole.count):
-            if index in self._refused:
-                parts.append(encode(self._refused[index], self.proto))
-            else:
-                end = _reply_end(replies, start)
-                parts.append(replies[start:end])
-                start = end
+        parts = split_replies(replies, [1] * self.count)
+        if parts is None:
+            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+            return
+        for index, error in self._refused.items():
+            parts.insert(index, encode(error, self.proto))
         self.whole.complete_raw(b"".join(parts))
 
     def fail(self, error: RaftKVError) -> None:
         self.whole.fail(error)
-
-
-def _reply_end(replies: bytes, at: int) -> int:
-    """Where the RESP2 or RESP3 reply that starts at ``at`` ends."""
-    pending = 1
-    while pending:
-        line_end = replies.index(b"\r\n", at)
-        kind, line = replies[at : at + 1], replies[at + 1 : line_end]
-        at = line_end + 2
-        pending -= 1
-        if kind in b"$=!" and line != b"-1":
-            at += int(line) + 2
-        elif kind in b"*~>%":
-            pending += max(0, int(line)) * (2 if kind == b"%" else 1)
-    return at

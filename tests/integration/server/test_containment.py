@@ -18,7 +18,8 @@ from tests.ports import free_layout, free_ports
 
 INJECTABLE = AFTER_IMPORTS + injected_bugs.PATCH
 VALUE = ("bulk", b"v")
-needs_batching = pytest.mark.skipif(fast.FORM == "python", reason="only the C path batches single commands")
+GENERAL = "GetSet"
+"""Only the general path knows this spelling."""
 
 
 class Node:
@@ -221,8 +222,7 @@ def test_one_read_of_a_shared_barrier(node):
         assert clients[1].do("GET", "bad") == VALUE
 
 
-@needs_batching
-def test_one_read_of_an_unpipelined_batch(leader):
+def test_one_read_of_a_shared_batch(leader):
     first, bad, last = (leader.connect() for _ in range(3))
     assert leader.admin.do("RPUSH", "list", "x") == ("integer", 1)  # GET of it leaves the fast path
     with leader.bug("read", "machine.runner:Runner._run", "b'list'"):
@@ -231,15 +231,13 @@ def test_one_read_of_an_unpipelined_batch(leader):
         assert (first.read(), last.read()) == (VALUE, VALUE)
 
 
-@needs_batching
-def test_unpipelined_reads_fall_back_to_the_general_path(leader):
+def test_batched_reads_fall_back_to_the_general_path(leader):
     client = leader.connect()
-    with leader.bug("read", "machine.runner:Runner.run_unpipelined"):
+    with leader.bug("read", "store.keyspace:Database.run_each"):
         assert client.do("GET", "good") == VALUE
 
 
-@needs_batching
-def test_writing_the_replies_of_unpipelined_reads(leader):
+def test_writing_the_replies_of_batched_reads(leader):
     client = leader.connect()
     with leader.bug("reply", "fast:write_replies"):
         client.send(resp("GET", "good"))
@@ -270,10 +268,16 @@ def test_a_failed_read_leaves_blocked_clients_served(leader):
 @pytest.mark.parametrize(
     ("target", "request_bytes", "answered"),
     [
-        ("server.connections.reply_writer:ReplyWriter._send", resp("GETSET", "k", "applied"), b""),
-        ("server.connections.reply_sequencer:encode", transaction(("GETSET", "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
+        ("server.connections.reply_writer:ReplyWriter._send", resp(GENERAL, "k", "applied"), b""),
+        ("server.connections.reply_sequencer:encode", transaction((GENERAL, "k", "applied")), b"+OK\r\n+QUEUED\r\n"),
+        pytest.param(
+            "server.connections.scanned_groups:encode",
+            transaction(("GETSET", "k", "applied")),
+            b"",
+            marks=pytest.mark.skipif(fast.FORM == "python", reason="only the C path scans transactions"),
+        ),
     ],
-    ids=["pipeline", "transaction"],
+    ids=["pipeline", "transaction", "scanned transaction"],
 )
 def test_the_reply_to_an_applied_write_is_never_a_definite_error(node, target, request_bytes, answered):
     first, bad, last = (node.connect() for _ in range(3))
@@ -285,10 +289,13 @@ def test_the_reply_to_an_applied_write_is_never_a_definite_error(node, target, r
     assert node.admin.do("GET", "k") == ("bulk", b"applied")
 
 
-def test_the_reply_to_a_request_of_a_session(node):
+@pytest.mark.parametrize(
+    ("name", "target"), [(GENERAL, "sessions:encode"), ("GETSET", "reply_writer:ReplyWriter._send")]
+)
+def test_the_reply_to_a_request_of_a_session(node, name, target):
     client = node.connect(("SET", "k", "poison"))
-    request = ("RAFT.SESSION", "RUN", client.do("RAFT.SESSION", "OPEN")[1], 1, 0, "GETSET", "k", "v")
-    with node.bug("reply", "server.connections.sessions:encode", "poison"):
+    request = ("RAFT.SESSION", "RUN", client.do("RAFT.SESSION", "OPEN")[1], 1, 0, name, "k", "v")
+    with node.bug("reply", f"server.connections.{target}", "poison"):
         client.send(resp(*request))
         assert client.is_closed()
     assert node.connect().do(*request) == ("bulk", b"poison")

@@ -12,13 +12,15 @@ import sys
 import time
 from array import array
 from random import Random
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 from raftkv import fast
-from raftkv.commands.registry import Context
+from raftkv.commands.registry import TABLE, Context
 from raftkv.fast import plain
 from raftkv.machine.machine import StateMachine
-from raftkv.protocol.encoder import encode, encode_commands, encode_many
+from raftkv.machine.runner import SCALAR_COMMANDS
+from raftkv.protocol.encoder import encode_commands, encode_many
 from raftkv.protocol.parser import parse_commands
 from tests.differential.grammar import Group
 from tests.differential.groups import GROUPS
@@ -28,6 +30,12 @@ if TYPE_CHECKING:
 
 NOW_MS = 1_700_000_000_000
 ROOM = 1 << 28
+DATA_COMMANDS = {
+    name: (name.upper(), command.write, command.arity)
+    for name, command in TABLE.items()
+    if command.scope == "data" and not command.subcommands and command.blocking is None
+}
+SESSION = [b"RAFT.SESSION", b"RUN", b"0f" * 16, b"2", b"1"]
 FAST_PATH_COMMANDS = Group(
     "usual",
     (
@@ -147,13 +155,25 @@ class Twins:
             assert result.replies == b""
         self.compare()
 
-    def run_unpipelined(self, commands: list[list[bytes]], proto: int, moment: int) -> None:
-        """Run the commands as if from one client each, up to the first that needs the general path."""
-        rows = [encode_commands([command]) for command in commands]
-        replies, misses = self.quick.runner.run_unpipelined(self.now(self.quick, moment), rows, proto)
-        expected = self.slow.runner.run(self.now(self.slow, moment), commands[: len(replies)])
-        assert replies == [encode(item, proto) for item in expected]
-        assert misses == expected.count(None)
+    def run_rows(self, rows: list[list[list[bytes]]], proto: int, moment: int) -> None:
+        """Run the commands as a shared batch, each row as if from another client."""
+        raw = [encode_commands(row) for row in rows]
+        batch = SimpleNamespace(rows=raw, raw=b"".join(raw), sizes=[*map(len, rows)], proto=proto, max_reply_bytes=ROOM)
+        replies, misses = self.quick.runner.run_rows(self.now(self.quick, moment), batch)
+        context = self.now(self.slow, moment)
+        expected = [self.slow.runner.run(context, row) for row in rows]
+        encoded = [encode_many(row, proto) for row in expected]
+        assert [getattr(row, "replies", row) for row in replies] == encoded
+        assert misses == sum(row.count(None) for row in expected)
+        assert fast.split_replies(b"".join(encoded), batch.sizes) == encoded
+        self.compare()
+
+    def run_scalars(self, commands: list[list[bytes]], moment: int) -> None:
+        """Run the commands as a transaction does, up to the first that needs the general path."""
+        commands = [argv for argv in commands if argv[0] in SCALAR_COMMANDS]
+        values = self.quick.runner.run_scalars(self.now(self.quick, moment), encode_commands(commands), commands)
+        expected = self.slow.runner.run(self.now(self.slow, moment), commands[: len(values)])
+        assert [(type(value), value) for value in values] == [(type(value), value) for value in expected]
         self.compare()
 
     def run_bytes(self, data: Buffer, proto: int, moment: int) -> None:
@@ -189,7 +209,10 @@ class Twins:
             commands = rng.choice((FAST_PATH_COMMANDS, FAST_PATH_COMMANDS, *GROUPS)).generate(rng, rng.randint(1, 30))
             proto = rng.choice((0, 2, 3))
             if proto and rng.random() < 0.3:
-                self.run_unpipelined(commands, proto, moment)
+                size = rng.choice((1, 1, 3, 20))
+                self.run_rows([commands[at : at + size] for at in range(0, len(commands), size)], proto, moment)
+            if rng.random() < 0.3:
+                self.run_scalars(commands, moment)
             self.run(commands, proto, moment)
 
 
@@ -223,10 +246,47 @@ def play_bytes(twins: Twins, rng: Random) -> None:
     limits = rng.randint(0, 30), rng.choice((0, 1, 3, 1 << 20, 2**63 - 1)), rng.choice((0, 5, 1 << 20, 2**63 - 1))
     exact = array("B", list(data))  # exactly sized: a bytes object has a trailing zero, which would hide an overrun
     assert fast.parse(exact, 0, *limits) == plain.parse(data, 0, *limits)
-    found = fast.scan(exact, limits[2])
+    found = fast.scan(exact, limits[2], None, DATA_COMMANDS)
     if found is not None and found[1] != plain.LOCAL:
         assert found[0] == len(parse_commands(data))
+    assert plain.scan(data, limits[2], None, DATA_COMMANDS) in (None, found)
     twins.run_bytes(exact, rng.choice((2, 3)), 0)
+    play_groups(commands[: rng.randint(1, 3)], rng)
+    play_replies(rng)
+
+
+def exactly(data: bytes, rng: Random) -> array[int]:
+    """Return ``data``, damaged half of the time, in a buffer without spare bytes."""
+    return array("B", list(damaged(data, rng) if rng.random() < 0.5 else data))
+
+
+def play_groups(commands: list[list[bytes]], rng: Random) -> None:
+    """Scan transactions and session requests, and check the result against the parsed input."""
+    shapes = ([[b"MULTI"], *commands, [b"EXEC"]], [[b"multi"], *commands, [*SESSION, b"exec"]], [SESSION + commands[0]])
+    data = exactly(b"".join(map(encode_commands, rng.choices(shapes, k=rng.randint(1, 2)))), rng)
+    groups = fast.scan_groups(data, 1 << 20, None, DATA_COMMANDS)
+    assert groups is None or b"".join(group[0] for group in groups) == bytes(data)
+    for source, raw, count, name, session in groups or ():
+        sent = parse_commands(source)
+        inner = sent[1:-1] if name is None else [sent[0][len(SESSION) :]]
+        assert (parse_commands(raw), count) == (inner, len(inner))
+        assert name in (None, inner[0][0].upper())
+        last = sent[-1]
+        assert session == (
+            None if len(last) == 1 else (bytes.fromhex(last[2].decode())[:16], int(last[3]), int(last[4]))
+        )
+
+
+def play_replies(rng: Random) -> None:
+    """Take valid and damaged replies apart."""
+    scalars = ("OK", -7, 2**63 - 1, None, b"", b"a\r\n$-1\r\n")
+    values = rng.choices((*scalars, 1.5, [], [[1, None], b"x"], {b"k": [2]}), k=rng.randint(0, 6))
+    data, counts = exactly(encode_many(values, rng.choice((2, 3))), rng), [len(values) // 2, -(-len(values) // 2)]
+    assert fast.split_replies(data, counts) == plain.split_replies(data, counts)
+    with contextlib.suppress(ValueError):
+        fast.decode_scalars(data)
+    values = rng.choices(scalars, k=rng.randint(0, 6))
+    assert fast.decode_scalars(encode_many(values, 2)) == plain.decode_scalars(encode_many(values, 2)) == values
 
 
 def play_sockets(rng: Random) -> None:
@@ -237,18 +297,18 @@ def play_sockets(rng: Random) -> None:
         near.setblocking(False)
         client = clients[near.fileno()] = fast.ClientSocket()
         client.socket = near.fileno()
-        client.lane = rng.choice((None, (0, 2, False), (0, 2, True), (1,), "lane"))
+        client.lane = rng.choice((None, (0, 2), (0, 3), *range(12)))
         client.owner = client
         commands = encode_commands(rng.choice((FAST_PATH_COMMANDS, *GROUPS)).generate(rng, rng.randint(1, 2)))
         far.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             far.send(rng.choice((commands, damaged(commands, rng), b"")) or b"x")
-    batches, others = fast.read_sockets([(client, 1) for client in clients], clients, 1 << 20, 1.0, True)
+    batches, others = fast.read_sockets([(client, 1) for client in clients], clients, 1 << 20, 1.0, DATA_COMMANDS)
     assert sum(len(crowd[1]) for crowd in batches) + len(others) == len(pairs)
     for _, far in pairs:
         if rng.random() < 0.2:
             far.close()
-    for _, some, rows, _, _ in batches:
+    for _, some, rows, *_ in batches:
         fast.write_replies(some, [b"+" + row for row in rows])
     for client in clients.values():
         client.owner = None

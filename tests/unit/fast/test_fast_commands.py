@@ -12,10 +12,11 @@ import pytest
 from raftkv import fast
 from raftkv.commands.registry import TABLE, Context
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.runner import SCALAR_COMMANDS
 from raftkv.protocol.encoder import encode_commands
 from raftkv.store.keyspace import FAST_REPLY_BYTES_MAX
 from tests.repetition import scaled, soak_after
-from tests.unit.fast.fast_twins import NOW_MS, ROOM, Twins, play_bytes
+from tests.unit.fast.fast_twins import DATA_COMMANDS, NOW_MS, ROOM, SESSION, Twins, play_bytes
 
 if fast.FORM != "c":
     pytest.skip("the Python form runs: RAFTKV_FAST_PATH says so, or no compiler was there", allow_module_level=True)
@@ -93,13 +94,23 @@ def test_long_containers_match_the_general_path():
 
 
 # ------------------------------------------------------------------ stopping conditions
-def test_row_that_is_not_a_single_command_stops_the_batch():
-    machine = StateMachine()
-    context = Context(machine.keyspace, 0, 1)
-    one, two = encode_commands([[b"INCR", b"k"]]), encode_commands([[b"INCR", b"k"]] * 2)
-    assert machine.runner.run_unpipelined(context, [one, two, one], 2) == ([b":1\r\n"], 0)
-    assert machine.runner.run_unpipelined(context, [one[:-1], one], 2) == ([], 0)
-    assert machine.keyspace[0].get(b"k") == b"1"
+def test_rows_stop_at_the_first_command_that_needs_the_general_path():
+    database = StateMachine().keyspace[0]
+    incr, get, other = (encode_commands([[name, b"k"]]) for name in (b"INCR", b"GET", b"DUMP"))
+    assert database.run_each([incr, incr * 2, other, incr], 2, writes=True) == ([b":1\r\n", b":2\r\n:3\r\n"], 0)
+    assert database.run_each([incr[:-1], incr], 2, writes=True) == ([], 0)
+    assert database.run_each([incr + other + incr, incr], 2, writes=True) == ([(b":4\r\n", 1, len(incr))], 0)
+    assert database.run_each([get, get.replace(b"k", b"x") + other], 2, writes=False) == ([b"$1\r\n4\r\n"], 0)
+
+
+def test_scalar_commands_give_the_values_of_the_general_path():
+    calls = [argv for argv in commands_of(CALLS) if argv[0] in SCALAR_COMMANDS]
+    assert {argv[0] for argv in calls} == {name.upper() for name in SCALAR_COMMANDS}
+    for argv in calls:
+        twins = Twins()
+        twins.run_scalars([argv], 0)
+        twins.run([EMPTY, *commands_of(STATE)], 2, 0)
+        twins.run_scalars([argv], 0)
 
 
 def test_watched_database_reports_every_write():
@@ -134,10 +145,15 @@ def test_commands_leak_no_memory():
     words = [item for call in commands_of(CALLS) for item in (EMPTY, *commands_of(STATE), call)]
     words += [EMPTY, *commands_of(STATE)]
     raw, rows = encode_commands(words), [encode_commands([item]) for item in commands_of(CALLS)]
+    grouped = encode_commands([[b"MULTI"], [b"GETSET", b"k", b"v"], [b"EXEC"], [*SESSION, b"GET", b"k"]])
 
     def round_of_all():
         machine.runner.run_encoded(context, raw, len(words), 2, ROOM)
-        machine.runner.run_unpipelined(context, rows, 3)
+        replies, _ = context.db.run_each([*rows[:3], rows[0] + raw[:9]], 2, writes=True)
+        fast.decode_scalars(fast.split_replies(replies[0] * 2, [1, 1])[0])
+        fast.scan(raw, ROOM, None, DATA_COMMANDS)
+        for tail in (b"", b"*"):
+            fast.scan_groups(grouped + tail, ROOM, None, DATA_COMMANDS)
 
     round_of_all()
     gc.collect()

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from collections import Counter
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv import fast
-from raftkv.commands.registry import TABLE
+from raftkv.commands.registry import lookup
 from raftkv.fast import plain
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.parser import parse_commands
 from tests.unit.examples import examples
+from tests.unit.fast.fast_twins import DATA_COMMANDS
 
 FORMS = [plain, fast]
-READS, ANY = (0, 2, False), (1, 3, True)
-LANES = [None, READS, ANY]
+ONE, OTHER = (0, 2), (1, 3)
+LANES = [None, ONE, OTHER]
 BULK_MAX = 1 << 20
 
 commands = st.sampled_from(
@@ -31,6 +33,8 @@ commands = st.sampled_from(
         [b"DEL", b"k", b"l"],
         [b"CONFIG", b"GET", b"x"],
         [b"MULTI"],
+        [b"EVALSHA", b"ab", b"0"],
+        [b"EVALSHA", b"ab"],
     ]
 )
 sent = st.lists(commands, max_size=3).map(encode_commands) | st.binary(max_size=30)
@@ -50,7 +54,8 @@ class ClientSockets:
             self._near.append(near)
 
     def read(self, form, *, direct=True, now=7.0):
-        return form.read_sockets([(client, 1) for client in self.clients], self.clients, BULK_MAX, now, direct)
+        events = [(client, 1) for client in self.clients]
+        return form.read_sockets(events, self.clients, BULK_MAX, now, DATA_COMMANDS if direct else None)
 
     def __enter__(self):
         return self
@@ -66,39 +71,61 @@ class ClientSockets:
     arrived=st.lists(st.tuples(sent, st.sampled_from(LANES), st.booleans()), min_size=1, max_size=12),
     direct=st.booleans(),
 )
-def test_all_input_arrives_once_and_only_single_commands_are_batched(form, arrived, direct):
+def test_all_input_arrives_once_and_only_data_commands_of_idle_clients_are_batched(form, arrived, direct):
     with ClientSockets(form, len(arrived)) as sockets:
         for (number, client), (data, lane, in_flight) in zip(sockets.clients.items(), arrived, strict=True):
             client.lane, client.in_flight = lane, in_flight
             sockets.far[number].sendall(data)
         batches, others = sockets.read(form, direct=direct)
         found = dict(others)
-        for lane, clients, rows, writes, counts in batches:
-            names = [parse_commands(row)[0][0].upper() for row in rows]
-            assert counts == {name: names.count(name) for name in names}
-            for client, row, name in zip(clients, rows, names, strict=True):
-                assert (client.lane, client.in_flight, client.commands, client.last_interaction) == (lane, True, 1, 7.0)
-                assert client.last_command == name
-                assert TABLE[name].write == writes
-                assert len(parse_commands(row)) == 1
+        idle = {number for number, (_, lane, busy) in zip(sockets.clients, arrived, strict=True) if lane and not busy}
+        for lane, clients, rows, sizes, writes, counts in batches:
+            assert counts == Counter(argv[0].upper() for argv in parse_commands(b"".join(rows)))
+            for client, row, size in zip(clients, rows, sizes, strict=True):
+                declared = [lookup(argv) for argv in parse_commands(row)]
+                assert (client.lane, client.in_flight, client.last_interaction) == (lane, True, 7.0)
+                assert client.commands == size == len(declared)
+                assert client.last_command == declared[-1].name.encode()
+                assert any(command.write for command in declared) == writes
+                assert all(command.scope == "data" for command in declared)
                 assert direct
-                assert lane[2] or not writes
+                assert client.socket in idle
                 assert client.socket not in found
                 found[client.socket] = row
         assert found == {number: data for number, (data, _, _) in zip(sockets.clients, arrived, strict=True)}
 
 
-def test_single_commands_of_one_lane_form_a_batch():
-    if fast.FORM == "python":
-        pytest.skip("the Python form takes no commands")
-    with ClientSockets(fast, 5) as sockets:
-        for client, lane in zip(sockets.clients.values(), [ANY, READS, ANY, READS, None], strict=True):
+@pytest.mark.parametrize("form", FORMS)
+def test_commands_of_one_lane_form_a_batch(form):
+    with ClientSockets(form, 5) as sockets:
+        for client, lane in zip(sockets.clients.values(), [OTHER, ONE, OTHER, ONE, None], strict=True):
             client.lane = lane
             sockets.far[client.socket].sendall(encode_commands([[b"GET", b"k"]]))
         clients = list(sockets.clients.values())
-        batches, others = sockets.read(fast)
-        assert [(lane, batch) for lane, batch, *_ in batches] == [(ANY, clients[0:3:2]), (READS, clients[1:4:2])]
+        batches, others = sockets.read(form)
+        assert [(lane, batch) for lane, batch, *_ in batches] == [(OTHER, clients[0:3:2]), (ONE, clients[1:4:2])]
         assert [number for number, _ in others] == [clients[4].socket]
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    "row", [[[b"SET", b"k", bytes(plain.BATCH_BYTES // 3)]], [[b"INCR", b"k"]] * (plain.BATCH_COMMANDS // 2)], ids=len
+)
+def test_a_full_batch_is_followed_by_another(form, row):
+    with ClientSockets(form, 5) as sockets:
+        for client in sockets.clients.values():
+            client.lane = ONE
+            sockets.far[client.socket].sendall(encode_commands(row))
+        assert [len(rows) for _, _, rows, *_ in sockets.read(form)[0]] == [2, 2, 1]
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_restricted_client_joins_no_batch_with_a_script(form):
+    with ClientSockets(form, 1) as sockets:
+        ((number, client),) = sockets.clients.items()
+        client.lane, client.permit = ONE, {b"EVALSHA": (0, (b"",))}
+        sockets.far[number].sendall(script := encode_commands([[b"EVALSHA", b"ab", b"0"]]))
+        assert sockets.read(form) == ([], [(number, script)])
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -66,6 +66,7 @@ class Sender:
 
     encoded = True
     proto = 3
+    rows = None
     max_reply_bytes = 1 << 20
 
     def __init__(self, group, commands):
@@ -117,7 +118,7 @@ class Replica:
 def as_resp3(result):
     """Encode a result as a RESP3 client would receive it, for comparison."""
     if type(result) is PerRequestResults:
-        return b"".join(item if type(item) is bytes else item.replies for item in result)
+        return b"".join(item.replies for item in result)
     return encode_many(result, 3) if isinstance(result, list) else encode(result, 3)
 
 

@@ -192,7 +192,6 @@ class World(Node):
             hits=0,
             misses=0,
             record_requests=lambda *_: None,
-            record_unpipelined=lambda *_: None,
         )
         self.readers = Readers(self, self.machine, Random(1), self.callbacks.append, account, self.ticks.append)
         self.replies = []

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-import pytest
-
 import raftkv.server.commands  # noqa: F401 -- adds the server commands to the table
-from raftkv import fast
 from raftkv.errors import NoLeaderError, WrongTypeError
 from raftkv.fast import ClientSocket
 from raftkv.machine.batch import encode_group, header, plain
@@ -16,14 +13,13 @@ from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL
 from raftkv.server.client_state.requests import PendingRequest
-from raftkv.server.client_state.unpipelined import UnpipelinedBatch
+from raftkv.server.client_state.shared_batch import SharedBatch
 from raftkv.server.reads.gates import Gates
 from raftkv.server.reads.reader import Reader
+from raftkv.server.telemetry import Metrics
 from raftkv.server.writes.proposer import tick_group
 
 START_MS = 1_700_000_000_000
-
-splits_a_batch = pytest.mark.skipif(fast.FORM == "python", reason="only the C path builds and splits batches")
 
 
 class RecordingRequest(PendingRequest):
@@ -51,7 +47,7 @@ class Connection:
         self.socket_state = ClientSocket()
         self.socket_state.owner = self
         self.database = database
-        self.max_reply_bytes = 1 << 20
+        self.client = None
         self.got = []
         self.errors = []
 
@@ -93,10 +89,7 @@ class World:
         return 7.0
 
     def record_requests(self, requests, started):
-        self.counted.append(("tickets", len(requests), started))
-
-    def record_unpipelined(self, batch, started):
-        self.counted.append(("singles", len(batch), started))
+        self.counted.append((sum(request.count for request in requests), started))
 
     def write(self, *commands, database=0, at_ms=0):
         entry = header(START_MS + at_ms) + b"".join(plain(database, len(commands), [encode_commands(commands)]))
@@ -122,15 +115,14 @@ class World:
         for work in turns:
             work()
 
-    def read_unpipelined(self, *asked):
-        """Queue an unpipelined batch of (connection, command) pairs on one database, as the batch reader would."""
+    def read_shared(self, *asked):
+        """Queue a shared batch of (connection, command) pairs on one database, as the batch reader would."""
         connections, commands = zip(*asked, strict=True)
         lane = self.reader.lane(connections[0].database, 2)
         rows = [encode_commands([argv]) for argv in commands]
         counts = Counter(argv[0] for argv in commands)
-        self.reader.add_unpipelined(
-            UnpipelinedBatch((lane, [connection.socket_state for connection in connections], rows, False, dict(counts)))
-        )
+        sockets = [connection.socket_state for connection in connections]
+        self.reader.add(SharedBatch((lane, sockets, rows, [1] * len(rows), False, dict(counts)), 1 << 20, Metrics()))
 
 
 def test_one_barrier_serves_a_loop_iteration_and_nothing_is_read_before_it():
@@ -142,7 +134,7 @@ def test_one_barrier_serves_a_loop_iteration_and_nothing_is_read_before_it():
         Connection(),
     )
     world.reader.add(first)
-    world.read_unpipelined((alone, [b"GET", b"k"]))
+    world.read_shared((alone, [b"GET", b"k"]))
     world.reader.add(second)
     assert len(world.callbacks) == 1
     world.run_loop()
@@ -154,7 +146,7 @@ def test_one_barrier_serves_a_loop_iteration_and_nothing_is_read_before_it():
     assert second.got == [[5]]
     assert alone.got == [b"$5\r\nnewer\r\n"]
     assert (world.hits, world.misses) == (3, 1)
-    assert world.counted == [("tickets", 2, 7.0), ("singles", 1, 7.0)]
+    assert world.counted == [(4, 7.0)]
 
 
 def test_a_later_read_never_shares_an_earlier_barrier():
@@ -178,7 +170,7 @@ def test_a_barrier_error_fails_every_read():
     world.write([b"SET", b"k", b"v"])
     request, alone = RecordingRequest([b"GET", b"k"], [b"GET", b"k"]), Connection()
     world.reader.add(request)
-    world.read_unpipelined((alone, [b"GET", b"k"]))
+    world.read_shared((alone, [b"GET", b"k"]))
     world.run_loop()
     error = NoLeaderError("no leader confirmed the read in time")
     world.barriers[0](0, error)
@@ -204,10 +196,9 @@ def test_each_request_reads_its_own_database_at_the_leaders_time():
     world.tick(100)
     assert (zero.got, three.got) == ([[None]], [[b"three"]])
     assert (world.hits, world.misses) == (1, 1)
-    assert world.counted == [("tickets", 1, 7.0), ("tickets", 1, 7.0)]
+    assert world.counted == [(1, 7.0), (1, 7.0)]
 
 
-@splits_a_batch
 def test_requests_and_batches_each_read_their_own_database_at_the_leaders_time():
     world = World()
     world.write([b"SET", b"k", b"zero", b"PX", b"100"])
@@ -217,7 +208,7 @@ def test_requests_and_batches_each_read_their_own_database_at_the_leaders_time()
     for request in (three, zero):
         world.reader.add(request)
     for connection in alone:
-        world.read_unpipelined((connection, [b"GET", b"k"]))
+        world.read_shared((connection, [b"GET", b"k"]))
     world.run_loop()
     world.barriers[0](START_MS + 100, None)
     assert (zero.got, three.got) == ([], [[b"three"]])
@@ -226,7 +217,7 @@ def test_requests_and_batches_each_read_their_own_database_at_the_leaders_time()
     assert (zero.got, three.got) == ([[None]], [[b"three"]])
     assert [connection.got for connection in alone] == [[b"$5\r\nthree\r\n"], [b"$-1\r\n"]]
     assert (world.hits, world.misses) == (2, 2)
-    assert world.counted == [("tickets", 1, 7.0), ("singles", 1, 7.0), ("tickets", 1, 7.0), ("singles", 1, 7.0)]
+    assert world.counted == [(2, 7.0), (2, 7.0)]
 
 
 def test_a_failing_command_gets_an_error_and_the_next_runs():
@@ -234,8 +225,8 @@ def test_a_failing_command_gets_an_error_and_the_next_runs():
     world.write([b"LPUSH", b"list", b"x"], [b"SET", b"k", b"v"])
     request, alone = RecordingRequest([b"GET", b"list"], [b"GET", b"k"]), [Connection(), Connection()]
     world.reader.add(request)
-    world.read_unpipelined((alone[0], [b"GET", b"list"]))
-    world.read_unpipelined((alone[1], [b"GET", b"k"]))
+    world.read_shared((alone[0], [b"GET", b"list"]))
+    world.read_shared((alone[1], [b"GET", b"k"]))
     world.run_loop()
     world.barriers[0](START_MS, None)
     assert isinstance(request.got[0][0], WrongTypeError)
@@ -244,11 +235,11 @@ def test_a_failing_command_gets_an_error_and_the_next_runs():
     assert alone[1].got == [b"$1\r\nv\r\n"]
 
 
-def test_unpipelined_reads_are_served_without_a_pending_request():
+def test_shared_batches_of_one_loop_iteration_share_a_barrier():
     world = World()
     connection, other = Connection(), Connection()
-    world.read_unpipelined((connection, [b"GET", b"k"]))
-    world.read_unpipelined((other, [b"EXISTS", b"k"]))
+    world.read_shared((connection, [b"GET", b"k"]))
+    world.read_shared((other, [b"EXISTS", b"k"]))
     assert len(world.callbacks) == 1
     world.run_loop()
     world.barriers[0](START_MS, None)
@@ -319,12 +310,11 @@ def test_any_read_that_reveals_an_expiry_waits_for_the_log():
         assert request.got == once.got, line
 
 
-@splits_a_batch
 def test_only_the_expiring_read_of_a_batch_is_deferred():
     world = World()
     world.write([b"SET", b"due", b"v", b"PX", b"100"], [b"SET", b"k", b"v"])
     connections = [Connection() for _ in range(6)]
-    world.read_unpipelined(
+    world.read_shared(
         *((connection, [b"GET", b"due" if number == 2 else b"k"]) for number, connection in enumerate(connections))
     )
     world.run_loop()

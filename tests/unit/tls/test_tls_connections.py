@@ -99,17 +99,19 @@ def test_a_damaged_record_ends_the_connection(tls, authority):
 def test_fast_path_reads_and_replies_through_tls(tls, authority, form):
     pair, seat = Pair(tls, client_context(authority)), form.ClientSocket()
     near, far = socket.socketpair()
-    seat.socket, seat.tls, seat.lane = near.fileno(), pair.server, (0, 2, False)
+    seat.socket, seat.tls, seat.lane = near.fileno(), pair.server, (0, 2)
 
     def take(data):
         far.sendall(data)
-        crowds, others = form.read_sockets([(seat.socket, 1)], {seat.socket: seat}, 1 << 20, 0.0, True)
+        crowds, others = form.read_sockets(
+            [(seat.socket, 1)], {seat.socket: seat}, 1 << 20, 0.0, {b"GET": (b"GET", False, 2)}
+        )
         return [crowd[2] for crowd in crowds], [data for _, data in others]
 
     with near, far:
         record = pair.client.encrypt(GET)
         assert take(record[:9]) == ([], [b""])
-        assert take(record[9:]) == (([], [GET]) if form.read_sockets is plain.read_sockets else ([[GET]], []))
+        assert take(record[9:]) == ([[GET]], [])
         near.setblocking(False)
         large = bytes(4 << 20)
         assert form.write_replies([seat], [b"+a\r\n"]) == form.write_replies([seat], [large]) == []

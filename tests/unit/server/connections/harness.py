@@ -32,7 +32,7 @@ class RequestQueue(list):
     submit = add
 
     def lane(self, database, proto):
-        return database, proto, False
+        return database, proto
 
 
 class Transport:

@@ -82,10 +82,10 @@ def test_each_command_is_looked_up_once(node, any_peer, lines, result):
 
 def test_a_session_request_and_its_command_are_looked_up_once_each(node, any_peer):
     with registry_lookups() as callers:
-        any_peer.send(in_session(any_peer, "SET k v"))
+        any_peer.send(in_session(any_peer, "OBJECT ENCODING k"))
         node.complete(OK)
     assert (callers, any_peer.read()) == (["resolve"] * 2, b"+OK\r\n")
-    assert node.metrics.stat(TABLE[b"SET"]).calls == 1
+    assert node.metrics.stat(lookup([b"OBJECT", b"ENCODING", b"k"])).calls == 1
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
@@ -120,10 +120,28 @@ def test_a_denied_command_is_looked_up_once(node):
     assert node.metrics.stat(TABLE[b"DEL"]).rejected == 1
 
 
-def test_whole_pipelines_need_no_lookup(node, any_peer):
+def test_a_pipeline_of_data_commands_needs_at_most_one_lookup(node, any_peer):
     with registry_lookups() as callers:
         any_peer.send("SET k v", "SORT_RO k", "GET k")
-    assert (callers, len(node.requests)) == ([], 1)
+    assert (callers, len(node.requests)) == ([] if any_peer.client.rights is None else ["resolve"], 1)
+
+
+@pytest.mark.parametrize(
+    ("lines", "sizes"),
+    [(["GET k", "SET k v", "GET k"], [3]), (["MEMORY USAGE k", "GET k", "SET k v"], [2]), (["GET k", "PING"], [1])],
+)
+def test_consecutive_data_commands_start_as_one_request(node, peer, lines, sizes):
+    peer.send("ECHO a", *lines)
+    assert [request.count for request in node.requests] == sizes
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_a_blocking_command_of_a_client_that_hung_up_leaves_no_nil_in_its_session(node, peer, wrapped):
+    peer.send("GET k", in_session(peer, "BLPOP k 0") if wrapped else "BLPOP k 0")
+    peer.connection.eof_received()
+    node.complete(None)
+    node.blocked_clients.block.call_args.args[1].on_blocked()
+    assert (node.blocked_clients.unblock.called, peer.transport.closed) == (not wrapped, wrapped)
 
 
 def test_a_command_that_waited_is_admitted_again(node, peer):

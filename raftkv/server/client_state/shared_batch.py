@@ -1,0 +1,150 @@
+"""Shared batches: the input of many clients as one pending request.
+
+Each client contributes one *row*, which is a command or a whole pipeline, and has nothing else in flight. Its later
+input waits for the row's replies, so the batch can be retried or reordered as a unit without reordering any client's
+commands. Whatever treats rows differently, such as a refusal, first calls :meth:`SharedBatch.split`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
+
+from raftkv import fast
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.fast.plain import ClientSocket, CommandBatch
+from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
+from raftkv.protocol.parser import parse_commands
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state.client import Client
+from raftkv.server.client_state.requests import PendingRequest
+from raftkv.server.telemetry import Metrics, containment
+
+_ONLY_BYTES: Final = frozenset({bytes})
+
+
+class BatchedConnection(Protocol):
+    """The interface that a :class:`SharedBatch` needs from a client's connection. Neither method raises."""
+
+    client: Client
+
+    def check_replies(self, result: EncodedReplies) -> bytes:
+        """Add the error replies in ``result`` to the statistics, and return the encoded replies. Return empty bytes if
+        the replies exceed this client's output size limit.
+        """
+        ...
+
+    def finish_reply(self, rest: bytes) -> None:
+        """Send ``rest``, the unwritten tail of the reply, then process the input that arrived meanwhile."""
+        ...
+
+
+class SharedBatch(PendingRequest):
+    """One row from each of several clients that use the same database and protocol version."""
+
+    __slots__ = ("_metrics", "counts", "max_reply_bytes", "proto", "rows", "sizes", "socket_states", "writes")
+
+    encoded = True
+    rows: list[bytes]
+    proto: int
+    max_reply_bytes: int
+
+    def __init__(self, batch: CommandBatch, max_reply_bytes: int, metrics: Metrics) -> None:
+        """``max_reply_bytes`` is the limit for each row."""
+        (self.database, self.proto), self.socket_states, self.rows, self.sizes, self.writes, self.counts = batch
+        self.parsed = None
+        self.count = sum(self.sizes)
+        self.raw = raw = b"".join(self.rows)
+        self.max_reply_bytes = max_reply_bytes
+        self._metrics = metrics
+        metrics.bytes_in += len(raw)
+
+    def split(self) -> Iterator[PendingRequest]:
+        for socket_state, row, size in zip(self.socket_states, self.rows, self.sizes, strict=True):
+            yield _Row(self, socket_state, row, size)
+
+    def complete_rows(self, replies: RowReplies) -> None:
+        """Send the replies of the first ``len(replies)`` rows."""
+        if _ONLY_BYTES.issuperset(map(type, replies)) and (size := sum(map(len, replies))) <= self.max_reply_bytes:
+            self.write(self.socket_states, replies, size)
+            return
+        checked = [
+            reply
+            if type(reply) is bytes and len(reply) <= self.max_reply_bytes
+            else socket_state.owner.check_replies(EncodedReplies(reply, len(reply)) if type(reply) is bytes else reply)
+            for socket_state, reply in zip(self.socket_states, replies, strict=False)
+        ]
+        self.write(self.socket_states, checked, sum(map(len, checked)))
+
+    def complete_raw(self, replies: bytes) -> None:
+        parts = fast.split_replies(replies, self.sizes)
+        if parts is None:
+            self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+        else:
+            self.complete_rows(parts)
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        at = 0
+        for row in self.split():
+            row.complete(replies[at : at + row.count])
+            at += row.count
+
+    def fail(self, error: RaftKVError) -> None:
+        for row in self.split():
+            row.fail(error)
+
+    def write(self, socket_states: list[ClientSocket], replies: list[bytes], size: int) -> None:
+        """Write ``replies``, of ``size`` bytes in all, to some of the batch's clients."""
+        self._metrics.bytes_out += size
+        try:
+            unfinished = fast.write_replies(socket_states, replies)
+        except Exception as error:  # noqa: BLE001 -- which of the replies were written is unknown
+            containment.handle("reply", error)
+            for socket_state in socket_states[: len(replies)]:
+                socket_state.owner.client.close()
+            return
+        for index, sent in unfinished:
+            socket_states[index].owner.finish_reply(replies[index][sent:])
+
+
+class _Row(PendingRequest):
+    """One client's part of a batch that was split."""
+
+    __slots__ = ("_batch", "_socket_state", "client")
+
+    encoded = True
+
+    def __init__(self, batch: SharedBatch, socket_state: ClientSocket, raw: bytes, count: int) -> None:
+        self.parsed = parse_commands(raw) if count == 1 else None
+        self.count = count
+        self.raw = raw
+        self.database = batch.database
+        self.client = socket_state.owner.client
+        self._batch = batch
+        self._socket_state = socket_state
+
+    @property
+    def proto(self) -> int:
+        return self._batch.proto
+
+    @property
+    def max_reply_bytes(self) -> int:
+        return self._batch.max_reply_bytes
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        try:
+            result = encode_replies(self.commands, replies, self.proto, self.max_reply_bytes)
+        except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
+            containment.handle("reply", error)
+            self._socket_state.owner.client.close()
+        else:
+            self.complete_encoded(result)
+
+    def complete_encoded(self, result: EncodedReplies) -> None:
+        self.complete_raw(self._socket_state.owner.check_replies(result))
+
+    def complete_raw(self, replies: bytes) -> None:
+        self._batch.write([self._socket_state], [replies], len(replies))
+
+    def fail(self, error: RaftKVError) -> None:
+        self.complete([error] * self.count)
