@@ -26,11 +26,12 @@ class BlockingReceiver(Subscription[Event]):
         payload, wait_s = self._begin_step(limit_s)
         try:
             if self._connection is None:
-                until = time.monotonic() + self._read_timeout_s
+                now = time.monotonic()
+                until = self._policy.options.connect_until(now, now + self._read_timeout_s)
                 self._connection = sockets.Connection(self._address, until, self._policy.tls.current())
             if payload:
                 self._connection.send(payload, time.monotonic() + self._read_timeout_s)
-            self._end_step(self._connection.listen(b"", time.monotonic() + wait_s))
+            self._end_step(self._connection.receive(time.monotonic() + wait_s))
         except RaftKVError as error:
             self._fail_step(error)
 
@@ -48,8 +49,10 @@ class AsyncReceiver(Subscription[Event]):
         payload, wait_s = self._begin_step(limit_s)
         try:
             if self._connection is None:
-                until = now() + self._read_timeout_s
+                until = self._policy.options.connect_until(now(), now() + self._read_timeout_s)
                 self._connection = await streams.Connection.open(self._address, until, self._policy.tls.current())
-            self._end_step(await self._connection.listen(payload, now() + wait_s))
+            if payload:
+                self._connection.send(payload)
+            self._end_step(await self._connection.receive(now() + wait_s))
         except RaftKVError as error:
             self._fail_step(error)

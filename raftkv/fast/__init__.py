@@ -14,6 +14,7 @@
 * :func:`stream_node` encodes a block of a stream as a listpack for RDB files;
 * :func:`read_sockets` and :func:`write_replies` do socket I/O for many clients at once, and keep each client's
   :class:`ClientSocket` up to date;
+* :func:`read_frames` decodes the common messages between members;
 * :func:`patch` changes bytes in the middle of a string, and :func:`murmur` and :func:`locate` find the register of an
   element in a HyperLogLog.
 
@@ -48,6 +49,7 @@ try:
         murmur,
         parse,
         patch,
+        read_frames,
         read_sockets,
         run,
         run_each,
@@ -69,6 +71,7 @@ except ImportError:
         murmur,
         parse,
         patch,
+        read_frames,
         read_sockets,
         run,
         run_each,
@@ -96,6 +99,7 @@ __all__ = [
     "murmur",
     "parse",
     "patch",
+    "read_frames",
     "read_sockets",
     "run",
     "run_each",

@@ -64,14 +64,14 @@ class Trace:
         self._events.clear()
 
 
-def _values_of(kind: type[Any]) -> Callable[[Any], Any]:
+def _values_of(kind: Any) -> Callable[[Any], Any]:
     """Return a function that extracts the fields to hash from a message of class ``kind``.
 
     Fields derived from compressed snapshot bytes are left out, because they vary with the compression library's
     version.
     """
     unstable = {SnapshotChunk: ("data", "total_bytes", "seal"), SnapshotAck: ("seal",)}.get(kind, ())
-    return attrgetter(*(name for name in kind.__slots__ if name not in unstable))
+    return attrgetter(*(name for name in kind.__struct_fields__ if name not in unstable))
 
 
 def line(now_s: float, where: str, kind: str, what: str | Message) -> str:
