@@ -40,7 +40,9 @@ from raftkv.replicator import (
 from raftkv.util.clock import Clock
 
 TICKS_PER_HEARTBEAT: Final = 5
-"""How often a member ticks while it has work in progress. An idle member ticks once per heartbeat interval."""
+"""How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
+heartbeat interval (:mod:`raftkv.consensus.idle`).
+"""
 UNKNOWN_PEER: Final = PeerInfo()
 
 

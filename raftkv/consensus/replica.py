@@ -290,8 +290,8 @@ class Replica:
         self.reads.tick()
         self.syncing.tick()
         self._finish_step()
-        is_busy = self.snapshots.is_pending or self.transfer.target or not self.reads.idle or not self.leader_id
-        self.idle.on_tick(was_changed=was_changed, is_busy=bool(is_busy))
+        is_busy = self.snapshots.is_pending or self.transfer.target or core.apply_paused
+        self.idle.on_tick(was_changed=was_changed, is_busy=bool(is_busy or not (self.reads.idle and self.leader_id)))
 
     def rest(self) -> bool:
         """Stand in for a periodic :meth:`tick` while the group is idle, by sending only the heartbeats that are due.

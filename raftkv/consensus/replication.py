@@ -329,21 +329,23 @@ class Replication:
         self.is_flush_planned = False
         if not core.is_leader or self._term != core.term:
             return
-        now, delay_s = core.monotonic(), math.inf
+        now, entries_due, notice_due = core.monotonic(), math.inf, math.inf
         for peer, progress in self.progress.items():
             if not self._accepts_entries(peer, progress):
                 continue
             if progress.next_index <= core.log.last_index:
+                if progress.hold_until - now <= TIMER_SLACK_S:
+                    self._send(peer, progress, now)
                 if progress.hold_until - now > TIMER_SLACK_S:
-                    delay_s = min(delay_s, progress.hold_until - now)
-                    continue
-                self._send(peer, progress, now)
+                    entries_due = min(entries_due, progress.hold_until)
             elif progress.sent_commit < self.commit_when_planned and not progress.in_flight:
                 self._append(peer, progress, [], now)
             if progress.sent_commit < core.committed:
-                delay_s = min(delay_s, COMMIT_NOTICE_S)
-        if delay_s < math.inf:
-            self.plan_flush(delay_s)
+                notice_due = now + COMMIT_NOTICE_S
+        # While entries are held back, writes are so frequent that the next append will carry the commit index.
+        due = entries_due if entries_due < math.inf else notice_due
+        if due < math.inf:
+            self.plan_flush(due - now)
 
     def on_read_request(self, peer: str) -> None:
         """Send ``peer`` all entries and the commit index now, and hold nothing back for a while. It has asked for a

@@ -7,7 +7,6 @@ from dataclasses import replace
 import pytest
 
 from raftkv.consensus.election import ElectionGuard
-from raftkv.consensus.replication import COMMIT_NOTICE_S
 from raftkv.consensus.transport.messages import PreVote
 from tests.unit.consensus.fake_core import TIMING, FakeCore
 from tests.unit.consensus.test_replication import Leader, indexes
@@ -116,7 +115,7 @@ def test_the_timer_runs_until_every_follower_has_all_entries_and_the_commit_inde
     leader.commit(12)
     assert leader.expire_timer() == {"n3": [12]}
     assert leader.last["n3"].commit == 12
-    assert leader.timers == [COMMIT_NOTICE_S]
+    assert leader.timers == [DELAY_S]
     assert leader.expire_timer() == {"n2": []}
     assert leader.last["n2"].commit == 12
     assert leader.timers == []
