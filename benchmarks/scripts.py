@@ -3,7 +3,7 @@
 runaway   seconds until an endless script is stopped
 commands  the same for a loop around each of many commands, extrapolated from a smaller budget
 ordinary  long scripts that must not be stopped: seconds here and on redis-server
-calls     microseconds of one EVAL of a short script, under cluster versions 3 and 4
+calls     microseconds of one EVAL of a short script, under cluster version 5 and the latest one
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
 from raftkv.scripting import engine
 from raftkv.store.keyspace import Keyspace
-from raftkv.versions import LATEST, V3
+from raftkv.versions import LATEST, V5
 
 DATA = """for i = 1, 10000 do
   redis.call('SET', 'k' .. i, i) redis.call('RPUSH', 'list', i) redis.call('HSET', 'hash', i, i)
@@ -80,6 +80,13 @@ RUNAWAY = {
     "cjson.encode": "local t = records(100) while true do cjson.encode(t) end",
     "cjson.decode": "local s = cjson.encode(records(100)) while true do cjson.decode(s) end",
     "cmsgpack": "local t = records(100) while true do cmsgpack.unpack(cmsgpack.pack(t)) end",
+    "cjson, numbers": "local t = numbers(100) while true do cjson.decode(cjson.encode(t)) end",
+    "cjson, spaces": "local s = '[' .. string.rep(' 1e1 ,', 100) .. '1]' while true do cjson.decode(s) end",
+    "cjson, escapes": "local s = string.rep('\\1', 500) while true do cjson.decode(cjson.encode(s)) end",
+    "cjson, tiny": "while true do cjson.decode('1') end",
+    "cjson, failing": "local t = records(100) t[101] = type while true do pcall(cjson.encode, t) end",
+    "cjson, endless": "local t = {1} for i = 1, 60 do t = {t, t} end cjson.encode(t)",
+    "cmsgpack, floats": "local t = {0.1, 0.2, 0.3, 0.4} while true do cmsgpack.unpack(cmsgpack.pack(t)) end",
     "sha1hex": "local s = string.rep('x', 1e5) while true do redis.sha1hex(s) end",
     "loadstring": "while true do loadstring('local a, b = ... return a .. b') end",
     "endless reply": "local t = {1} for i = 1, 60 do t = {t, t} end return t",
@@ -122,6 +129,11 @@ ORDINARY = {
     "random": "for i = 1, 2.7e6 do math.random(100) end",
     "long reply": "return numbers(1e6)",
 }
+SESSION = """local session = {id = 184467, name = 'Ada Lovelace', email = 'ada.lovelace@example.com', active = true, visits = 0,
+  last_seen = 1700000000000, balance = 1234.5, roles = {'reader', 'editor', 'billing'}, locale = 'en-GB', theme = 'sepia',
+  address = {street = "12 St James's Square", city = 'London', zip = 'SW1Y 4JH'},
+  cart = {{sku = 'A-1001', count = 2, price = 19.99}, {sku = 'B-20020', count = 1, price = 5.25}}}
+redis.call('MSET', 'json', cjson.encode(session), 'msgpack', cmsgpack.pack(session))"""
 CALLS = {
     "return 1": "return 1",
     "lock release": "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0",
@@ -131,6 +143,16 @@ CALLS = {
     "redis.call('ZADD', KEYS[1], now[1], now[1] .. '.' .. now[2]) return {1, 0}",
     "job": 'local job = cjson.decode(\'{"id":7,"name":"mail"}\') for i = 1, 3 do '
     "redis.call('HSET', KEYS[1] .. ':' .. job.id, 'f' .. i, cjson.encode(job)) end return redis.call('HMGET', KEYS[1], 'a')",
+    "token bucket": "local capacity, rate, now = tonumber('600'), tonumber('1'), tonumber('1700000000000') "
+    "local bucket = redis.call('HMGET', KEYS[1], 'tokens', 'updated') "
+    "local tokens, updated = tonumber(bucket[1]) or capacity, tonumber(bucket[2]) or now "
+    "tokens = math.min(capacity, tokens + math.max(0, now - updated) * rate / 1000) - 0.001 "
+    "redis.call('HSET', KEYS[1], 'tokens', tokens, 'updated', now) "
+    "redis.call('PEXPIRE', KEYS[1], math.ceil(capacity / rate * 1000)) return {1, math.floor(tokens)}",
+    "cjson": "local session = cjson.decode(redis.call('GET', 'json')) session.visits = session.visits + 1 "
+    "redis.call('SET', 'json', cjson.encode(session)) return session.visits",
+    "cmsgpack": "local session = cmsgpack.unpack(redis.call('GET', 'msgpack')) session.visits = session.visits + 1 "
+    "redis.call('SET', 'msgpack', cmsgpack.pack(session)) return session.visits",
     "pattern": "return string.match(KEYS[1] .. ':12', '^(.-):(%d+)$')",
     "new text each time": "return redis.call('SET', KEYS[1], 'NUMBER')",
 }
@@ -202,7 +224,9 @@ def calls(word: str, _share: int) -> Iterator[str]:
     """Yield one line for each short script, with the best of several rounds."""
     for name, script in CALLS.items():
         if word in name:
-            keyspaces = {V3: Keyspace(), LATEST: Keyspace()}
+            keyspaces = {V5: Keyspace(), LATEST: Keyspace()}
+            for keyspace in keyspaces.values():
+                run(keyspace, SESSION)
             best = dict.fromkeys(keyspaces, float("inf"))
             for repetition in range(15):
                 texts = [script.replace("NUMBER", f"{repetition}.{number}") for number in range(1000)]
@@ -211,7 +235,7 @@ def calls(word: str, _share: int) -> Iterator[str]:
                     for text in texts:
                         run(keyspace, text, b"1", b"key", b"token", version=version)
                     best[version] = min(best[version], (time.process_time() - started) * 1000)
-            yield f"{name:22}version 3 {best[V3]:6.1f} us   version {LATEST} {best[LATEST]:6.1f} us"
+            yield f"{name:22}version 5 {best[V5]:6.1f} us   version {LATEST} {best[LATEST]:6.1f} us"
 
 
 def main() -> None:

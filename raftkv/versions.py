@@ -20,5 +20,7 @@ V4: Final = 4
 """The replicated cluster version, forwarding sessions, majority digests and scripts that behave as on Redis 7."""
 V5: Final = 5
 """Exactly-once blocking pops when a client retries on another node, and a complete step limit for table traversals."""
-LATEST: Final = V5
+V6: Final = 6
+"""Scripts are charged for commands, ``cjson`` and ``cmsgpack`` by the size of their input and output."""
+LATEST: Final = V6
 """The highest version that this build supports."""

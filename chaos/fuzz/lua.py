@@ -23,6 +23,18 @@ _BODIES: Final = (
     "redis.pcall('SELECT', 1) return redis.pcall(unpack(ARGV))",
     "return redis.call('RESTORE', KEYS[#KEYS] or 'set', 0, redis.call('DUMP', KEYS[1] or 'stream'), 'REPLACE')",
     "return {redis.acl_check_cmd(unpack(ARGV)), redis.call('PUBLISH', 'channel', ARGV[1])}",
+    (
+        "local got = {ARGV, redis.pcall(unpack(ARGV))} redis.pcall('SET', 'kept', string.sub(cmsgpack.pack(got), 1, 500)) "
+        "return cmsgpack.unpack(cmsgpack.pack(got))"
+    ),
+    (
+        "local doc = cjson.decode(cjson.encode({args = ARGV, count = #ARGV / 3})) doc.got = redis.pcall(unpack(ARGV)) "
+        "redis.pcall('HSET', 'documents', doc.count, string.sub(cjson.encode(doc), 1, 500)) return cjson.encode(doc)"
+    ),
+    (
+        "local got = {} for i, word in ipairs(ARGV) do got[i] = {{pcall(cjson.decode, word)}, {pcall(cmsgpack.unpack, word)}} end "
+        "return got"
+    ),
 )
 _SHEBANGS: Final = ("#!lua\n", "#!lua flags=allow-oom\n", "#!lua flags=no-writes\n")
 SCRIPTS: Final = tuple(text.encode() for text in (*_BODIES, *(head + _BODIES[1] for head in _SHEBANGS)))

@@ -42,7 +42,7 @@ from raftkv.scripting.values import (
     to_integer,
     to_lua,
 )
-from raftkv.versions import V5
+from raftkv.versions import V5, V6
 
 
 class Limits(NamedTuple):
@@ -71,17 +71,18 @@ _FILES: Final = (
     "redis",
     "run",
 )
+_EXTENDED_IN_V6: Final = frozenset({"core", "json", "msgpack", "redis", "run"})
 _COMPILED_MAX: Final = 1000
 _STACK_ARGS_MAX: Final = 200
 """Above this count, keys and arguments are passed as tables instead of on the stack."""
 
 _ARG_STEPS: Final = 80
 _ITEM_STEPS: Final = 45
-_BYTES_PER_STEP: Final = 8
+BYTES_PER_STEP: Final = 8
 _FREE_ARGS: Final = 3
 _FREE_BYTES: Final = 128
 """Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
-_LONG_BYTES: Final = 1024
+LONG_BYTES: Final = 1024
 _PENDING_STEPS_MAX: Final = 10_000
 """Charges accumulate in Python up to this many steps and are then passed to Lua together."""
 _ITEM_BYTES: Final = 16
@@ -90,7 +91,7 @@ _RESTART: Final = (ENDED, b"restart")
 _OK_VALUE: Final = (b"OK", OK)
 
 
-class _Charge(int):
+class Charge(int):
     """The cost, in execution steps, that a Lua script was charged for one command that it called.
 
     A script that is restarted reuses the recorded replies of its commands instead of running them again. The cost is
@@ -101,6 +102,13 @@ class _Charge(int):
 @cache
 def _source(name: str) -> bytes:
     return Path(__file__).with_name("lua").joinpath(f"{name}.lua").read_bytes()
+
+
+def _source_in(name: str, version: int) -> bytes:
+    """Return a file of the library with the additions that a cluster version makes to it."""
+    if version < V6 or name not in _EXTENDED_IN_V6:
+        return _source(name)
+    return _source(name).removesuffix(b"return core\n") + _source(f"version6/{name}")
 
 
 @cache
@@ -116,7 +124,7 @@ def _sha1(text: bytes) -> bytes:
     return sha1(text).hexdigest().encode()  # noqa: S324 -- Redis identifies scripts by SHA-1; not used for security
 
 
-class _State:
+class State:
     """A Lua interpreter instance, loaded with the functions that scripts may call."""
 
     def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, *, private: bool) -> None:
@@ -127,16 +135,21 @@ class _State:
             unpack_returned_tuples=True,
             attribute_filter=_no_attributes,
         )
+        self._prepare(lua)
         self.table = lua.table_from
         services = lua.table_from({**host, b"instrument": instrument, b"sha1": _sha1})
         services[b"and_table"] = lua.table_from(_and_table())
-        core = lua.execute(_source("core"), services, *LIMITS, private, name=b"=prelude")
+        core = lua.execute(_source_in("core", version), services, *LIMITS, private, name=b"=prelude")
         for name in (*_FILES, "version5") if version >= V5 else _FILES:
-            lua.execute(_source(name), core, name=b"=prelude")
+            lua.execute(_source_in(name, version), core, name=b"=prelude")
         core[b"seal"]()
+        self.lua, self.core, self.limits = lua, core, LIMITS
         self.run, self.run_tables, self.examine = core[b"run"], core[b"run_tables"], core[b"examine"]
         self.settle, self._compile = core[b"settle"], core[b"compile"]
         self._compiled: dict[tuple[bytes, bool], Any] = {}
+
+    def _prepare(self, lua: Any) -> None:
+        """Change the new Lua state before the library is loaded."""
 
     def chunk(self, program: Program) -> Any:
         """Return the compiled program, from the cache if possible. Raise CommandError if it does not compile."""
@@ -147,22 +160,26 @@ class _State:
             if isinstance(chunk, tuple):
                 raise CommandError(chunk[1].decode("utf-8", "surrogateescape"))
             if len(self._compiled) >= _COMPILED_MAX:
-                self._compiled.clear()
-                self.settle()
+                self.forget_chunks()
             self._compiled[key] = chunk
         return chunk
 
+    def forget_chunks(self) -> None:
+        """Free all compiled programs."""
+        self._compiled.clear()
+        self.settle()
+
 
 class Engine:
-    """Runs Lua scripts with the semantics of one cluster version, 4 or later. Each state machine has its own."""
+    """Runs Lua scripts with the semantics of cluster version 4 or 5. Each state machine has its own."""
 
     def __init__(self, call: Call, acl_check: AclCheck, log: Log, version: int) -> None:
         self._version = version
         self._call = call
         self._acl_check = acl_check
         self._log = log
-        self._shared: _State | None = None
-        self._private: _State | None = None
+        self._shared: State | None = None
+        self._private: State | None = None
         """The private state, set while a restarted script runs."""
         self._recorded: list[Reply] = []
         """The replies and charges of this run's commands, kept in case the script is restarted."""
@@ -201,7 +218,8 @@ class Engine:
         self._recorded_bytes = self._lines_logged = 0
         try:
             result = self._enter(self._shared or self._shared_state(), program, args, count)
-            if type(result) is bytes or (type(result) is int and result < 1 << 62):
+            kind = type(result)
+            if kind is bytes or kind is list or (kind is int and result < 1 << 62):
                 return result
             if result == _RESTART:
                 result = self._restart(program, args, count)
@@ -219,10 +237,11 @@ class Engine:
         """Add to the cost of the command that the script is running."""
         self._pending_steps += steps
         if self._private is None:
-            self._recorded.append(_Charge(steps))
+            self._recorded.append(Charge(steps))
 
-    def _new_state(self, *, private: bool) -> _State:
-        host: dict[bytes, Callable[..., Any]] = {
+    def _host(self) -> dict[bytes, Callable[..., Any]]:
+        """Return the functions that the library may call."""
+        return {
             b"call": self._command,
             b"take": self._buffer,
             b"call_taken": lambda: self._command(*self._pop_buffered()),
@@ -231,14 +250,16 @@ class Engine:
             b"seed": lambda: 0 if self._examining else self._command(SEED),
             b"set_resp": self._set_resp,
         }
-        return _State(host, self._version, private=private)
 
-    def _shared_state(self) -> _State:
+    def _new_state(self, *, private: bool) -> State:
+        return State(self._host(), self._version, private=private)
+
+    def _shared_state(self) -> State:
         if self._shared is None:
             self._shared = self._new_state(private=False)
         return self._shared
 
-    def _enter(self, state: _State, program: Program, args: list[bytes], count: int) -> Any:
+    def _enter(self, state: State, program: Program, args: list[bytes], count: int) -> Any:
         chunk = state.chunk(program)
         self._resp, self._pending_steps = 2, 0
         size = sum(map(len, args))
@@ -270,7 +291,7 @@ class Engine:
 
     def _reply(self, program: Program, result: Any) -> Reply:
         if type(result) is not tuple:
-            return None if result is None else result if type(result) is bytes else to_integer(result)
+            return to_integer(result) if isinstance(result, int | float) else result
         kind = result[0]
         if kind == OK:
             return OK_REPLY
@@ -326,7 +347,7 @@ class Engine:
     def _charge_for(self, args: Sequence[bytes], size: int) -> None:
         if not args:
             raise CommandError("Please specify at least one argument for this redis lib call")
-        self._pending_steps += len(args) * _ARG_STEPS + size // _BYTES_PER_STEP
+        self._pending_steps += len(args) * _ARG_STEPS + size // BYTES_PER_STEP
 
     def _execute(self, args: list[bytes]) -> Reply:
         try:
@@ -338,7 +359,7 @@ class Engine:
         return reply
 
     def _next_recorded_reply(self) -> Reply:
-        while type(reply := self._replay.popleft()) is _Charge:
+        while type(reply := self._replay.popleft()) is Charge:
             self._pending_steps += reply
         return reply
 
@@ -347,7 +368,7 @@ class Engine:
         check the memory limits, and convert the reply to Lua values.
         """
         items, size = measure(reply)
-        self._pending_steps += items * _ITEM_STEPS + size // _BYTES_PER_STEP
+        self._pending_steps += items * _ITEM_STEPS + size // BYTES_PER_STEP
         memory = size + items * _ITEM_BYTES
         self._recorded_bytes += memory
         if self._private is None and self._recorded_bytes > LIMITS.shared_kib * 1024:
@@ -356,7 +377,7 @@ class Engine:
         if memory > LIMITS.private_kib * 1024:
             return b"memory", ENDED
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
-        if self._pending_steps < _PENDING_STEPS_MAX and size <= _LONG_BYTES:
+        if self._pending_steps < _PENDING_STEPS_MAX and size <= LONG_BYTES:
             return values
         steps, self._pending_steps = self._pending_steps, 0
         return (steps, CHARGE, memory, *values)

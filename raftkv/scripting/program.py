@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftkv.protocol.replies import Reply
 
@@ -13,6 +13,12 @@ AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
+OpenDatabase = Callable[[], tuple[Any, ...] | None]
+"""Returns the parts of the selected database for commands that run in C (native/calls.h), or None if all further
+commands of the script must go through :data:`Call`.
+"""
+FastCosts = dict[bytes, tuple[int, int]]
+"""The commands that may run in C, each with its ``script_cost`` in steps per call and steps per argument."""
 Declaration = tuple[bytes, list[bytes], bytes | None]
 """The name, flags and description of a library function."""
 

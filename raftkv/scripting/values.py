@@ -25,8 +25,8 @@ from raftkv.protocol.replies import (
     Verbatim,
 )
 
-OK, ERROR, ROW, ENDED, CHARGE = range(1, 6)
-"""Type tags of values. lua/redis.lua and lua/run.lua use the same numbers."""
+OK, ERROR, ROW, ENDED, CHARGE, LIST = range(1, 7)
+"""Type tags of values. The Lua files and native/calls.h use the same numbers."""
 _ROW_MAX: Final = 100
 _ONLY_BYTES: Final = frozenset({bytes})
 _PLAIN: Final = frozenset({bytes, int})

@@ -29,7 +29,7 @@ MAY_IMPORT: Final = {
     "raftkv.config": "errors util",
     "raftkv.tls": "errors util",
     "raftkv.protocol": "errors util fast",
-    "raftkv.scripting": "errors protocol",
+    "raftkv.scripting": "errors fast protocol",
     "raftkv.client": "errors protocol tls",
     "raftkv.consensus": "errors util fast replicator tls",
     "raftkv.store": "errors util fast protocol documents",

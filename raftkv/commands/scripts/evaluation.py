@@ -123,9 +123,10 @@ def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
     if text is None:
         raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
-    runtime = get_runtime(library, ctx.version)
-    script = runtime.script(text)
-    return runtime.run(ctx, script.program, argv, count, script.flags, reads=_is_read_only(script, read_only=read_only))
+    runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
+    program, flags = script = runtime.script(text)
+    reads = read_only if flags is None else _is_read_only(script, read_only=read_only)
+    return runtime.run(ctx, program, argv, count, flags, reads=reads)
 
 
 @command(

@@ -15,10 +15,10 @@ from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
 from raftkv.protocol.replies import OK, Reply
-from raftkv.scripting import SEED, Engine, EngineV3, Program, parse_script_shebang
-from raftkv.store.keyspace import Keyspace
+from raftkv.scripting import SEED, Engine, EngineV3, EngineV6, Program, parse_script_shebang
+from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.library import Library
-from raftkv.versions import V3, V4
+from raftkv.versions import V3, V4, V6
 
 PROGRAMS_MAX: Final = 1000
 _SMALL_COUNTS: Final = {b"%d" % count: count for count in range(10)}
@@ -49,7 +49,11 @@ class ScriptRuntime:
         self.legacy = version < V4
         """Whether this is the older interpreter, which runs the scripts of entries from before cluster version 4."""
         host = self._call, self._acl_check, _log_from_script
-        self.engine: Engine | EngineV3 = EngineV3(*host) if self.legacy else Engine(*host, version)
+        self.engine: Engine | EngineV3
+        if version >= V6:
+            self.engine = EngineV6(*host, version, self._open_database, _fast_costs())
+        else:
+            self.engine = EngineV3(*host) if self.legacy else Engine(*host, version)
         self._scripts: dict[bytes, Script] = {}
         self._direct = {
             name: (command.function, command.arity, command.write, self._cost_of(command))
@@ -107,6 +111,19 @@ class ScriptRuntime:
             return self.engine.run(program, argv[3:], count)
         finally:
             ctx.db_index, ctx.out_of_memory = database, full
+
+    def _open_database(self) -> tuple[Any, ...] | None:
+        """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
+        count them.
+        """
+        ctx = self._ctx
+        db = ctx.keyspace.databases[ctx.db_index]
+        if ctx.runner is not None or ctx.caller is not None or self._monitor is not None:
+            return None
+        if ctx.out_of_memory or type(db) is not Database:
+            return None
+        # The first write to an empty database is left to Python, so that a read does not allocate its slots.
+        return db._after_fast_path, *db._fast_path_args([], writes=db.size > 0 and not self._read_only)
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError."""
@@ -184,6 +201,26 @@ class ScriptRuntime:
             return int(caller is None or caller.is_allowed(_declaration_for(argv, ctx.version), argv))
         except CommandError:
             return 0
+
+
+_FAST_COMMANDS: Final = b"""
+    GET SET SETNX SETEX PSETEX GETDEL GETEX MGET MSET STRLEN INCR DECR INCRBY DECRBY EXISTS DEL UNLINK TYPE EXPIRE
+    PEXPIRE TTL PTTL PERSIST HSET HMSET HGET HMGET HGETALL HKEYS HVALS HLEN HEXISTS HINCRBY HDEL LPUSH RPUSH LPOP RPOP
+    LLEN SADD SREM SISMEMBER SMEMBERS SCARD ZADD ZINCRBY ZREM ZSCORE ZCARD
+    """.split()
+"""The commands of :mod:`raftkv.fast` whose reply is not nested, and whose ``script_cost`` is linear in the number of
+arguments and depends on nothing else.
+"""
+
+
+def _fast_costs() -> dict[bytes, tuple[int, int]]:
+    db = Database(Keyspace())
+    costs = {}
+    for name in _FAST_COMMANDS:
+        cost = TABLE[name].script_cost or DEFAULT_COST
+        per_call, with_one = (cost(ExecutedCommand(db, argv, None, 0, 0)) for argv in ([], [name]))
+        costs[name] = per_call, with_one - per_call
+    return costs
 
 
 def _reply_of(function: Callable[[Context, Argv], Reply], ctx: Context, argv: Argv) -> Reply:

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.errors import CommandError
 from raftkv.scripting import engine
-from raftkv.versions import LATEST, V4
+from raftkv.versions import LATEST, V4, V5, V6
 from tests.unit.scripting.script_replica import Replica
 
 STEPS = 5_000_000
@@ -47,6 +47,18 @@ def is_stopped(reply: object) -> bool:
 )
 def test_work_within_an_instruction_is_charged(script: str) -> None:
     assert is_stopped(Replica(LATEST).eval(script))
+
+
+@pytest.mark.parametrize(("version", "rounds"), [(V4, b"973"), (V5, b"973"), (V6, b"742")])
+def test_the_costs_of_a_cluster_version_never_change(version: int, rounds: bytes) -> None:
+    script = """while true do
+          local n = redis.call('INCR', 'n')
+          redis.call('HSET', 'h', n % 7, cjson.encode({n, name = 'x' .. n}))
+          cmsgpack.unpack(cmsgpack.pack(cjson.decode(redis.call('HMGET', 'h', n % 7, 'none')[1])))
+        end"""
+    replica = Replica(version)
+    assert is_stopped(replica.eval(script))
+    assert replica.run("GET", "n") == rounds
 
 
 def test_version_4_still_leaves_sorted_traversals_of_an_emptied_table_uncharged() -> None:

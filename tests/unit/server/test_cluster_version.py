@@ -71,7 +71,7 @@ def outcome(cluster, group):
 
 
 # ------------------------------------------------------------------ rising
-@pytest.mark.parametrize(("n2", "n3", "version"), [(4, 4, 4), (4, 3, 3), (1, 3, 1), (5, 5, LATEST)])
+@pytest.mark.parametrize(("n2", "n3", "version"), [(4, 4, 4), (4, 3, 3), (1, 3, 1), (LATEST + 1, LATEST + 1, LATEST)])
 def test_the_first_write_carries_the_lowest_version_of_any_member(n2, n3, version):
     cluster = Cluster(n2=n2, n3=n3)
     cluster.run(sets(b"k"))

@@ -1,0 +1,187 @@
+"""The interpreter from cluster version 6 on, in which commands and codecs are charged by their input and output alone.
+
+That lets the shared Lua state run them in C (:mod:`raftkv.scripting.native`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from io import BytesIO
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.errors import CommandError
+from raftkv.protocol.replies import Reply, SetReply
+from raftkv.scripting.engine import BYTES_PER_STEP, LONG_BYTES, Charge, Engine, State
+from raftkv.scripting.native import install, replace_builtins
+from raftkv.scripting.program import AclCheck, Call, FastCosts, Log, OpenDatabase, Program
+from raftkv.scripting.values import CHARGE, ENDED, LIST, command_args, to_integer, to_lua
+
+if TYPE_CHECKING:
+    from raftkv.scripting.native._native import Accelerator
+
+_COMMAND_STEPS: Final = 450
+
+
+class _Journal(bytes):
+    """The replies and charges of consecutive commands that ran in C, which are parsed only if the script restarts."""
+
+    def entries(self) -> Iterator[Reply]:
+        """Yield what :class:`Engine` would have recorded for the same commands."""
+        stream = BytesIO(self)
+        while stream.tell() < len(self):
+            reply = _read_reply(stream)
+            yield Charge(_read_reply(stream))
+            yield reply
+
+
+def _read_reply(stream: BytesIO) -> Reply:
+    line = stream.readline()
+    if line.startswith(b"+"):
+        return line[1:-2].decode()
+    number = int(line[1:])
+    if line.startswith(b"$"):
+        return None if number < 0 else stream.read(number + 2)[:-2]
+    return [_read_reply(stream) for _ in range(number)] if line.startswith(b"*") else number
+
+
+class _SharedState(State):
+    """A shared state, with the C extension if that is available."""
+
+    def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, costs: FastCosts) -> None:
+        super().__init__(host, version, private=False)
+        self._chunks = self.lua.table()
+        self.accelerator = install(self.lua, self.core, self._chunks, costs, self.limits.shared_kib * 1024)
+        self.numbers: dict[Program, int] = {}
+        """The positions of compiled programs in the Lua table where the accelerator finds them."""
+
+    def _prepare(self, lua: Any) -> None:
+        replace_builtins(lua)
+
+    def number(self, program: Program) -> int:
+        """Compile a program for the accelerator and return its position."""
+        chunk = self.chunk(program)
+        number = self.numbers[program] = len(self.numbers) + 1
+        self._chunks[number] = chunk
+        return number
+
+    def forget_chunks(self) -> None:
+        for number in self.numbers.values():
+            self._chunks[number] = None
+        self.numbers.clear()
+        super().forget_chunks()
+
+
+class EngineV6(Engine):
+    """Runs Lua scripts with the semantics of cluster version 6 or later."""
+
+    def __init__(
+        self, call: Call, acl_check: AclCheck, log: Log, version: int, open_database: OpenDatabase, costs: FastCosts
+    ) -> None:
+        super().__init__(call, acl_check, log, version)
+        self._open_database = open_database
+        self._costs = costs
+        self._accelerator: Accelerator | None = None
+        """That of the shared state."""
+
+    def _new_state(self, *, private: bool) -> State:
+        host = self._host()
+        host[b"call"] = self._priced_command
+        host[b"call_taken"] = lambda: self._priced_command(*self._pop_buffered())
+        if private:
+            return State(host, self._version, private=True)
+        state = _SharedState(host, self._version, self._costs)
+        self._accelerator = state.accelerator
+        return state
+
+    def _enter(self, state: State, program: Program, args: list[bytes], count: int) -> Any:
+        if type(state) is not _SharedState or state.accelerator is None or self._examining:
+            result = super()._enter(state, program, args, count)
+            if type(result) is tuple and result[0] == LIST:
+                return [item if type(item) is bytes else to_integer(item) for item in result[2:]]
+            return result
+        chunk = state.numbers.get(program) or state.number(program)
+        self._resp, self._pending_steps = 2, 0
+        result = state.accelerator.run(chunk, program.function, args, count, self._open_database)
+        if self._fault is not None:
+            fault, self._fault = self._fault, None
+            raise fault
+        return result
+
+    def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
+        self._record_journal()
+        self._recorded[:] = chain.from_iterable(
+            entry.entries() if type(entry) is _Journal else (entry,) for entry in self._recorded
+        )
+        return super()._restart(program, args, count)
+
+    def _record_journal(self) -> None:
+        if self._accelerator is not None and not self._examining and (journal := self._accelerator.detach()):
+            self._recorded.append(_Journal(journal))
+
+    # ------------------------------------------------------------ called by Lua
+    def _priced_command(self, *values: Any) -> tuple[Any, ...]:
+        """Run a command, and return its price followed by its reply. native/calls.h does the same.
+
+        No local variable may hold a Lua object. A traceback can keep this frame alive, and the garbage collector could
+        then free the object in another thread while the accelerator runs Lua, which it does without lupa's lock.
+        """
+        self._pending_steps = _COMMAND_STEPS
+        try:
+            size = 0
+            for value in values:
+                if type(value) is not bytes:
+                    args = command_args(values)
+                    size = sum(map(len, args))
+                    break
+                size += len(value)
+            else:
+                args = list(values)
+            self._charge_for(args, size)
+            reply = self._next_recorded_reply() if self._replay else self._execute(args)
+            kind = type(reply)
+            if self._resp == 2 and kind in _AS_IN_RESP2:
+                reply = _AS_IN_RESP2[kind](reply)
+                kind = type(reply)
+            if kind is int:
+                return self._pending_steps, reply
+            if kind is bytes and len(reply) <= LONG_BYTES:
+                return self._pending_steps + len(reply) // BYTES_PER_STEP, reply
+            if kind is str or reply is None:
+                return self._pending_steps, *to_lua(reply, self._resp, list)
+            return self._with_price(self._deliver(reply))
+        except CommandError as error:
+            return self._pending_steps, *to_lua(error, 2, list)
+        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+            self._fault = error
+            return 0, b"host", ENDED
+        finally:
+            self._pending_steps = 0
+
+    def _with_price(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
+        return self._pending_steps, *values
+
+    def _execute(self, args: list[bytes]) -> Reply:
+        self._record_journal()
+        return super()._execute(args)
+
+    def _check_acl(self, values: list[Any]) -> tuple[Any, ...]:
+        try:
+            return super()._check_acl(values)
+        except CommandError as error:  # a charge left pending would be collected only by a command that runs in Python
+            steps, self._pending_steps = self._pending_steps, 0
+            return steps, CHARGE, 0, *to_lua(error, 2, list)
+
+    def _set_resp(self, version: int) -> None:
+        super()._set_resp(version)
+        if self._accelerator is not None:
+            self._accelerator.leave_commands()
+
+
+_AS_IN_RESP2: Final[dict[type, Callable[[Any], Reply]]] = {
+    bool: int,
+    float: lambda number: b"%.17g" % number,
+    dict: lambda fields: list(chain.from_iterable(fields.items())),
+    SetReply: list,
+}
+"""Converts a reply to the type that its RESP2 encoding implies, which is all that the C extension knows of it."""

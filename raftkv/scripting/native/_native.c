@@ -1,0 +1,456 @@
+/* Runs scripts in a shared Lua state, with redis.call, cjson and cmsgpack in C. __init__.py says why replicas with and
+ * without this extension agree, and _native.pyi describes the interface.
+ *
+ * As with lupa, Lua runs without the GIL. */
+#include "calls.h"
+#include "json.h"
+#include "msgpack.h"
+
+enum {
+    STACK_ARGS_MAX = 200, /* as in engine.py */
+    /* Lua allows 200 nested C calls, and the Lua form of a codec needs a few. It alone decides near that limit. */
+    FRAMES_MAX = 100,
+};
+
+typedef struct {
+    PyObject_HEAD
+    lua_State *L;               /* the main thread; the Python object that owns the state also owns this object */
+    lua_CFunction call_python;  /* lupa's __call metamethod */
+    PyThreadState *thread;      /* set while a script runs */
+    PyObject *fault[3];         /* the exception of a command, raised once Lua has returned */
+    Calls calls;
+    Buffer text;                /* for the codecs */
+    size_t shared_bytes, allowance;
+} Accelerator;
+
+/* ---------------------------------------------------------------- functions in core.native */
+static inline Accelerator *accelerator_of(lua_State *L) { return lua.touserdata(L, LUA_UPVALUE(1)); }
+
+/* Upvalues: the accelerator and host.call. */
+static int call_command(lua_State *L)
+{
+    Accelerator *self = accelerator_of(L);
+    Calls *calls = &self->calls;
+    Outcome outcome = FALLBACK;
+    Request request;
+    if (calls->open && calls->journaled < calls->journal_max && read_request(calls, L, &request) &&
+        lua.checkstack(L, ROW_MAX + 8)) {
+        PyEval_RestoreThread(self->thread);
+        outcome = execute(calls, &request);
+        if (outcome == FAILED)
+            PyErr_Fetch(&self->fault[0], &self->fault[1], &self->fault[2]);
+        PyEval_SaveThread();
+    }
+    if (outcome == FALLBACK) {
+        /* lua_call would count as one more nested C call than a replica without the extension makes. */
+        lua.pushvalue(L, LUA_UPVALUE(2));
+        lua.insert(L, 1);
+        return self->call_python(L);
+    }
+    if (outcome == DONE)
+        push_reply(L, &calls->run.replies, request.steps);
+    else {
+        calls->open = NULL;
+        lua.pushnumber(L, 0);
+        lua.pushlstring(L, "host", 4);
+        lua.pushnumber(L, TAG_ENDED);
+    }
+    return lua.gettop(L) - request.call.count;
+}
+
+static int may_run_codec(const Accelerator *self, lua_State *L)
+{
+    void *frame[64]; /* larger than a lua_Debug */
+    return L == self->L && !lua.getstack(L, FRAMES_MAX, frame) &&
+           (size_t)lua.gc(L, LUA_GCCOUNT, 0) * 1024 < self->shared_bytes &&
+           lua.checkstack(L, (NESTING_MAX + 2) * SLOTS_PER_LEVEL);
+}
+
+/* Takes the worker, its job and the input, and returns them unchanged to decline (lua/version6/core.lua).
+ * Upvalues: the accelerator, cjson.null and assert. */
+static inline int run_codec(lua_State *L, int (*convert)(Codec *))
+{
+    Accelerator *self = accelerator_of(L);
+    Codec codec = {.L = L, .null = LUA_UPVALUE(2), .buffer = &self->text, .allowance = self->allowance};
+    self->text.size = 0;
+    if (!may_run_codec(self, L))
+        return 3;
+    if (!convert(&codec)) {
+        /* The script does not pay for the attempt, so the allowance also bounds the work and garbage of attempts. */
+        size_t wasted = garbage_of(codec.bytes + self->text.size, codec.items);
+        self->allowance -= Py_MIN(wasted, self->allowance);
+        lua.settop(L, 3);
+        return 3;
+    }
+    self->allowance -= garbage_of(codec.bytes, codec.items);
+    lua.pushvalue(L, LUA_UPVALUE(3));
+    lua.pushnumber(L, codec.steps);
+    lua.pushvalue(L, -3);
+    lua.pushnumber(L, (double)codec.bytes);
+    return 4;
+}
+
+static int call_json_encode(lua_State *L) { return run_codec(L, json_encode); }
+
+static int call_json_decode(lua_State *L) { return run_codec(L, json_decode); }
+
+static int call_msgpack_pack(lua_State *L) { return run_codec(L, msgpack_pack); }
+
+static int call_msgpack_unpack(lua_State *L) { return run_codec(L, msgpack_unpack); }
+
+/* ---------------------------------------------------------------- tonumber and tostring */
+/* Each has Lua's own function as its upvalue, and runs that in the same frame for all but the usual argument. */
+
+static int quick_tonumber(lua_State *L)
+{
+    if (lua.gettop(L) == 1 && lua.type(L, 1) == LUA_TSTRING) {
+        size_t size;
+        double number;
+        const char *text = lua.tolstring(L, 1, &size);
+        if (parse_decimal(text, &number) == text + size) {
+            lua.pushnumber(L, number);
+            return 1;
+        }
+    }
+    return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+}
+
+static int quick_tostring(lua_State *L)
+{
+    char text[NUMBER_BYTES];
+    if (lua.type(L, 1) != LUA_TNUMBER)
+        return lua.tocfunction(L, LUA_UPVALUE(1))(L);
+    lua.pushlstring(L, text, (size_t)format_14_digits(text, lua.tonumber(L, 1)));
+    return 1;
+}
+
+static void replace_global(lua_State *L, const char *name, lua_CFunction function)
+{
+    lua.getfield(L, LUA_GLOBALSINDEX, name);
+    lua.pushcclosure(L, function, 1);
+    lua.setfield(L, LUA_GLOBALSINDEX, name);
+}
+
+/* Called from Lua before the library is loaded, which then knows only the replacements. */
+Py_EXPORTED_SYMBOL int raftkv_replace_builtins(lua_State *L)
+{
+    replace_global(L, "tonumber", quick_tonumber);
+    replace_global(L, "tostring", quick_tostring);
+    return 0;
+}
+
+/* ---------------------------------------------------------------- starting a script */
+typedef struct {
+    int chunk;
+    PyObject *function, *const *args;
+    Py_ssize_t key_count, count;
+} Start;
+
+/* The tables have the sizes that Engine._enter gives them. */
+static size_t push_strings(lua_State *L, const Start *start, Py_ssize_t first, Py_ssize_t end)
+{
+    size_t bytes = 0;
+    if (start->count <= STACK_ARGS_MAX)
+        lua.createtable(L, (int)(end - first), 0);
+    else
+        lua_push_grown_array(L, (int)(end - first));
+    for (Py_ssize_t i = first; i < end; i++) {
+        size_t size = (size_t)PyBytes_GET_SIZE(start->args[i]);
+        lua.pushlstring(L, PyBytes_AS_STRING(start->args[i]), size);
+        lua.rawseti(L, -2, (int)(i - first + 1));
+        bytes += size;
+    }
+    return bytes;
+}
+
+/* Takes a Start, and returns core.run_tables and its arguments. Upvalues: that function and the compiled chunks. */
+static int prepare_start(lua_State *L)
+{
+    const Start *start = lua.touserdata(L, 1);
+    size_t bytes;
+    lua.pushvalue(L, LUA_UPVALUE(1));
+    lua.rawgeti(L, LUA_UPVALUE(2), start->chunk);
+    if (start->function == Py_None)
+        lua.pushnil(L);
+    else
+        lua.pushlstring(L, PyBytes_AS_STRING(start->function), (size_t)PyBytes_GET_SIZE(start->function));
+    bytes = push_strings(L, start, 0, start->key_count);
+    bytes += push_strings(L, start, start->key_count, start->count);
+    lua.pushnumber(L, (double)bytes);
+    lua.insert(L, -3);
+    return 6;
+}
+
+/* Called from Lua with Accelerator.address, `core` and the table of compiled chunks. Returns whether it succeeded. */
+Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
+{
+    enum { ADDRESS = 1, CORE, CHUNKS, NATIVE, HOST_CALL };
+    static const struct {
+        const char *name;
+        lua_CFunction function;
+    } CODECS[] = {
+        {"json_encode", call_json_encode},
+        {"json_decode", call_json_decode},
+        {"msgpack_pack", call_msgpack_pack},
+        {"msgpack_unpack", call_msgpack_unpack},
+    };
+    Accelerator *self;
+    memcpy(&self, lua.tolstring(L, ADDRESS, NULL), sizeof self);
+    lua.getfield(L, CORE, "native");
+    lua.getfield(L, NATIVE, "call");
+    if (lua.type(L, HOST_CALL) != LUA_TUSERDATA || !lua.getmetatable(L, HOST_CALL))
+        return 0;
+    lua.getfield(L, -1, "__call");
+    if (!(self->call_python = lua.tocfunction(L, -1)) || lua.getupvalue(L, -1, 1))
+        return 0;
+
+    lua.pushlightuserdata(L, self);
+    lua.pushvalue(L, HOST_CALL);
+    lua.pushcclosure(L, call_command, 2);
+    lua.setfield(L, NATIVE, "call");
+    for (size_t i = 0; i < sizeof CODECS / sizeof CODECS[0]; i++) {
+        lua.pushlightuserdata(L, self);
+        lua.getfield(L, CORE, "null");
+        lua.getfield(L, LUA_GLOBALSINDEX, "assert");
+        lua.pushcclosure(L, CODECS[i].function, 3);
+        lua.setfield(L, NATIVE, CODECS[i].name);
+    }
+
+    lua.pushlightuserdata(L, self);
+    lua.getfield(L, CORE, "run_tables");
+    lua.pushvalue(L, CHUNKS);
+    lua.pushcclosure(L, prepare_start, 2);
+    lua.rawset(L, LUA_REGISTRYINDEX);
+    self->L = L;
+    lua.pushboolean(L, 1);
+    return 1;
+}
+
+/* ---------------------------------------------------------------- results */
+/* Convert a Lua value as lupa does. With `as_reply`, a number is converted as values.to_integer does. */
+static PyObject *to_python(lua_State *L, int index, int as_reply)
+{
+    switch (lua.type(L, index)) {
+    case LUA_TSTRING: {
+        size_t size;
+        const char *text = lua.tolstring(L, index, &size);
+        return PyBytes_FromStringAndSize(text, (Py_ssize_t)size);
+    }
+    case LUA_TNUMBER: {
+        double number = lua.tonumber(L, index);
+        if (as_reply || is_integer_below(number, 0x1p63))
+            return PyLong_FromLongLong(fabs(number) < 0x1p63 ? (long long)number : LLONG_MIN);
+        return PyFloat_FromDouble(number);
+    }
+    case LUA_TBOOLEAN:
+        return PyBool_FromLong(lua.toboolean(L, index));
+    default:
+        Py_RETURN_NONE;
+    }
+}
+
+/* Convert the results of core.run_tables, from index `first` to the top of the stack. */
+static PyObject *results_of(lua_State *L, int first)
+{
+    int last = lua.gettop(L), is_list;
+    PyObject *results;
+    if (first == last)
+        return to_python(L, first, 1);
+    is_list = lua.tonumber(L, first) == TAG_LIST;
+    first += is_list ? 2 : 0;
+    results = is_list ? PyList_New(last - first + 1) : PyTuple_New(last - first + 1);
+    for (int i = first; results && i <= last; i++) {
+        PyObject *item = to_python(L, i, is_list);
+        if (!item)
+            Py_CLEAR(results);
+        else if (is_list)
+            PyList_SET_ITEM(results, i - first, item);
+        else
+            PyTuple_SET_ITEM(results, i - first, item);
+    }
+    return results;
+}
+
+/* ---------------------------------------------------------------- Accelerator */
+static int read_start(Start *start, PyObject *const *args)
+{
+    start->chunk = (int)PyLong_AsLong(args[0]);
+    start->function = args[1];
+    start->key_count = PyLong_AsSsize_t(args[3]);
+    if (PyErr_Occurred() || !PyList_CheckExact(args[2]) || (args[1] != Py_None && !PyBytes_Check(args[1])))
+        return 0;
+    start->args = PySequence_Fast_ITEMS(args[2]);
+    start->count = PyList_GET_SIZE(args[2]);
+    for (Py_ssize_t i = 0; i < start->count; i++)
+        if (!PyBytes_Check(start->args[i]))
+            return 0;
+    return start->key_count >= 0 && start->key_count <= start->count && start->count <= INT_MAX / 2;
+}
+
+static PyObject *Accelerator_run(Accelerator *self, PyObject *const *args, Py_ssize_t nargs)
+{
+    lua_State *L = self->L;
+    Calls *calls = &self->calls;
+    PyObject *result = NULL;
+    Start start;
+    int top, status;
+    if (nargs != 5 || !L || self->thread || !read_start(&start, args)) {
+        PyErr_SetString(PyExc_TypeError, "run(chunk, function, args, key_count, open_database), once installed");
+        return NULL;
+    }
+    buffer_reset(&calls->journal);
+    calls->journaled = 0;
+    calls->open = args[4];
+    self->allowance = self->shared_bytes / 2;
+
+    self->thread = PyEval_SaveThread();
+    top = lua.gettop(L);
+    lua.pushlightuserdata(L, self);
+    lua.rawget(L, LUA_REGISTRYINDEX);
+    lua.pushlightuserdata(L, &start);
+    /* Two calls in turn, so that the script starts as deep in C calls as it does from lupa. */
+    status = lua.pcall(L, 1, 6, 0);
+    if (!status)
+        status = lua.pcall(L, 5, LUA_MULTRET, 0);
+    PyEval_RestoreThread(self->thread);
+    self->thread = NULL;
+
+    calls->open = NULL;
+    buffer_reset(&self->text);
+    if (self->fault[0]) {
+        PyErr_Restore(self->fault[0], self->fault[1], self->fault[2]);
+        memset(self->fault, 0, sizeof self->fault);
+    }
+    if (detach(calls) && !PyErr_Occurred()) {
+        if (!status)
+            result = results_of(L, top + 1);
+        else
+            PyErr_Format(status == LUA_ERRMEM ? PyExc_MemoryError : PyExc_RuntimeError, "Lua failed: %s",
+                         lua.type(L, -1) == LUA_TSTRING ? lua.tolstring(L, -1, NULL) : "no message");
+    }
+    lua.settop(L, top);
+    return result;
+}
+
+static PyObject *Accelerator_detach(Accelerator *self, PyObject *Py_UNUSED(nothing))
+{
+    Buffer *journal = &self->calls.journal;
+    Py_ssize_t size = (Py_ssize_t)journal->size;
+    journal->size = 0;
+    return detach(&self->calls) ? PyBytes_FromStringAndSize(journal->bytes, size) : NULL;
+}
+
+static PyObject *Accelerator_leave_commands(Accelerator *self, PyObject *Py_UNUSED(nothing))
+{
+    self->calls.open = NULL;
+    Py_RETURN_NONE;
+}
+
+static PyObject *Accelerator_address(Accelerator *self, PyObject *Py_UNUSED(nothing))
+{
+    return PyBytes_FromStringAndSize((const char *)&self, sizeof self);
+}
+
+static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *Py_UNUSED(keywords))
+{
+    PyObject *costs;
+    Py_ssize_t shared_bytes;
+    Accelerator *self;
+    if (!PyArg_ParseTuple(args, "O!n", &PyDict_Type, &costs, &shared_bytes) ||
+        !(self = (Accelerator *)type->tp_alloc(type, 0)))
+        return NULL;
+    self->shared_bytes = self->calls.journal_max = (size_t)shared_bytes;
+    replies_init(&self->calls.run.replies, 2, 0);
+    for (int i = 0; i < COUNT && !PyErr_Occurred(); i++) {
+        Price *price = &self->calls.prices[i];
+        PyObject *cost = PyDict_GetItemWithError(costs, names[i]);
+        price->is_allowed = cost && PyArg_ParseTuple(cost, "ll", &price->steps, &price->steps_per_arg);
+    }
+    if (PyErr_Occurred())
+        Py_CLEAR(self);
+    return (PyObject *)self;
+}
+
+static void Accelerator_dealloc(Accelerator *self)
+{
+    replies_free(&self->calls.run.replies);
+    free(self->calls.journal.bytes);
+    free(self->text.bytes);
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyMethodDef ACCELERATOR_METHODS[] = {
+    {"run", (PyCFunction)(void (*)(void))Accelerator_run, METH_FASTCALL, NULL},
+    {"detach", (PyCFunction)Accelerator_detach, METH_NOARGS, NULL},
+    {"leave_commands", (PyCFunction)Accelerator_leave_commands, METH_NOARGS, NULL},
+    {"address", (PyCFunction)Accelerator_address, METH_NOARGS, NULL},
+    {NULL, NULL, 0, NULL},
+};
+
+static PyTypeObject AcceleratorType = {
+    .ob_base = PyVarObject_HEAD_INIT(NULL, 0).tp_name = "raftkv.scripting.native._native.Accelerator",
+    .tp_basicsize = sizeof(Accelerator),
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+    .tp_new = Accelerator_new,
+    .tp_dealloc = (destructor)Accelerator_dealloc,
+    .tp_methods = ACCELERATOR_METHODS,
+};
+
+/* ---------------------------------------------------------------- module */
+static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_native", NULL, -1, NULL, NULL, NULL, NULL, NULL};
+
+static PyObject *attribute_of(const char *module, const char *name)
+{
+    PyObject *imported = PyImport_ImportModule(module);
+    PyObject *found = imported ? PyObject_GetAttrString(imported, name) : NULL;
+    Py_XDECREF(imported);
+    return found;
+}
+
+/* Look up the Python objects that this file's copy of the commands needs, as _fast.c does for its own. */
+static int constants_init(void)
+{
+    const struct {
+        PyObject **place;
+        const char *text;
+    } methods[] = {
+        {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
+        {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
+        {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
+        {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
+        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
+    };
+    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
+        if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
+            return 0;
+    return (deque_type = attribute_of("collections", "deque")) &&
+           (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
+           (ledger_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "MemoryAccounting"));
+}
+
+/* Raise ImportError unless lupa exports Lua's functions, and both extensions were built from the same headers. */
+static int check_dependencies(void)
+{
+    PyObject *file = attribute_of("lupa.lua51", "__file__"), *path = file ? PyUnicode_EncodeFSDefault(file) : NULL;
+    int resolved = path && lua_resolve(PyBytes_AS_STRING(path));
+    Py_XDECREF(file);
+    Py_XDECREF(path);
+    if (!resolved)
+        PyErr_SetString(PyExc_ImportError, "lupa does not export the C API of Lua 5.1");
+    else if (expiry_index_type->tp_basicsize != ExpiryIndexType.tp_basicsize ||
+             ledger_type->tp_basicsize != LedgerType.tp_basicsize)
+        PyErr_SetString(PyExc_ImportError, "raftkv.fast._fast was built from other sources");
+    return !PyErr_Occurred();
+}
+
+PyMODINIT_FUNC PyInit__native(void)
+{
+    PyObject *module;
+    crc16_init();
+    if (!constants_init() || !check_dependencies() || !commands_init() || !(module = PyModule_Create(&MODULE)))
+        return NULL;
+    if (!PyModule_AddType(module, &AcceleratorType))
+        return module;
+    Py_DECREF(module);
+    return NULL;
+}

@@ -1,0 +1,22 @@
+from typing import Any, Self
+
+from raftkv.scripting.program import FastCosts, OpenDatabase
+
+# The C side of one shared Lua state. Its owner must keep that state alive.
+class Accelerator:
+    def __new__(cls, costs: FastCosts, shared_bytes: int, /) -> Self: ...
+
+    # Returns the first argument for the Lua function raftkv_install.
+    def address(self) -> bytes: ...
+
+    # Calls core.run_tables and returns its results as lupa would, but a number or a plain array as a reply.
+    def run(
+        self, chunk: int, function: bytes | None, args: list[bytes], count: int, database: OpenDatabase, /
+    ) -> Any: ...
+
+    # Hands the database back to Python, and returns the journal of the commands that ran in C since the last call:
+    # each reply in RESP2, followed by the command's script_cost as an integer reply.
+    def detach(self) -> bytes: ...
+
+    # Leaves all further commands of this run to Python.
+    def leave_commands(self) -> None: ...

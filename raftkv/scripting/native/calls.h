@@ -1,0 +1,282 @@
+/* redis.call on the fast path: from Lua values to the commands of raftkv/fast/, and from their replies to Lua values.
+ *
+ * EngineV6._priced_command defines the values that a call returns, and its price. */
+#ifndef RAFTKV_CALLS_H
+#define RAFTKV_CALLS_H
+
+#pragma GCC diagnostic push
+#pragma GCC diagnostic ignored "-Wunused-function" /* some serve only _fast.c */
+#pragma GCC diagnostic ignored "-Wunused-variable"
+#include "../../fast/commands.h"
+#pragma GCC diagnostic pop
+
+#include "buffer.h"
+#include "lua_api.h"
+#include "numbers.h"
+
+enum { TAG_OK = 1, TAG_ERROR, TAG_ROW, TAG_ENDED, TAG_CHARGE, TAG_LIST }; /* as in values.py */
+enum { ROW_MAX = 100, TABLE_ITEMS = 10, STRING_ITEMS = 2, NIL_ITEMS = 6 }; /* as to_lua and measure in values.py */
+enum { COMMAND_STEPS = 450, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
+
+typedef struct {
+    int is_allowed;
+    long steps, steps_per_arg; /* the command's script_cost */
+} Price;
+
+typedef struct {
+    PyObject *open;  /* returns the database; borrowed for one run, and NULL while all commands are left to Python */
+    PyObject *parts; /* what `open` returned, or NULL if Python may have changed the database since */
+    Run run;
+    Price prices[COUNT];
+    Buffer journal; /* for a restart: each reply, followed by its command's script_cost as an integer reply */
+    size_t journaled, journal_max;
+} Calls;
+
+/* ---------------------------------------------------------------- the database */
+/* The items of `parts`: Database._after_fast_path, then Database._fast_path_args. */
+enum {
+    PART_FINISH,
+    PART_SLOTS,
+    PART_DEADLINES,
+    PART_ORDER,
+    PART_CHANGED,
+    PART_CHANGED_KEYS,
+    PART_NOW_MS,
+    PART_SET_TYPE,
+    PART_ZSET_TYPE,
+    PART_ROOM,
+    PART_EVENTUAL,
+    PART_AWAITED,
+    PART_LEDGER,
+    PARTS,
+};
+
+static PyTypeObject *expiry_index_type, *ledger_type; /* those of raftkv.fast._fast, not this file's copies */
+
+static int read_parts(Run *run, PyObject *const *parts)
+{
+    PyObject *changed = parts[PART_CHANGED];
+    int beyond;
+    if (!PyList_CheckExact(parts[PART_SLOTS]) || PyList_GET_SIZE(parts[PART_SLOTS]) != SLOTS ||
+        !PyDict_CheckExact(parts[PART_DEADLINES]) || !Py_IS_TYPE(parts[PART_ORDER], expiry_index_type))
+        return 0;
+    run->slots = parts[PART_SLOTS];
+    run->deadlines = parts[PART_DEADLINES];
+    run->order = (ExpiryIndex *)parts[PART_ORDER];
+    run->changed = PyByteArray_CheckExact(changed) && PyByteArray_GET_SIZE(changed) == SLOTS
+                       ? PyByteArray_AS_STRING(changed)
+                       : NULL;
+    run->changed_keys = PyList_CheckExact(parts[PART_CHANGED_KEYS]) ? parts[PART_CHANGED_KEYS] : NULL;
+    run->now_ms = PyLong_AsLongLongAndOverflow(parts[PART_NOW_MS], &beyond);
+    run->set_type = parts[PART_SET_TYPE];
+    run->zset_type = parts[PART_ZSET_TYPE];
+    run->awaited = PyDict_CheckExact(parts[PART_AWAITED]) ? parts[PART_AWAITED] : NULL;
+    run->ledger = Py_IS_TYPE(parts[PART_LEDGER], ledger_type) ? (Ledger *)parts[PART_LEDGER] : NULL;
+    run->size_change = 0;
+    run->replies.room = PyLong_AsSsize_t(parts[PART_ROOM]);
+    return !beyond && run->now_ms <= NOW_MS_MAX && parts[PART_EVENTUAL] == Py_False && !PyErr_Occurred();
+}
+
+/* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
+static Outcome attach(Calls *calls)
+{
+    PyObject *parts = PyObject_CallNoArgs(calls->open);
+    if (parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == PARTS &&
+        read_parts(&calls->run, PySequence_Fast_ITEMS(parts))) {
+        calls->parts = parts;
+        return DONE;
+    }
+    Py_XDECREF(parts);
+    calls->open = NULL;
+    return PyErr_Occurred() ? FAILED : FALLBACK;
+}
+
+/* Report the changes to the database, before Python uses it again. Return false on an exception. */
+static int detach(Calls *calls)
+{
+    const Run *run = &calls->run;
+    PyObject *parts = calls->parts, *result = Py_None;
+    calls->parts = NULL;
+    if (parts && !PyErr_Occurred() && (run->size_change || run->changed_keys)) {
+        result = PyObject_CallFunction(PyTuple_GET_ITEM(parts, PART_FINISH), "nO", run->size_change,
+                                       PyTuple_GET_ITEM(parts, PART_CHANGED_KEYS));
+        Py_XDECREF(result);
+    }
+    Py_XDECREF(parts);
+    return result != NULL;
+}
+
+/* ---------------------------------------------------------------- commands */
+typedef struct {
+    const Command *command;
+    Call call;
+    Arg argv[ARGS_MAX];
+    char numbers[ARGS_MAX][NUMBER_BYTES];
+    long cost, steps; /* the script_cost, and the whole price without the reply */
+} Request;
+
+/* Read the arguments of redis.call. Return false if the call needs the general path. */
+static int read_request(const Calls *calls, lua_State *L, Request *request)
+{
+    int count = lua.gettop(L);
+    size_t bytes = 0;
+    const Price *price;
+    if (count < 2 || count > ARGS_MAX)
+        return 0;
+    for (int i = 0; i < count; i++) {
+        int kind = lua.type(L, i + 1);
+        size_t size;
+        if (kind == LUA_TSTRING)
+            request->argv[i].at = lua.tolstring(L, i + 1, &size);
+        else {
+            double number = kind == LUA_TNUMBER ? lua.tonumber(L, i + 1) : NAN;
+            if (!isfinite(number))
+                return 0;
+            size = (size_t)format_17_digits(request->numbers[i], number);
+            request->argv[i].at = request->numbers[i];
+        }
+        request->argv[i].size = (Py_ssize_t)size;
+        bytes += size;
+    }
+    request->command = command_of(&request->argv[0]);
+    if (!request->command || count < request->command->argc_min || count > request->command->argc_max)
+        return 0;
+    price = &calls->prices[request->command - COMMANDS];
+    request->call = (Call){.argv = request->argv, .count = count};
+    request->cost = price->steps + price->steps_per_arg * count;
+    request->steps = COMMAND_STEPS + ARG_STEPS * count + (long)(bytes / BYTES_PER_STEP) + request->cost;
+    return price->is_allowed;
+}
+
+/* Return 1 if a client is blocked on any argument of the call, 0 if not, and -1 on an exception. */
+static int names_awaited_key(const Run *run, const Call *call)
+{
+    int found = 0;
+    for (int i = 1; !found && i < call->count; i++) {
+        PyObject *key = bytes_of(&call->argv[i]);
+        found = key ? PyDict_Contains(run->awaited, key) : -1;
+        Py_XDECREF(key);
+    }
+    return found;
+}
+
+static int add_to_journal(Calls *calls, long cost)
+{
+    const Replies *replies = &calls->run.replies;
+    char line[LINE_MAX_BYTES];
+    int size = write_number(line, ':', cost);
+    calls->journaled += (size_t)(replies->size + size);
+    return buffer_add(&calls->journal, replies->bytes, (size_t)replies->size) &&
+           buffer_add(&calls->journal, line, (size_t)size);
+}
+
+/* Run a command and leave its reply in calls->run. Needs the GIL. */
+static Outcome execute(Calls *calls, Request *request)
+{
+    Run *run = &calls->run;
+    Call *call = &request->call;
+    Outcome outcome = calls->parts ? DONE : attach(calls);
+    if (outcome != DONE)
+        return outcome;
+    if (request->command->writes) {
+        int refused = !run->changed ? 1 : run->awaited ? names_awaited_key(run, call) : 0;
+        if (refused)
+            return refused < 0 ? FAILED : FALLBACK;
+    }
+    call->slot = slot_of(&call->argv[1]);
+    if (!(call->key = bytes_of(&call->argv[1])))
+        return FAILED;
+    run->replies.size = 0;
+    outcome = request->command->run(run, call);
+    Py_DECREF(call->key);
+    if (outcome == FAILED || (outcome == DONE && !add_to_journal(calls, request->cost))) {
+        if (!PyErr_Occurred())
+            PyErr_NoMemory();
+    }
+    return PyErr_Occurred() ? FAILED : outcome;
+}
+
+/* ---------------------------------------------------------------- replies */
+/* A reply is RESP2 that this process wrote: a status, an integer, a bulk string, nil or an array of the last two. */
+
+/* Parse the number in the line at *at, and advance *at to the next line. */
+static inline long long next_number(const char **at)
+{
+    const char *p = *at + 1;
+    int negative = *p == '-';
+    unsigned long long number = 0;
+    for (p += negative; *p != '\r'; p++)
+        number = number * 10 + (unsigned)(*p - '0');
+    *at = p + 2;
+    return (long long)(negative ? 0 - number : number);
+}
+
+static inline void push_bulk(lua_State *L, const char **at)
+{
+    long long size = next_number(at);
+    if (size < 0)
+        lua.pushboolean(L, 0);
+    else {
+        lua.pushlstring(L, *at, (size_t)size);
+        *at += size + 2;
+    }
+}
+
+/* Push the price of a call whose reply has `bytes` in its strings. Lua checks its memory after a long reply. */
+static void push_price(lua_State *L, long steps, long items, long bytes)
+{
+    lua.pushnumber(L, (double)(steps + items * ITEM_STEPS + bytes / BYTES_PER_STEP));
+    if (bytes > LONG_BYTES) {
+        lua.pushnumber(L, 0);
+        lua.pushnumber(L, TAG_CHARGE);
+        lua.pushnumber(L, (double)bytes);
+    }
+}
+
+static void push_array(lua_State *L, const char *at, long steps)
+{
+    int count = (int)next_number(&at), nils = 0;
+    long bytes = 0;
+    const char *ahead = at;
+    for (int i = 0; i < count; i++) {
+        long long size = next_number(&ahead);
+        nils += size < 0;
+        bytes += size < 0 ? 0 : size;
+        ahead += size < 0 ? 0 : size + 2;
+    }
+    push_price(L, steps, TABLE_ITEMS + (nils ? nils * NIL_ITEMS + (count - nils) * STRING_ITEMS : count), bytes);
+    if (!nils && count <= ROW_MAX) {
+        lua.pushnumber(L, 0);
+        lua.pushnumber(L, TAG_ROW);
+        while (count--)
+            push_bulk(L, &at);
+        return;
+    }
+    lua_push_grown_array(L, count);
+    for (int i = 1; i <= count; i++) {
+        push_bulk(L, &at);
+        lua.rawseti(L, -2, i);
+    }
+}
+
+/* Push the price and the reply. The stack must have room for a row. */
+static void push_reply(lua_State *L, const Replies *replies, long steps)
+{
+    const char *at = replies->bytes, *ahead = at;
+    if (*at == '*')
+        push_array(L, at, steps);
+    else if (*at == '$') {
+        long size = (long)next_number(&ahead);
+        push_price(L, steps, size > LONG_BYTES, size < 0 ? 0 : size);
+        push_bulk(L, &at);
+    } else if (*at == ':') {
+        push_price(L, steps, 0, 0);
+        lua.pushnumber(L, (double)next_number(&at));
+    } else {
+        push_price(L, steps, 0, 0);
+        lua.pushlstring(L, at + 1, (size_t)replies->size - 3);
+        lua.pushnumber(L, TAG_OK);
+    }
+}
+
+#endif

@@ -1,0 +1,79 @@
+/* The part of Lua 5.1's C API that the extension uses. lupa exports these functions but installs no headers.
+ *
+ * A function that allocates raises a Lua error, with longjmp, if memory runs out. So none is called while C holds the
+ * GIL, a Python reference or memory that only a local variable points to. */
+#ifndef RAFTKV_LUA_API_H
+#define RAFTKV_LUA_API_H
+
+#include <dlfcn.h>
+#include <stddef.h>
+
+typedef struct lua_State lua_State;
+typedef int (*lua_CFunction)(lua_State *);
+
+enum { LUA_TNIL, LUA_TBOOLEAN, LUA_TLIGHTUSERDATA, LUA_TNUMBER, LUA_TSTRING, LUA_TTABLE, LUA_TFUNCTION, LUA_TUSERDATA };
+enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, LUA_GCCOUNT = 3, LUA_ERRMEM = 4 };
+
+#define LUA_UPVALUE(number) (LUA_GLOBALSINDEX - (number))
+
+#define LUA_FUNCTIONS(F)                                             \
+    F(int, checkstack, (lua_State *, int))                           \
+    F(void, createtable, (lua_State *, int, int))                    \
+    F(int, gc, (lua_State *, int, int))                              \
+    F(void, getfield, (lua_State *, int, const char *))              \
+    F(int, getmetatable, (lua_State *, int))                         \
+    F(int, getstack, (lua_State *, int, void *))                     \
+    F(int, gettop, (lua_State *))                                    \
+    F(const char *, getupvalue, (lua_State *, int, int))             \
+    F(void, insert, (lua_State *, int))                              \
+    F(int, next, (lua_State *, int))                                 \
+    F(int, pcall, (lua_State *, int, int, int))                      \
+    F(void, pushboolean, (lua_State *, int))                         \
+    F(void, pushcclosure, (lua_State *, lua_CFunction, int))         \
+    F(void, pushlightuserdata, (lua_State *, void *))                \
+    F(void, pushlstring, (lua_State *, const char *, size_t))        \
+    F(void, pushnil, (lua_State *))                                  \
+    F(void, pushnumber, (lua_State *, double))                       \
+    F(void, pushvalue, (lua_State *, int))                           \
+    F(int, rawequal, (lua_State *, int, int))                        \
+    F(void, rawget, (lua_State *, int))                              \
+    F(void, rawgeti, (lua_State *, int, int))                        \
+    F(void, rawset, (lua_State *, int))                              \
+    F(void, rawseti, (lua_State *, int, int))                        \
+    F(void, setfield, (lua_State *, int, const char *))              \
+    F(void, settop, (lua_State *, int))                              \
+    F(int, toboolean, (lua_State *, int))                            \
+    F(lua_CFunction, tocfunction, (lua_State *, int))                \
+    F(const char *, tolstring, (lua_State *, int, size_t *))         \
+    F(double, tonumber, (lua_State *, int))                          \
+    F(void *, touserdata, (lua_State *, int))                        \
+    F(int, type, (lua_State *, int))
+
+#define DECLARE(result, name, parameters) result(*name) parameters;
+static struct {
+    LUA_FUNCTIONS(DECLARE)
+} lua;
+#undef DECLARE
+
+/* Find the functions in the shared object at `path`, which must be loaded. Return false if one is missing. */
+static int lua_resolve(const char *path)
+{
+    void *library = dlopen(path, RTLD_NOW | RTLD_NOLOAD);
+#define RESOLVE(result, name, parameters) &&(lua.name = (result(*) parameters)dlsym(library, "lua_" #name))
+    return library LUA_FUNCTIONS(RESOLVE);
+#undef RESOLVE
+}
+
+static inline void lua_pop(lua_State *L, int count) { lua.settop(L, -count - 1); }
+
+/* Push a table for `count` items, as large as if it had grown item by item. A script can tell from `#` once the table
+ * has gaps. */
+static inline void lua_push_grown_array(lua_State *L, int count)
+{
+    int size = count > 0;
+    while (size < count)
+        size *= 2;
+    lua.createtable(L, size, 0);
+}
+
+#endif

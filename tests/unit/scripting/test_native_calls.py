@@ -1,0 +1,212 @@
+"""``redis.call`` has the same replies, effects and charges with and without the C extension."""
+
+from __future__ import annotations
+
+import sysconfig
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.commands.scripts.runtime import _FAST_COMMANDS
+from raftkv.errors import ApplyFailedError
+from raftkv.fast import FORM
+from raftkv.machine import blocked_clients
+from raftkv.machine.batch import encode_group, header
+from raftkv.machine.events import KeyspaceNotifier
+from raftkv.scripting import engine, native
+from raftkv.store.zset import ZSet
+from raftkv.versions import LATEST
+from tests.repetition import in_soak, scaled
+from tests.unit.scripting.native_pair import Pair, needs_extension
+
+TEMPLATES = """GET s|SET s v|SET s v NX|SET s v GET|SET s v PX n|SETNX s v|SETEX s n v|PSETEX s n v|GETDEL s|GETEX s PX n
+MGET s s s|MGET s|MSET s v s v|STRLEN s|INCR s|DECR s|INCRBY s n|DECRBY s n|EXISTS k k|DEL k k|UNLINK k|TYPE k|EXPIRE k n
+PEXPIRE k n|TTL k|PTTL k|PERSIST k|HSET h f v f v|HMSET h f v|HGET h f|HMGET h f f f|HGETALL h|HKEYS h|HVALS h|HLEN h
+HEXISTS h f|HINCRBY h f n|HDEL h f|LPUSH l v v|RPUSH l v|LPOP l|RPOP l|LLEN l|SADD m f f|SREM m f|SISMEMBER m f
+SMEMBERS m|SCARD m|ZADD z n f n f|ZINCRBY z n f|ZREM z f|ZSCORE z f|ZCARD z|APPEND s v|LRANGE l 0 n|ZRANGE z 0 n WITHSCORES
+RENAME k k|DBSIZE|GET|GET s s|NOTHING s""".replace("\n", "|").split("|")
+RARE = ["SELECT 1", "SELECT 0", "SWAPDB 0 1", "FLUSHDB", "SET s {}", "resp3", "random", "acl"]
+NUMBERS = [
+    "1",
+    "2",
+    "7",
+    "300",
+    "-3",
+    "0",
+    "-0",
+    "2.5",
+    "0.1",
+    "1e16",
+    "1e17",
+    "123456789012345678",
+    "1e300",
+    "inf",
+    "nan",
+]
+SCRIPT = """
+local out, args = {}, {}
+for _, word in ipairs(ARGV) do
+  if word ~= ';' then
+    args[#args + 1] = word == '{}' and {} or word:sub(1, 1) == '#' and tonumber(word:sub(2)) or word
+  else
+    local reply
+    if args[1] == 'resp3' then redis.setresp(3)
+    elseif args[1] == 'random' then reply = math.random(100)
+    elseif args[1] == 'acl' then reply = {pcall(redis.acl_check_cmd, 'NOTHING', 1)}
+    else reply = redis.pcall(unpack(args)) end
+    out[#out + 1] = {type(reply), type(reply) == 'number' and string.format('%.17g', reply) or reply}
+    if type(reply) == 'table' and reply[1] ~= nil then
+      local last = #reply
+      reply[last + 2] = 'gap' -- `#` now depends on the size of the array part
+      out[#out + 1] = #reply
+      reply[last + 2] = nil
+    end
+    args = {}
+  end
+end
+if KEYS[1] then local garbage = string.rep('x', 3e6) end
+return out"""
+
+
+def random_word(rng: Random, kind: str) -> str:
+    if kind in "khlmsz":
+        return (rng.choice("hlmsz") if kind == "k" or rng.random() < 0.05 else kind) + rng.choice("012")
+    if kind == "n" or (kind == "v" and rng.random() < 0.5):
+        return rng.choice(["#", ""]) + rng.choice(NUMBERS[:4] if rng.random() < 0.6 else NUMBERS)
+    if kind == "v":
+        return "a\r\n" * rng.choice([0, 1, 1, 50, 341, 342, 30_000])
+    return f"f{rng.randrange(4)}" if kind == "f" else kind
+
+
+def random_calls(rng: Random) -> list[str]:
+    words = []
+    for _ in range(rng.randint(1, 12)):
+        name, *kinds = rng.choice(RARE if rng.random() < 0.03 else TEMPLATES).split()
+        words += [rng.choice([name, name.lower()]), *(random_word(rng, kind) for kind in kinds), ";"]
+    return words
+
+
+@pytest.fixture
+def pair() -> Pair:
+    pair = Pair()
+    pair.run("SET", "first", 1)
+    return pair
+
+
+def test_a_built_extension_is_used() -> None:
+    built = Path(native.__file__).with_name("_native" + sysconfig.get_config_var("EXT_SUFFIX")).exists()
+    state = Pair().fast.engine._shared_state()
+    assert (state.accelerator is not None) == (built and FORM == "c")
+
+
+@needs_extension
+@pytest.mark.parametrize("seeds", [range(600), in_soak(range(600, 600 + scaled(20_000)))], ids=["few", "many"])
+def test_random_commands(monkeypatch: pytest.MonkeyPatch, pair: Pair, seeds: range) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=4096))
+    for seed in seeds:
+        rng = Random(seed)
+        restart = ["restart"] if seed % 60 == 0 else []
+        assert type(pair.run("EVAL", SCRIPT, len(restart), *restart, *random_calls(rng))) is list
+        for replica in pair.replicas:
+            replica.stamp_ms += seed % 3
+        if seed % 200 == 199:
+            pair.check_state()
+    assert pair.fast.restarts >= len(seeds) // 60
+    for name in _FAST_COMMANDS:
+        assert pair.fast.python_commands.count(name) < pair.plain.python_commands.count(name), name
+
+
+@needs_extension
+@pytest.mark.parametrize("count", [0, 1, 3, 100, 101, 199, 200, 201, 300, 9000])
+def test_long_replies_arguments_and_results(pair: Pair, count: int) -> None:
+    if count:
+        pair.run("SADD", "m", *range(count))
+    pair.run("EVAL", SCRIPT, 0, "SMEMBERS", "m", ";")
+    gaps = "KEYS[#KEYS + 2], ARGV[#ARGV + 2] = 1, 1 KEYS[1], ARGV[#ARGV - 1] = nil, nil return {#KEYS, #ARGV}"
+    pair.run("EVAL", gaps, count // 3, *range(count))
+    assert pair.eval("return ARGV", *range(count)) == [b"%d" % number for number in range(count)]
+
+
+@needs_extension
+@pytest.mark.parametrize(
+    "value", ["2^62", "2^63", "-2^63", "-2^64", "-1.9", "0/0", "1/0", "''", "true", "false", "nil"]
+)
+def test_results(pair: Pair, value: str) -> None:
+    for shape in ("return X", "return {X, 1}", "return {{X}}", "error(X)", "return redis.call('SET', 'k', X)"):
+        pair.eval(shape.replace("X", value))
+
+
+@needs_extension
+def test_an_endless_script_stops_after_the_same_command(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=5_000_000))
+    script = """while true do
+        local n = redis.call('INCR', 'n')
+        redis.call('ZADD', 'z', n / 3, n) redis.call('HMGET', 'h', 1, 2) redis.pcall('HGET', 'n', 1)
+        for i = 1, n % 90 do math.floor(n) end
+      end"""
+    assert "stopped after" in str(pair.eval(script))
+    pair.check_state()
+
+
+@needs_extension
+def test_functions_and_evicted_chunks(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+    monkeypatch.setattr(engine, "_COMPILED_MAX", 3)
+    pair.run(
+        "FUNCTION",
+        "LOAD",
+        "#!lua name=l\nredis.register_function('f', function(k) return redis.call('INCR', k[1]) end)",
+    )
+    for number in range(20):
+        assert pair.eval(f"return {number % 7}") == number % 7
+        assert pair.run("FCALL", "f", 1, "n") == number + 1
+    assert pair.fast.python_commands == []
+
+
+@needs_extension
+def test_restrictions_apply_to_commands_that_could_run_in_c(pair: Pair) -> None:
+    write = "redis.call('GET', 'first') return redis.call('SET', 'first', 2)"
+    assert "read-only" in str(pair.eval("#!lua flags=no-writes\n" + write))
+    assert "can't run" in str(pair.run("RAFT.AS", "~* +@all -set", "ada", "EVAL", write, 0))
+    for replica in pair.replicas:
+        replica.machine.runner.set_full(full=True)
+    assert "OOM" in str(pair.eval(write))
+    for replica in pair.replicas:
+        replica.machine.runner.set_full(full=False)
+        replica.machine.runner.growth.set_ceiling(10_000)
+    pair.eval(write)
+    assert pair.fast.machine.runner.growth.grown == pair.plain.machine.runner.growth.grown > 0
+
+
+@needs_extension
+def test_a_replica_with_an_observer_agrees_with_one_without(pair: Pair) -> None:
+    events: list[bytes] = []
+    machine = pair.plain.machine
+    machine.observe(KeyspaceNotifier(lambda: machine.keyspace, lambda *event: events.append(event[1])), wanted=True)
+    for seed in range(100):
+        pair.run("EVAL", SCRIPT, 0, *random_calls(Random(seed)))
+    pair.check_state()
+    assert events
+
+
+@needs_extension
+def test_watches_and_blocked_clients_see_the_writes(pair: Pair) -> None:
+    for replica in pair.replicas:
+        machine = replica.machine
+        block = blocked_clients.block_group(b"n1", 1, machine.index, 0, 0, [b"BLPOP", b"queue", b"0"])
+        machine.apply(machine.index + 1, header(replica.stamp_ms, LATEST) + encode_group(block))
+        machine.watches.register(0, b"first", machine.index, replica.stamp_ms)
+    assert pair.eval("redis.call('INCR', 'first') return redis.call('RPUSH', 'queue', 1, 2)") == 2
+    assert pair.fast.python_commands == [b"RPUSH"]
+    assert pair.fast.machine.watches.by_key[0, b"first"].changed_index == pair.fast.machine.index
+    assert pair.run("LRANGE", "queue", 0, -1) == [b"2"]
+    pair.check_state()
+
+
+@needs_extension
+def test_a_script_cannot_catch_an_exception_of_a_command_in_c(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
+    monkeypatch.setattr(ZSet, "add", lambda *_: 1 / 0)
+    with pytest.raises(ApplyFailedError, match="ZeroDivisionError"):
+        pair.fast.eval("pcall(redis.pcall, 'ZADD', 'z', 1, 'a') redis.call('SET', 'after', 1)")
+    assert pair.fast.python_commands == []
+    assert pair.fast.eval("return redis.call('EXISTS', 'after')") == 0
