@@ -12,6 +12,8 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
 from typing import Final
 
 from chaos.fuzz.cases import Step, describe, select, size_of
@@ -32,6 +34,8 @@ def replay_command(case: Case, only: Sequence[int] = ()) -> str:
     args = ["raftkv", "fuzz", "--mode", case.mode, "--seeds", str(case.seed), "--length", str(case.length)]
     if case.release is not None:
         args += ["--release", str(case.release)]
+    if case.python is not None:
+        args += ["--python", str(case.python)]
     if only:
         kept = set(only)
         spans = zip([n for n in only if n - 1 not in kept], [n for n in only if n + 1 not in kept], strict=True)
@@ -79,7 +83,9 @@ def report(case: Case, failure: Failure, shrink_runs: int, only: frozenset[int] 
 
 
 def _prepare_worker() -> None:
-    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    # The limit is on growth, because AddressSanitizer has already mapped terabytes.
+    limit = int(Path("/proc/self/statm").read_bytes().split()[5]) * resource.getpagesize() + MEMORY_BYTES_MAX
+    resource.setrlimit(resource.RLIMIT_DATA, (limit, resource.getrlimit(resource.RLIMIT_DATA)[1]))
     logging.disable()  # silence redis.log in scripts
     gc.freeze()
     gc.set_threshold(200_000)  # each database allocates 16384 dicts, which would start a collection every time
@@ -105,8 +111,8 @@ def search(cases: Sequence[Case], *, jobs: int, shrink_runs: int, only: frozense
     commands, cpu_s, printed_at = 0, 0.0, time.monotonic()
     reports = []
     with (
-        ProcessPoolExecutor(jobs, initializer=_prepare_worker) as runners,
-        ProcessPoolExecutor(1, initializer=_prepare_worker) as shrinker,
+        ProcessPoolExecutor(jobs, get_context("fork"), initializer=_prepare_worker) as runners,
+        ProcessPoolExecutor(1, get_context("fork"), initializer=_prepare_worker) as shrinker,
     ):
         for case, (failure, seconds) in zip(cases, runners.map(_run, cases, [only] * len(cases)), strict=True):
             commands, cpu_s = commands + case.length, cpu_s + seconds

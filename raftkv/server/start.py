@@ -27,11 +27,13 @@ from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
 from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_error, open_disk
+from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock, SystemClock
+from raftkv.util.paths import exists
 from raftkv.util.setting_types import listening_hosts, split_address
 
 if TYPE_CHECKING:
@@ -40,10 +42,6 @@ if TYPE_CHECKING:
 
 EXIT_STOPPED: Final = 0
 EXIT_REFUSED: Final = 2
-GC_GENERATIONS: Final = (50_000, 1, 350)
-"""Full collections are made rare: the state has no cycles, and collecting a million objects stalls the node. The middle
-generation is kept small for the same reason.
-"""
 
 
 def run(settings: Settings) -> int:
@@ -51,6 +49,7 @@ def run(settings: Settings) -> int:
 
     Return the exit code. If the node cannot start, the reason is written to standard error.
     """
+    use_one_arena()
     _open_logfile(settings)
     logs.configure(settings.loglevel, settings.logformat, secrets=(settings.requirepass, settings.peer_secret))
     gc.set_threshold(*GC_GENERATIONS)
@@ -145,7 +144,7 @@ def _open(
 ) -> tuple[RecoveredDisk, EventualStorage | None]:
     """Load the stored state of the linearizable and the eventual databases."""
     disk = open_disk(settings, directory, clock, metrics, progress)
-    if not (settings.eventual or disk.machine.eventual or Path(directory.path, "eventual-log").exists()):
+    if not (settings.eventual or disk.machine.eventual or exists(Path(directory.path, "eventual-log"))):
         return disk, None
     try:
         from raftkv.server.eventual import open_storage
