@@ -14,7 +14,7 @@ import pytest
 from raftkv.errors import CommandError
 from raftkv.scripting import engine
 from tests.repetition import in_soak, scaled
-from tests.unit.scripting.native_pair import Pair, needs_extension
+from tests.unit.scripting.native.pair import Pair, needs_extension
 
 pytestmark = needs_extension
 

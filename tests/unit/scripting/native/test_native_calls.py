@@ -18,7 +18,7 @@ from raftkv.scripting import engine, native
 from raftkv.store.zset import ZSet
 from raftkv.versions import LATEST
 from tests.repetition import in_soak, scaled
-from tests.unit.scripting.native_pair import Pair, needs_extension
+from tests.unit.scripting.native.pair import Pair, needs_extension
 
 TEMPLATES = """GET s|SET s v|SET s v NX|SET s v GET|SET s v PX n|SETNX s v|SETEX s n v|PSETEX s n v|GETDEL s|GETEX s PX n
 MGET s s s|MGET s|MSET s v s v|STRLEN s|INCR s|DECR s|INCRBY s n|DECRBY s n|EXISTS k k|DEL k k|UNLINK k|TYPE k|EXPIRE k n
