@@ -16,13 +16,17 @@ from chaos.fuzz.cases import select, size_of
 from chaos.fuzz.modes import MIXED, Case
 from chaos.fuzz.shrink import shrink
 from chaos.sim.variants.eventual import EventualSimulation
+from raftkv import fast
 from raftkv.commands.registry import TABLE, Command, Context, lookup
 from raftkv.errors import CommandError
 from raftkv.eventual.store import Store
+from raftkv.machine import runner
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.lists import LIST
 from tests.repetition import scaled, soak_after
+
+needs_c = pytest.mark.skipif(fast.FORM == "python", reason="the bug is in code that only the C path reaches")
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "412f4ba"
@@ -193,6 +197,21 @@ def test_a_bug_in_a_command_is_found(monkeypatch, mode, name, bug, kind):
 def test_a_change_without_a_version_gate_is_found(monkeypatch, release):
     inject(monkeypatch, b"RPUSH", differs_from_the_fast_path)
     assert first_failure("release", release)[1].kind == "the other process replies differently"
+
+
+@needs_c
+def test_a_transaction_that_replies_differently_on_the_fast_path_is_found(monkeypatch):
+    decode = runner.decode_scalars
+    monkeypatch.setattr(runner, "decode_scalars", lambda replies: [value or None for value in decode(replies)])
+    assert first_failure("replicated")[1].kind == "the leader replies differently"
+
+
+@needs_c
+def test_a_shared_batch_that_loses_the_end_of_a_row_is_found(monkeypatch):
+    monkeypatch.setattr(
+        runner.Runner, "_finish_row", lambda _self, _context, _batch, rows: rows.append(rows.pop()[0]) or 0
+    )
+    assert first_failure("replicated")[1].kind == "a row has another row's replies"
 
 
 def test_a_snapshot_that_loses_a_field_is_found(monkeypatch):

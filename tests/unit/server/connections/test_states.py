@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from raftkv import fast
 from raftkv.config import Secret
 from raftkv.errors import BusyError, NoLeaderError
 from raftkv.protocol.replies import OK
@@ -26,10 +25,7 @@ def test_pipelines_of_one_kind_start_unparsed_and_leave_the_state_alone(node, pe
     peer.send(line, line)
     peer.send(line)
     assert peer.state is FAST
-    # Only the C path can classify a pipeline without parsing it.
-    command = line.encode().split()
-    two, one = (None, None) if fast.FORM == "c" else ([command, command], [command])
-    assert [(request.count, request.parsed) for request in node.requests] == [(2, two), (1, one)]
+    assert [(request.count, request.parsed) for request in node.requests] == [(2, None), (1, None)]
 
 
 def test_a_parsed_pipeline_is_one_request(node, peer):
