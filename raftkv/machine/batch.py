@@ -34,7 +34,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv.errors import InvariantError
-from raftkv.fast import parse
+from raftkv.protocol.parser import parse_in_chunks
 from raftkv.versions import LATEST
 
 VERSION: Final = LATEST
@@ -259,7 +259,7 @@ def commands_in(group: Group) -> list[list[bytes]]:
     not hold exactly the number of commands that its header declares.
     """
     size = len(group.data)
-    commands, end = parse(group.data, 0, group.commands, size, size)
+    commands, end = parse_in_chunks(group.data, group.commands)
     if len(commands) != group.commands or end != size:
         msg = f"log entry holds a group of {size} bytes that are not the {group.commands} commands declared"
         raise InvariantError(msg)
