@@ -367,7 +367,8 @@ class SettingsSchema:
     heartbeat_ms: int = _setting(
         50,
         Integer(5, 60_000),
-        "Interval between the heartbeats of an idle leader.",
+        "Interval between the heartbeats of a leader. After a second without requests it is up to twice as long, but "
+        "at most a quarter of election_timeout_ms.",
         unit="milliseconds",
     )
     spare_follower_delay_ms: int = _setting(

@@ -53,6 +53,8 @@ class HeartbeatThread:
         self._appends = appends
         self._last_tick = self._last_beat = core.monotonic()
         self._cpu_s = 0.0
+        self._sleep_s = 0.0
+        """How much longer than a heartbeat interval the event loop means to wait for its next tick."""
         self._heartbeat: tuple[Heartbeat, tuple[tuple[str, Progress], ...]] = Heartbeat(-1, 0, 0), ()
         self._replies: tuple[tuple[str, AppendReply], ...] = ()
 
@@ -66,13 +68,17 @@ class HeartbeatThread:
         """
         core = self._core
         now = core.monotonic()
-        lost_s = now - self._last_tick - LATE_HEARTBEATS * core.timing.heartbeat_s
-        self._last_tick = now
+        lost_s = now - self._last_tick - self._sleep_s - LATE_HEARTBEATS * core.timing.heartbeat_s
+        self._last_tick, self._sleep_s = now, 0.0
         if lost_s > 0:
             core.engine.discount_pause(lost_s, now)
             self._election.discount_pause(lost_s, now)
         self._heartbeat = self._replication.last_heartbeat()
         self._replies = () if core.is_leader or core.halted else self._appends.repeatable_reply()
+
+    def on_sleep(self, seconds: float) -> None:
+        """Record that the next tick is planned in ``seconds``, so that this wait is not mistaken for a pause."""
+        self._sleep_s = max(0.0, seconds - self._core.timing.heartbeat_s)
 
     def beat(self, cpu_s: float, send: Send) -> None:
         """If the event loop is busy, resend the last heartbeat (on a leader) or heartbeat reply (on a follower).

@@ -188,7 +188,7 @@ class RaftNode:
         Thread(target=self._run_heartbeats, args=(cpu_time,), name="pulse", daemon=True).start()
 
     def _run_heartbeats(self, cpu_time: Callable[[], float]) -> None:
-        while not self._running.acquire(timeout=self._timing.heartbeat_s):
+        while not self._running.acquire(timeout=self.replica.idle.heartbeat_s):
             self.replica.heartbeat.beat(cpu_time(), self.links.send_threadsafe)
 
     async def stop(self) -> None:
@@ -214,7 +214,7 @@ class RaftNode:
                 self._tick()
         finally:
             self._timer = None
-            self._start_timer(self.replica.idle.wait_s() + TIMER_SLACK_S)
+            self._start_timer(self.replica.sleep_s() + TIMER_SLACK_S)
 
     def _start_timer(self, idle_s: float = 0.0) -> None:
         """Schedule the next periodic tick, in place of one that is already scheduled."""

@@ -357,6 +357,12 @@ class Replica:
             return True
         return self.snapshots.receiver.has_more_to_do or self.apply_recovery.has_more_to_do
 
+    def sleep_s(self) -> float:
+        """Return how long the caller may wait before the next periodic tick, or 0 if work is in progress."""
+        seconds = self.idle.wait_s()
+        self.heartbeat.on_sleep(seconds)
+        return seconds
+
     def on_durable(self) -> None:
         """Continue the work that was waiting for log entries to become durable on this node's disk. Called after the
         log has synced. The caller must then call :meth:`advance`.

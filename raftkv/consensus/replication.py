@@ -240,10 +240,9 @@ class Replication:
         elif due:
             self._append(peer, progress, [], now)
 
-    def next_heartbeat(self) -> float:
-        """Return the monotonic time at which the next follower is due a heartbeat."""
-        last_sent = min(map(_last_sent, self.progress.values()), default=math.inf)
-        return last_sent + self._core.timing.heartbeat_s
+    def last_sent(self) -> float:
+        """Return the monotonic time since which some follower has been sent nothing."""
+        return min(map(_last_sent, self.progress.values()), default=math.inf)
 
     def retransmit_timeout_s(self, size: int) -> float:
         """Return how long ``size`` bytes may stay unacknowledged before they are resent."""

@@ -22,7 +22,7 @@ def test_an_idle_follower_waits_a_heartbeat_interval_but_not_past_its_election_t
     trio.run("advance n1 100", "settle")
     follower = trio.replica("n2")
     heartbeat_s = follower.core.timing.heartbeat_s
-    assert idle_s(follower) == heartbeat_s
+    assert idle_s(follower) == pytest.approx(heartbeat_s)
     follower.election._deadline = follower.core.monotonic() + heartbeat_s / 4
     assert idle_s(follower) == pytest.approx(heartbeat_s / 4)
 
@@ -64,3 +64,23 @@ def test_resting_delays_neither_check_quorum_nor_an_election(trio):
     assert follower.core.counters["pre_votes"] == 1
     trio.run(f"advance n1 {int(1000 * leader.core.timing.election_max_s) + 21}")
     assert not leader.core.is_leader
+
+
+def test_a_resting_group_wakes_less_often_and_does_not_take_that_for_a_pause(trio):
+    trio.run("run 1500")
+    leader, follower = trio.replica(), trio.replica("n2")
+    timing = leader.core.timing
+    assert timing.heartbeat_s < leader.sleep_s() <= timing.election_min_s / 4
+    assert follower.sleep_s() == pytest.approx(timing.election_min_s / 2)
+    deadline = follower.election.deadline
+    trio.script.stage.members["n2"].clock.now += timing.election_min_s / 2
+    assert follower.rest()
+    assert follower.election.deadline == deadline
+
+
+def test_a_leader_that_has_a_write_to_replicate_stops_resting(trio):
+    trio.run("run 1500", "propose n1 SET k 1")
+    leader = trio.replica()
+    assert not leader.rest()
+    leader.tick()
+    assert leader.sleep_s() <= leader.core.timing.heartbeat_s

@@ -81,7 +81,7 @@ def idle_node():
 
     node._loop = SimpleNamespace(call_later=call_later, call_soon=lambda _callback: None)
     node._timer = None
-    node.replica.idle, node.replica.rest = SimpleNamespace(wait_s=lambda: TIMING.heartbeat_s), lambda: False
+    node.replica.sleep_s, node.replica.rest = lambda: TIMING.heartbeat_s, lambda: False
     node._on_timer()
     assert delays == [TIMING.heartbeat_s + TIMER_SLACK_S]
     return node, delays
