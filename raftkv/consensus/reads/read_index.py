@@ -84,6 +84,8 @@ class ReadIndex:
         """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for an entry to be applied."""
         self.on_remote_read: Callable[[str], None] = lambda _peer: None
         """Called when a follower is about to be sent a read index."""
+        self.after_input: Callable[[Callable[[], None]], object] = lambda work: work()
+        """Runs a function after the reads that have already arrived have asked for their barriers."""
 
     def barrier(self, done: Done) -> None:
         """Call ``done`` once the local state is safe to read, or with an error within the request timeout. If
@@ -138,10 +140,11 @@ class ReadIndex:
             self.fail_all(Cause.READ_STOPPED.error(core.halted))
         if self._confirmed:
             self._finish()
-        if self._waiting:
+        if self._waiting and not core.peers:
             self._send_waiting()
-            if not core.peers:  # a sole voter has confirmed the round by itself
-                self._finish()
+            self._finish()  # a sole voter confirms a round by itself
+        elif self._waiting and not (self._rounds or self._requests):
+            self.after_input(self._send_waiting)
         self.has_work = bool(self._confirmed)
 
     def tick(self) -> None:
@@ -159,6 +162,8 @@ class ReadIndex:
 
     def _send_waiting(self) -> None:
         """Start a round for the waiting reads, unless one is in flight or there is no leader to confirm it."""
+        if not self._waiting:
+            return
         if self._core.is_leader:
             self._start_round()
         else:

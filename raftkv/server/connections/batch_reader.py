@@ -31,15 +31,16 @@ class BatchReader:
 
     def __init__(self, node: ConnectionHost, input_round: InputRound) -> None:
         self._node = node
-        self._round = input_round
         self._loop = asyncio.get_running_loop()
         self._socket_states: dict[int, ClientSocket] = {}
         self._epoll = select.epoll()
-        self._loop.add_reader(self._epoll.fileno(), self._read)
+        self._loop.add_reader(self._epoll.fileno(), input_round.run)
+        input_round.read_input = self._read
 
     def close(self) -> None:
         """Stop reading. The connections must already be closed."""
         self._loop.remove_reader(self._epoll.fileno())
+        self._socket_states.clear()
         self._epoll.close()
 
     # ------------------------------------------------------------ registration
@@ -69,32 +70,29 @@ class BatchReader:
 
     # ------------------------------------------------------------ reading
     def _read(self) -> None:
+        if not self._socket_states or not (events := self._epoll.poll(0, SOCKETS_MAX)):
+            return
         node = self._node
         settings, routing = node.settings, node.routing
-        events = self._epoll.poll(0, SOCKETS_MAX)
         try:
             table = None if routing.slow_path_only else routing.table
             batches, others = read_sockets(events, self._socket_states, settings.proto_max_bulk_len, node.now, table)
         except Exception as error:  # noqa: BLE001 -- what was read from these sockets is lost
             _close([self._socket_states[socket] for socket, _ in events if socket in self._socket_states], error)
             return
-        self._round.is_open = True
-        try:
-            for found in batches:
-                try:
-                    batch = SharedBatch(found, settings.client_output_buffer_limit, node.metrics)
-                    if node.account.monitors.clients:
-                        self._show_scripts(batch)
-                    if batch.writes:
-                        batch.socket_states[0].owner.writer.submit(batch)
-                    else:
-                        batch.socket_states[0].owner.reader.add(batch)
-                except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
-                    _close(found[1], error)
-            if others:
-                self._dispatch(others)
-        finally:
-            self._round.finish()
+        for found in batches:
+            try:
+                batch = SharedBatch(found, settings.client_output_buffer_limit, node.metrics)
+                if node.account.monitors.clients:
+                    self._show_scripts(batch)
+                if batch.writes:
+                    batch.socket_states[0].owner.writer.submit(batch)
+                else:
+                    batch.socket_states[0].owner.reader.add(batch)
+            except Exception as error:  # noqa: BLE001 -- the other sockets' data is read already
+                _close(found[1], error)
+        if others:
+            self._dispatch(others)
 
     def _show_scripts(self, batch: SharedBatch) -> None:
         for socket_state, row in zip(batch.socket_states, batch.split(), strict=True):

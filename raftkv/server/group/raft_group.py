@@ -86,6 +86,7 @@ class RaftGroup(Component):
         self._make_copiers(settings, recovery.began)
 
         submit, rng = self.forwarder.submit, Random()  # noqa: S311 -- for SRANDMEMBER and eviction samples
+        raft.replica.reads.after_input = self.input_round.call_soon
         self.readers = Readers(raft, machine, rng, self.input_round.call_soon, process.account, self._ticker.tick)
         self.calls = PeerCalls(raft, clock, self.saves.begin_compaction, request_s=settings.request_timeout_ms / 1000)
         self.acl_replicator = AclReplicator(

@@ -7,30 +7,44 @@ from collections.abc import Callable
 
 
 class InputRound:
-    """A ``call_soon`` that saves a turn of the event loop while client sockets are being read.
+    """A ``call_soon`` whose work runs after the requests that have already arrived from clients have been read.
 
-    The reader sets :attr:`is_open` while it dispatches input, and then calls :meth:`finish`.
+    Clients that have just got a reply often send their next request at once. If the next log entry or read round started
+    without them, the clients would settle into two alternating groups, and each group would pay for a whole round.
     """
 
-    def __init__(self, loop_call_soon: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(self, loop_call_soon: Callable[..., object]) -> None:
         self._loop_call_soon = loop_call_soon
         self._deferred: deque[Callable[[], None]] = deque()
-        self.is_open = False
+        self._is_open = False
+        self.read_input: Callable[[], None] = lambda: None
+        """Reads and dispatches the input of all ready client sockets."""
 
     def call_soon(self, work: Callable[[], None]) -> None:
-        """Call ``work`` at the end of the open round, or else from the event loop."""
-        if self.is_open:
+        """Call ``work`` at the end of the open round, or else from the event loop after another round."""
+        if self._is_open:
             self._deferred.append(work)
         else:
-            self._loop_call_soon(work)
+            self._loop_call_soon(self._run_then, work)
 
-    def finish(self) -> None:
-        """Run the deferred work. Whatever that defers in turn, or leaves undone by raising, goes to the event loop."""
-        self.is_open = False
-        deferred = self._deferred
+    def _run_then(self, work: Callable[[], None]) -> None:
         try:
+            self.run()
+        finally:
+            work()
+
+    def run(self) -> None:
+        """Read client input, then run the work that it deferred. Whatever that work defers in turn, or leaves undone by
+        raising, goes to the event loop.
+        """
+        deferred = self._deferred
+        self._is_open = True
+        try:
+            self.read_input()
+            self._is_open = False
             while deferred:
                 deferred.popleft()()
         finally:
+            self._is_open = False
             while deferred:
                 self._loop_call_soon(deferred.popleft())
