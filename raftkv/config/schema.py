@@ -372,7 +372,7 @@ class SettingsSchema:
         unit="milliseconds",
     )
     spare_follower_delay_ms: int = _setting(
-        5,
+        10,
         Integer(0, 1000),
         "Under load, followers that a majority does not need get new entries in one batch per this interval (at most "
         "heartbeat_ms), which saves CPU time and syncs. A stalled follower delays writes once by this long. 0 sends "

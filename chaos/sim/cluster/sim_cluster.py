@@ -19,7 +19,7 @@ from chaos.sim.profiles import Profile
 from raftkv.consensus.core import Timing
 
 SPARE_DELAY_S: Final = 0.02
-"""Four times the default of a real node, because simulated clients write less often."""
+"""Twice the default of a real node, because simulated clients write less often."""
 
 
 class SimCluster:
