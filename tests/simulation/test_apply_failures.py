@@ -195,7 +195,7 @@ def test_an_acknowledged_entry_that_fails_on_replay_everywhere_is_not_aborted_au
     with cluster() as group:
         group.write(3)
         group.settle()
-        index, original = group.leader().log.last_index, StateMachine._expire_state
+        index, original = group.leader().machine.index, StateMachine._expire_state
 
         def regression(machine):
             if machine.index == index:

@@ -171,6 +171,8 @@ FIRST_SEEDS = {"not given": 2, "forgotten": 3, "late timeout": 3}
 def test_an_injected_bug_is_found(monkeypatch, case):
     profile, owner, name, bug, kind = case
     method = getattr(owner, name)
+    if owner is ScriptRuntime:  # commands that run in C would bypass the bug
+        monkeypatch.setattr(owner, "_open_database", lambda _self: None)
     monkeypatch.setattr(owner, name, lambda *args, **named: bug(method, *args, **named))
     run = bank if profile == "bank" else partial(simulate, profile=replace(PROFILES[profile], storm_s=3.0, calm_s=0.5))
     first = FIRST_SEEDS.get(kind, 1)

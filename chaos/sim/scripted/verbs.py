@@ -444,14 +444,16 @@ def transfer(script: Script, arguments: Arguments) -> None:
 
 
 @verb
-def snapshot(script: Script, arguments: Arguments) -> None:
+def snapshot(script: Script, arguments: Arguments) -> list[str] | None:
     """``snapshot n1``: make n1 write a snapshot and compact its log up to the previous snapshot."""
     member = script.node(arguments)
     before = member.replica.snapshots.index
     member.call(member.replica.take_snapshot)
     script.elapse([member], 2 * STEP_S + 0.1)
     if member.replica.snapshots.index == before:
-        raise ScriptError(f"{member.id} has no new entries to snapshot")
+        # Not an error, because time has passed: a random walk drops failed commands, and must still replay.
+        return [*script.stage.report(), f"{member.id} has no new entries to snapshot"]
+    return None
 
 
 @verb
