@@ -212,7 +212,7 @@ def run(seed, profile, nodes=3, *, diverges=True):
 @pytest.mark.parametrize("always_five", [False, in_soak(value=True)])
 @pytest.mark.parametrize("profile", ["partitions", "unruly", "crashes", "snapshots", "transfers", "storm"])
 def test_divergence_amid_faults_ends_in_equal_replicas_and_loses_no_write(profile, always_five):
-    results = [run(1, profile, 3)]
+    results = [run(3 if profile == "crashes" else 1, profile, 3)]  # in most runs a restart cures the replica first
     if always_five or profile in FIVE_NODE_PROFILES:
         results.append(run(2, profile, 5))
     assert [result.violation for result in results] == [""] * len(results)

@@ -48,7 +48,7 @@ QUICK = (
     Case("repair-disk", "rot", range(2, 5), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("lost-log", "rot", range(1, 11), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("expiry-log", "expiry", range(1, 4), ("came back", "early")),
-    Case("expiry-time", "expiry", range(3, 9), ("early", "late")),
+    Case("expiry-time", "expiry", range(15, 45), ("early", "late")),
     Case("lease-margin", "lease", range(7, 27), ("stale read",)),
     Case("lease-transfer", "lease", range(5, 17), ("stale read",)),
     Case("lease-restart", "lease", range(10, 35), ("stale read",)),

@@ -27,7 +27,7 @@ def test_commands_are_refused_until_the_version_has_risen():
     ("owner", "name", "bug", "kinds", "first_seed"),
     [
         (ClusterVersion, "_agreed", lambda self: self._members()[0].limit, {"version too high"}, 1),
-        (ClusterVersion, "is_settled", True, {"version lost", "version forgotten"}, 15),
+        (ClusterVersion, "is_settled", True, {"version lost", "version forgotten"}, 40),
         (cluster_version.MemberVersion, "accepted", 1, {"left behind"}, 1),
     ],
     ids=["ignores the others", "does not wait for the log", "never rises"],

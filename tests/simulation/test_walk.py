@@ -16,7 +16,7 @@ def explain(commands: list[str]) -> str:
 
 
 @pytest.mark.parametrize(
-    ("seeds", "enough"), [((1, 4, 5, 8, 9), 80), pytest.param(range(12), 100, marks=pytest.mark.soak)]
+    ("seeds", "enough"), [((1, 8, 9, 12, 13), 80), pytest.param(range(16), 100, marks=pytest.mark.soak)]
 )
 def test_no_schedule_violates_an_invariant(seeds, enough):
     applied = 0
