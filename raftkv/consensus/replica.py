@@ -315,8 +315,8 @@ class Replica:
         Return True if the caller must soon call :meth:`tick`, because more has happened or remains to be applied.
         """
         core = self.core
-        if core.changed:
-            return True
+        if core.changed or core.halted:
+            return core.changed
         try:
             if core.may_commit:
                 core.may_commit = False

@@ -1,0 +1,22 @@
+"""A halted member changes nothing further, however it is called."""
+
+from __future__ import annotations
+
+from raftkv.errors import InvariantError
+
+
+def test_a_halted_member_does_not_retry_the_entry_that_halted_it(trio, monkeypatch):
+    follower, attempts = trio.replica("n2"), []
+
+    def fail_once(index, _entry):
+        attempts.append(index)
+        if len(attempts) == 1:
+            raise InvariantError("the state is damaged")
+
+    monkeypatch.setattr(follower.machine, "apply", fail_once)
+    applied = follower.core.applied
+    trio.write(1)
+    assert "the state is damaged" in follower.core.halted
+    follower.tick()
+    assert not follower.advance()  # a node calls this whenever a peer has sent something
+    assert (attempts, follower.core.applied) == ([applied + 1], applied)
