@@ -209,11 +209,11 @@ class RaftNode:
     def _on_timer(self) -> None:
         if self._stopped or self._loop is None:
             return
+        self._timer = None
         try:
             if not self.replica.rest():
                 self._tick()
         finally:
-            self._timer = None
             self._start_timer(self.replica.sleep_s() + TIMER_SLACK_S)
 
     def _start_timer(self, idle_s: float = 0.0) -> None:

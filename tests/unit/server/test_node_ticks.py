@@ -94,3 +94,11 @@ def test_an_idle_node_ticks_often_again_as_soon_as_it_has_work(event):
     node.replica.reads = SimpleNamespace(barrier=lambda _done: None, has_work=False)
     event(node)
     assert delays == [TIMING.heartbeat_s / TICKS_PER_HEARTBEAT]
+
+
+def test_a_periodic_tick_that_finds_more_work_leaves_one_timer():
+    node, delays = idle_node()
+    delays.clear()  # the timer fires
+    node.replica.has_more_to_do = True
+    node._on_timer()
+    assert len(delays) == 1
