@@ -1,7 +1,8 @@
 """Lets a member sleep longer between ticks, and skip most of them while its group is idle.
 
 Replicating entries needs no tick. So unless something else is in progress, a member's timer fires only when a heartbeat
-or an election is due. After a second without any change or new entry, the member also *rests*:
+or an election is due. After a second without any change or new entry, a member other than a leader with
+learners also *rests*:
 
 * It runs one full tick per second, for as long as it stays in contact with its leader or with all voters.
 * A leader sends up to half as many heartbeats, but at least four per election timeout.
@@ -48,6 +49,8 @@ class IdleDetector:
         self._rest_until, self.heartbeat_s = now, core.timing.heartbeat_s
         if was_changed or is_busy or has_grown or core.applied < self._last_index or core.halted:
             self._active_at = now
+        elif core.is_leader and core.learners:
+            return  # ticks time their catch-up rounds, which must be shorter than an election timeout
         elif now - self._active_at >= REST_AFTER_S and self._is_in_contact():
             self._rest_until += RESTING_TICK_S
             self.heartbeat_s = self._resting_heartbeat_s

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.replicator import Promote
+
 
 def idle_s(replica):
     replica.tick()
@@ -84,3 +86,26 @@ def test_a_leader_that_has_a_write_to_replicate_stops_resting(trio):
     assert not leader.rest()
     leader.tick()
     assert leader.sleep_s() <= leader.core.timing.heartbeat_s
+
+
+def run_timer(trio, node_id, seconds):
+    """Run only a member's periodic timer, while it keeps hearing from the others. Scripts run more ticks than that."""
+    replica, clock = trio.replica(node_id), trio.script.stage.members[node_id].clock
+    core, end = replica.core, clock.now + seconds
+    while clock.now < end:
+        clock.now += core.timing.heartbeat_s
+        for peer in core.other_members:
+            replica.replication.contact[peer] = core.engine.last_response[peer] = core.monotonic()
+        if not core.is_leader:
+            replica.election.on_leader_contact()
+        if not replica.rest():
+            replica.tick()
+
+
+def test_an_idle_leader_can_promote_a_learner(trio):
+    trio.run("join n4", "add n1 n4", "run 300")
+    run_timer(trio, "n1", 3.5)
+    leader, errors = trio.replica(), []
+    leader.membership.change(Promote("n4"), lambda _result, error: errors.append(error))
+    trio.run("settle")
+    assert errors == [None]
