@@ -47,7 +47,8 @@ class IdleDetector:
         has_grown, self._last_index = core.log.last_index != self._last_index, core.log.last_index
         self._is_busy = is_busy
         self._rest_until, self.heartbeat_s = now, core.timing.heartbeat_s
-        if was_changed or is_busy or has_grown or core.applied < self._last_index or core.halted:
+        is_behind = core.applied < self._last_index or core.log.durable_sequence < core.log.sequence
+        if was_changed or is_busy or has_grown or is_behind or core.halted:
             self._active_at = now
         elif core.is_leader and core.learners:
             return  # ticks time their catch-up rounds, which must be shorter than an election timeout

@@ -18,6 +18,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.consensus.core import Core
+from raftkv.consensus.heartbeat import LATE_HEARTBEATS
 from raftkv.consensus.transport.messages import PreVote, PreVoteGranted, RequestVote, SnapshotChunk, TimeoutNow, Vote
 
 if TYPE_CHECKING:
@@ -26,8 +27,8 @@ if TYPE_CHECKING:
     from raftkv.errors import RaftKVError
 
 CHECK_GAP_S_MAX: Final = 0.2
-"""At most this much of the time between two stall checks counts as waiting for the disk. A longer gap may mean that
-this process was paused.
+"""At most this much of the time between two stall checks counts as waiting for the disk, unless ticks are normally
+further apart. A longer gap may mean that this process was paused.
 """
 COOLDOWN_S: Final = 5.0
 """The cooldown after an election or a transfer attempt, so that leadership does not bounce between two slow disks."""
@@ -55,7 +56,8 @@ class StallGuard:
         """Update the stall timer, after a tick or a log sync."""
         core, log = self._core, self._core.log
         now = core.monotonic()
-        passed, self._checked_at = min(now - self._checked_at, CHECK_GAP_S_MAX), now
+        gap_s_max = max(CHECK_GAP_S_MAX, LATE_HEARTBEATS * core.timing.heartbeat_s)
+        passed, self._checked_at = min(now - self._checked_at, gap_s_max), now
         if log.durable_sequence < self._waits_for:
             self.waits_s += passed
         else:

@@ -109,3 +109,12 @@ def test_an_idle_leader_can_promote_a_learner(trio):
     leader.membership.change(Promote("n4"), lambda _result, error: errors.append(error))
     trio.run("settle")
     assert errors == [None]
+
+
+def test_a_follower_that_waits_for_its_disk_notices_the_stall_in_time(trio):
+    trio.run("stall n2", "propose n1 SET k 1")
+    follower = trio.replica("n2")
+    trio.run("deliver n1->n2")
+    follower.core.committed = follower.core.log.last_index  # a spare follower gets entries that are already committed
+    run_timer(trio, "n2", follower.core.timing.stall_s + 0.2)
+    assert follower.stall.stalled

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+from dataclasses import replace
 
 import pytest
 
@@ -124,7 +124,7 @@ def test_a_stalled_follower_starts_no_transfer(node):
 
 
 def test_a_zero_timeout_disables_stall_detection(node):
-    node.core.timing = SimpleNamespace(stall_s=0.0)
+    node.core.timing = replace(TIMING, stall_s=0.0)
     node.write(3, durable=False)
     assert not node.wait(10 * STALL_S)
 
@@ -151,3 +151,10 @@ def test_a_zero_timeout_disables_stall_detection(node):
 def test_messages_that_would_block_on_the_disk_are_dropped(node, message, refused):
     """In term 3, these are the messages that bring a higher term, involve a vote or offer leadership."""
     assert node.stall.must_drop(message) is refused
+
+
+def test_a_long_heartbeat_interval_does_not_delay_the_detection(node):
+    """A member that only waits for its disk ticks once per heartbeat interval."""
+    node.core.timing = replace(TIMING, heartbeat_s=STALL_S / 4)
+    node.write(3, durable=False)
+    assert node.wait(1.25 * STALL_S, step=STALL_S / 4)
