@@ -208,7 +208,7 @@ class Replica:
         membership.propose = self.propose
         membership.transfer_leadership = lambda: self.transfer.start("", _ignore_error)
         membership.on_voters = self.reads.voters_changed
-        self.reads.on_remote_read = self.replication.on_read_request
+        self.reads.on_remote_read = self._on_remote_read
 
     def _on_control_entry(self, index: int, payload: bytes) -> None:
         if payload[0] == CONFIGURATION:
@@ -450,6 +450,12 @@ class Replica:
             and not self.core.engine.is_about_to_campaign  # an ack may grant a lease, which forbids campaigning
         ):
             self.reads.on_probe(peer, message)
+
+    def _on_remote_read(self, peer: str) -> None:
+        try:
+            self.replication.on_read_request(peer)  # may read older entries from the disk
+        except Exception as error:  # noqa: BLE001 -- halts the node
+            self._halt(error)
 
     def _on_chunk(self, peer: str, message: SnapshotChunk) -> None:
         if message.term == REPAIR_TERM:
