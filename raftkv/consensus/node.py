@@ -154,6 +154,7 @@ class RaftNode:
         self._set_members()
         self.replica.on_leader_change = self._on_leader_change
         self.replica.replication.on_flush_due = self._start_flush_timer
+        self.replica.reads.on_remote_request = self._tick_often
         self.replica.snapshots.on_written = self._on_snapshot
         self.replica.snapshots.receiver.on_end = self._on_received
         self.replica.apply_recovery.on_event = lambda event, index: self._report.warning(event, index=index)
@@ -225,6 +226,11 @@ class RaftNode:
         self._is_idle = idle_s > busy_s
         self._timer = self._loop.call_later(max(busy_s, idle_s), self._on_timer)
 
+    def _tick_often(self) -> None:
+        """End a long wait for the next periodic tick, because work with short timeouts has begun."""
+        if self._is_idle:
+            self._start_timer()
+
     def _start_flush_timer(self, delay_s: float) -> None:
         assert self._loop is not None  # the node has started
         if not self._stopped:
@@ -234,8 +240,7 @@ class RaftNode:
         if not self._tick_scheduled and self._loop is not None:
             self._tick_scheduled = True
             self._loop.call_soon(self._tick)
-            if self._is_idle:
-                self._start_timer()
+            self._tick_often()
 
     def _advance(self) -> None:
         """Commit and apply entries and complete reads, after a peer's messages or a sync of the log."""

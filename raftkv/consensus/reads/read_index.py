@@ -82,6 +82,8 @@ class ReadIndex:
         self.rounds_total = 0
         self.has_work = False
         """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for an entry to be applied."""
+        self.on_remote_request: Callable[[], None] = lambda: None
+        """Called when a follower has asked this leader for a read index."""
         self.on_remote_read: Callable[[str], None] = lambda _peer: None
         """Called when a follower is about to be sent a read index."""
         self.after_input: Callable[[Callable[[], None]], object] = lambda work: work()
@@ -321,6 +323,7 @@ class ReadIndex:
             core.wire.send(peer, ReadIndexReply(message.request, index, now_ms))
 
         self.barrier(reply)
+        self.on_remote_request()
 
     def on_reply(self, message: ReadIndexReply) -> None:
         """Handle the leader's read index: the reads now wait until that index is applied locally."""
