@@ -108,8 +108,8 @@ class Retention:
         grown = core.applied - snapshots.index >= policy.entries
         state_bytes = 0 if snapshots.newest is None else snapshots.newest.content_bytes
         log_bytes = max(policy.log_bytes, policy.state_multiple * state_bytes)
+        self.hold("fallback", self._fallback, log_bytes)
         if grown or snapshots.failed or core.log.bytes_from(snapshots.index + 1) >= log_bytes:
-            self.hold("fallback", self._fallback, log_bytes)
             snapshots.request()
 
     def _fallback(self) -> int:

@@ -166,3 +166,9 @@ def test_the_fallback_grows_with_the_threshold():
     *_, kept, _ = retention(policy(log_bytes=RECORD, state_multiple=2), state_bytes=40 * RECORD, previous=31)
     kept.tick()
     assert kept.first_kept() == 30
+
+
+def test_the_fallback_also_grows_for_a_snapshot_that_is_requested_before_the_threshold():
+    *_, kept, asked = retention(policy(log_bytes=RECORD, state_multiple=2), state_bytes=90 * RECORD, previous=31)
+    kept.tick()
+    assert (asked, kept.first_kept()) == ([], 30)
