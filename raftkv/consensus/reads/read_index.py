@@ -81,7 +81,7 @@ class ReadIndex:
         self.lease = Lease(core)
         self.rounds_total = 0
         self.has_work = False
-        """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for an entry to be applied."""
+        """Whether :meth:`pump` may have something to do: a round has ended, or reads wait for a commit or an apply."""
         self.on_remote_request: Callable[[], None] = lambda: None
         """Called when a follower has asked this leader for a read index."""
         self.on_remote_read: Callable[[str], None] = lambda _peer: None
@@ -142,12 +142,12 @@ class ReadIndex:
             self.fail_all(Cause.READ_STOPPED.error(core.halted))
         if self._confirmed:
             self._finish()
+        self.has_work = bool(self._confirmed)
         if self._waiting and not core.peers:
             self._send_waiting()
             self._finish()  # a sole voter confirms a round by itself
         elif self._waiting and not (self._rounds or self._requests):
             self.after_input(self._send_waiting)
-        self.has_work = bool(self._confirmed)
 
     def tick(self) -> None:
         """Fail the reads that have timed out, and repeat the probes that are overdue."""
@@ -173,7 +173,10 @@ class ReadIndex:
 
     def _start_round(self) -> None:
         core = self._core
-        if self._rounds or core.log.term_at(core.committed) != core.term:
+        if self._rounds:
+            return
+        if core.log.term_at(core.committed) != core.term:
+            self.has_work = True  # try again after the next commit
             return
         self._round = number = self._round + 1
         self.rounds_total += 1

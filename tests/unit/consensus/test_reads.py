@@ -60,6 +60,18 @@ def test_a_read_waits_for_a_majority_that_still_follows():
     assert leader.reads.idle
 
 
+def test_a_read_at_a_new_leader_needs_no_tick_once_the_first_entry_of_the_term_commits():
+    leader = Member()
+    leader.change_term(4, leads=True)
+    leader.write(4)
+    leader.barrier()
+    assert leader.pump() == []
+    leader.commit(4)
+    assert leader.reads.has_work
+    leader.reads.pump()
+    assert [type(message) for _, message in leader.take()] == [ReadProbe]
+
+
 def test_five_members_need_two_acks_and_duplicates_count_once():
     leader = Member(("n2", "n3", "n4", "n5"))
     leader.barrier()
