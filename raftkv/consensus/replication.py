@@ -322,7 +322,8 @@ class Replication:
 
     def flush(self) -> None:
         """Send the entries that were held back from spare followers, and the commit index to the followers that no
-        append has brought it to since this call was planned. Plan another call if anything remains to be sent.
+        append has brought it to since this call was planned or within :data:`COMMIT_NOTICE_S`. Plan another call if
+        anything remains to be sent.
         """
         core = self._core
         self.is_flush_planned = False
@@ -337,8 +338,10 @@ class Replication:
                     self._send(peer, progress, now)
                 if progress.hold_until - now > TIMER_SLACK_S:
                     entries_due = min(entries_due, progress.hold_until)
-            elif progress.sent_commit < self.commit_when_planned and not progress.in_flight:
-                self._append(peer, progress, [], now)
+            elif not progress.in_flight:
+                has_paused = now - progress.last_sent >= COMMIT_NOTICE_S
+                if progress.sent_commit < (core.committed if has_paused else self.commit_when_planned):
+                    self._append(peer, progress, [], now)
             if progress.sent_commit < core.committed:
                 notice_due = now + COMMIT_NOTICE_S
         # While entries are held back, writes are so frequent that the next append will carry the commit index.

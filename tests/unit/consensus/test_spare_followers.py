@@ -113,12 +113,23 @@ def test_the_timer_runs_until_every_follower_has_all_entries_and_the_commit_inde
     leader.propose()
     leader.acknowledge("n2", 12)
     leader.commit(12)
-    assert leader.expire_timer() == {"n3": [12]}
-    assert leader.last["n3"].commit == 12
-    assert leader.timers == [DELAY_S]
-    assert leader.expire_timer() == {"n2": []}
-    assert leader.last["n2"].commit == 12
+    assert leader.expire_timer() == {"n2": [], "n3": [12]}
+    assert [message.commit for message in leader.last.values()] == [12, 12]
+    assert leader.expire_timer() == {}
     assert leader.timers == []
+
+
+def test_a_follower_that_has_just_received_an_entry_waits_for_the_next_one_to_carry_the_commit_index():
+    leader = ThriftyLeader()
+    leader.propose()
+    leader.later(leader.timers.pop() - DELAY_S / 16)
+    assert leader.propose() == {"n2": [13]}
+    leader.acknowledge("n2", 13)
+    leader.commit(13)
+    leader.replication.flush()
+    assert leader.sent_entries() == {"n3": [12, 13]}
+    assert leader.expire_timer() == {"n2": []}
+    assert leader.last["n2"].commit == 13
 
 
 def test_a_deposed_leader_sends_nothing_when_its_timer_expires():
