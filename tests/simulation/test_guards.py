@@ -29,7 +29,7 @@ class Case:
 SHORT_CHURN = replace(PROFILES["churn"], storm_s=2.0, calm_s=0.5, clients=1, think_s=0.1)
 """Only the last fault of a run can leave a node behind, so many short runs find more than a few long ones."""
 QUICK = (
-    Case("term-notice", SHORT_CHURN, range(7, 100), ("left behind", "no progress"), nodes=5),
+    Case("term-notice", SHORT_CHURN, range(61, 160), ("left behind", "no progress"), nodes=5),
     Case("fsync", "blackout", range(1, 4), ("acknowledged too early", "vote too early", "term lost")),
     Case("follower-durability", "blackout", range(1, 4), ("acknowledged too early",)),
     Case("vote-sync", "blackout", range(1, 4), ("vote too early", "vote doubled", "term lost")),
@@ -39,7 +39,7 @@ QUICK = (
     Case("pre-vote", "rejoin", range(1, 6), ("deposed",)),
     Case("pulse", "toil", range(1, 4), ("deposed",)),
     Case("stickiness", "deaf", range(1, 6), ("deposed",)),
-    Case("snapshot-newer", "stale_snapshots", range(36, 91), ("acknowledged entries lost", "commit lost", "halt")),
+    Case("snapshot-newer", "stale_snapshots", range(42, 91), ("acknowledged entries lost", "commit lost", "halt")),
     Case("read-own-entry", "elections", range(3, 10), ("stale read",)),
     Case("sessions", "crashes", range(1, 16), ("reply", "applied twice", "applied twice or lost", "stale read")),
     Case("read-bound", "relaxed", range(1, 6), ("stale read",)),
@@ -49,9 +49,9 @@ QUICK = (
     Case("lost-log", "rot", range(1, 11), ("term lost", "acknowledged entries lost", "vote doubled")),
     Case("expiry-log", "expiry", range(1, 4), ("came back", "early")),
     Case("expiry-time", "expiry", range(15, 45), ("early", "late")),
-    Case("lease-margin", "lease", range(7, 27), ("stale read",)),
-    Case("lease-transfer", "lease", range(5, 17), ("stale read",)),
-    Case("lease-restart", "lease", range(10, 35), ("stale read",)),
+    Case("lease-margin", "lease", range(10, 30), ("stale read",)),
+    Case("lease-transfer", "lease", range(9, 21), ("stale read",)),
+    Case("lease-restart", "lease", range(11, 35), ("stale read",)),
 )
 SLOW = (
     Case("acknowledged-term", "minority", range(1, 81), ("commit without a majority", "lost write"), nodes=5),

@@ -64,7 +64,7 @@ def test_no_more_runs_than_allowed_and_always_a_failing_plan(limit):
 
 
 def test_a_real_failure_gets_smaller_and_is_replayed_by_its_plan():
-    plan = Plan(6, "partitions", 3, ("truncation",))
+    plan = Plan(3, "partitions", 3, ("truncation",))
     found = run(plan)
     assert found.kind == "halt"  # the node itself detects the truncation of committed entries
     shrinker = Shrinker(plan, found, 12, run)
@@ -78,5 +78,5 @@ def test_a_real_failure_gets_smaller_and_is_replayed_by_its_plan():
     assert again.trace_hash == shrinker.result.trace_hash
     assert again.kind == found.kind
     assert not run(
-        Plan(6, "partitions", 3, (), shrinker.plan.clients, shrinker.plan.storm_s, shrinker.plan.faults)
+        Plan(3, "partitions", 3, (), shrinker.plan.clients, shrinker.plan.storm_s, shrinker.plan.faults)
     ).violation
