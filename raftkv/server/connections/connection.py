@@ -147,7 +147,6 @@ class Connection(Dispatcher):
     def connection_lost(self, _exc: Exception | None) -> None:
         client = self.client
         self.node.batch_reader.remove(client.socket_state)
-        client.socket_state.lane = None
         self._mark_closed()
         self._backlog.clear()
         if self._task is not None:

@@ -102,6 +102,7 @@ class ReplyWriter(asyncio.Protocol):
     def _mark_closed(self) -> None:
         self.state = CLOSED
         self.client.closing = True
+        self.client.socket_state.lane = None  # a shared batch would write to the socket, which is still open
 
     def close(self) -> None:
         """Flush what is buffered, then close."""

@@ -157,3 +157,11 @@ def test_a_response_with_too_few_replies_leaves_every_outcome_unknown(node):
     peers, batch = share(node, "INCR n", "INCR n")
     batch.complete_raw(b":1\r\n")
     assert [output.split()[0] for output in outputs(peers)] == [b"-UNKNOWN"] * 2
+
+
+def test_a_client_disconnected_for_its_reply_joins_no_later_batch(node, replicate):
+    # The socket stays open until the next loop iteration, so a later row's reply would take the dropped one's place.
+    (peer,), batch = share(node, f"SETRANGE big {LIMIT} x|GET big")
+    replicate(batch)
+    assert peer.state is CLOSED
+    assert not join_batch([], peer.client.socket_state, resp("GET other"), LIMIT, node.routing.table)
