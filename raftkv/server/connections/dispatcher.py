@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from itertools import takewhile
 from operator import itemgetter
 from typing import Final
@@ -23,7 +23,7 @@ from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
 from raftkv.protocol.replies import QUEUED, Reply
-from raftkv.server.client_state import SESSION_RUN, ResolvedCommand, resolve
+from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
@@ -206,15 +206,21 @@ class Dispatcher(ReplySequencer):
         routing, rights = self._routing, self.client.rights
         if start == len(commands) or not self.fast_path or routing.slow_path_only:
             return kind, start
-        kinds = map(routing.kinds.get, map(_NAME, map(commands.__getitem__, range(start, len(commands)))))
-        # Reads such as MEMORY USAGE report on this node, so they must not follow a write into the log.
-        found = [*takewhile(bool if commands[start - 1][0] in routing.kinds else {kind}.__contains__, kinds)]
+        rest: Iterable[Argv] = map(commands.__getitem__, range(start, len(commands)))
         if rights is not None:
-            for count, argv in enumerate(commands[start : start + len(found)]):
-                if not is_batchable(rights, routing.batchable[argv[0]], argv):
-                    del found[count:]
-                    break
+            plain = routing.batchable
+            rest = takewhile(lambda argv: argv[0] in plain and is_batchable(rights, plain[argv[0]], argv), rest)
+        joins = bool if self._may_mix_kinds(commands, start - 1) else {kind}.__contains__
+        found = [*takewhile(joins, map(routing.kinds.get, map(_NAME, rest)))]
         return WRITE if WRITE in found else kind, start + len(found)
+
+    def _may_mix_kinds(self, commands: list[Argv], at: int) -> bool:
+        """Return whether the batch that begins with ``commands[at]`` may take reads into the log with its writes."""
+        kinds = self._routing.kinds
+        if self.reader.consistency is LINEARIZABLE:
+            return commands[at][0] in kinds  # reads such as MEMORY USAGE report on this node
+        # These reads need no quorum, so they enter the log only as on the fast path: in a pipeline of data commands.
+        return not at and all(map(kinds.__contains__, map(_NAME, commands)))
 
     def _start_batch(self, kind: int, first: ResolvedCommand, batch: list[Argv], raw: bytes | None) -> None:
         client, counts = self.client, None

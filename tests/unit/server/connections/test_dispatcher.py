@@ -10,6 +10,7 @@ import pytest
 from raftkv.commands.registry import TABLE, lookup
 from raftkv.protocol.replies import OK
 from raftkv.server.access import session_signature
+from raftkv.server.client_state import LINEARIZABLE, LOCAL
 
 SESSION = "ab" * 16
 RESTRICTED = "+@all -del ~k* &*"
@@ -188,3 +189,29 @@ def test_session_requests_are_pipelined_but_a_rejected_one_keeps_its_place(node,
     node.complete(1)
     node.complete(2)
     assert peer.read().startswith(b":1\r\n:2\r\n-ERR unknown command")
+
+
+@pytest.mark.parametrize(
+    ("consistency", "others", "started"),
+    [(LINEARIZABLE, ["PING"], 3), (LOCAL, ["PING"], 1), (LOCAL, [], 3)],
+    ids=["linearizable", "local", "local without a server command"],
+)
+def test_a_local_read_beside_a_server_command_needs_no_quorum(node, peer, consistency, others, started):
+    node.requests.consistency = peer.client.consistency = consistency
+    peer.connection.data_received(b"".join(f"{line}\r\n".encode() for line in ("GET a", "SET b 1", "GET b", *others)))
+    assert [request.count for request in node.requests] == [started]
+
+
+def test_the_scripts_of_a_restricted_user_are_examined_in_linear_time(node):
+    looked_up = []
+
+    class Kinds(dict):
+        def get(self, name):
+            looked_up.append(name)
+            return self[name]
+
+    node.restrict("+@all ~app:*")
+    node.routing.kinds = Kinds(node.routing.kinds)
+    node.connect().send(*["EVALSHA ab 1 app:k"] * 50)
+    assert len(node.requests) == 50
+    assert len(looked_up) <= 100
