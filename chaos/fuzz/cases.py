@@ -180,8 +180,10 @@ class CaseGenerator:
         last request is sometimes sent twice, as a retry.
         """
         calls = self._calls()
-        groups = [group_of(batch.TXN, database, calls[1:])] if calls[1:] else []
-        groups.append(group_of(batch.PLAIN, database, calls[:1]))
+        if len(calls) % 2:
+            groups = [group_of(batch.PLAIN, database, [call]) for call in calls]
+        else:
+            groups = [group_of(batch.TXN, database, calls[1:]), group_of(batch.PLAIN, database, calls[:1])]
         for at, group in enumerate(groups):
             self._sequence += 1
             groups[at] = group._replace(run=SessionRequest(self._session, self._sequence, max(self._sequence - 3, 0)))

@@ -4,7 +4,8 @@
 * :func:`scan` classifies a pipeline without creating an object for any argument, and :func:`scan_groups` does the same
   for transactions and session requests;
 * :func:`run` executes the most common commands from RESP bytes to encoded replies, directly on the dicts of a database,
-  and :func:`run_each` does the same for the input of many clients;
+  and :func:`run_each` and :func:`run_sessions` do the same for the input of many clients and for session requests;
+* :func:`read_groups` decodes the common parts of a log entry;
 * :func:`split_replies` and :func:`decode_scalars` take encoded replies apart;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
   :func:`apply_strings` applies such operations from other members;
@@ -50,9 +51,11 @@ try:
         parse,
         patch,
         read_frames,
+        read_groups,
         read_sockets,
         run,
         run_each,
+        run_sessions,
         scan,
         scan_groups,
         split_replies,
@@ -72,9 +75,11 @@ except ImportError:
         parse,
         patch,
         read_frames,
+        read_groups,
         read_sockets,
         run,
         run_each,
+        run_sessions,
         scan,
         scan_groups,
         split_replies,
@@ -100,9 +105,11 @@ __all__ = [
     "parse",
     "patch",
     "read_frames",
+    "read_groups",
     "read_sockets",
     "run",
     "run_each",
+    "run_sessions",
     "scan",
     "scan_groups",
     "split_replies",

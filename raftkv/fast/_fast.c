@@ -6,8 +6,10 @@
 #include "commands.h"
 #include "eventual.h"
 #include "frames.h"
+#include "groups.h"
 #include "listpacks.h"
 #include "replies.h"
+#include "sessions.h"
 #include "sockets.h"
 #include "values.h"
 
@@ -300,6 +302,61 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
     return NULL;
 }
 
+/* Run a Group if it is a new session request for one of the commands in the set `scalars`, and append its result. */
+static Outcome run_session_request(Run *run, const Sessions *sessions, PyObject *scalars, PyObject *group, PyObject *results)
+{
+    NewRequest request;
+    Prepared one;
+    Py_buffer data;
+    const char *at, *end;
+    Outcome outcome = FALLBACK;
+    if (natural_of(PyTuple_GET_ITEM(group, FIELD_KIND)) != GROUP_PLAIN ||
+        natural_of(PyTuple_GET_ITEM(group, FIELD_COMMANDS)) != 1 || PyTuple_GET_ITEM(group, FIELD_RUN) == Py_None ||
+        !find_new_request(sessions, PyTuple_GET_ITEM(group, FIELD_RUN), &request) ||
+        PyObject_GetBuffer(PyTuple_GET_ITEM(group, FIELD_DATA), &data, PyBUF_SIMPLE))
+        return FALLBACK;
+    at = data.buf;
+    end = at + data.len;
+    run->replies.size = 0;
+    if (prepare_command(run, &at, end, &one) && at == end && PySet_Contains(scalars, names[one.command - COMMANDS]) > 0)
+        outcome = run_one(run, &one);
+    PyBuffer_Release(&data);
+    return outcome == DONE ? append_new(results, record_request(sessions, &request, &run->replies)) : outcome;
+}
+
+static PyObject *run_sessions(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
+{
+    PyObject *groups, *scalars, *results, *database = NULL;
+    Sessions sessions;
+    Py_ssize_t at;
+    Outcome outcome = DONE;
+    Run run;
+    if (nargs != 3 + DATABASE_ARGUMENTS || !PyList_CheckExact(groups = args[0]) || !PyTuple_CheckExact(args[2])) {
+        PyErr_SetString(PyExc_TypeError, "run_sessions(groups, at, sessions, ...)");
+        return NULL;
+    }
+    at = PyLong_AsSsize_t(args[1]);
+    if (PyErr_Occurred() ||
+        !PyArg_ParseTuple(args[2], "O!OnO!", &PyDict_Type, &sessions.by_id, &sessions.now_ms, &sessions.replies_max,
+                          &PyFrozenSet_Type, &scalars) ||
+        !run_init(&run, args + 3) || !(results = PyList_New(0)))
+        return NULL;
+    for (; outcome == DONE && usable(&run) && at >= 0 && at < PyList_GET_SIZE(groups); at++) {
+        PyObject *group = PyList_GET_ITEM(groups, at);
+        if (!PyTuple_Check(group) || PyTuple_GET_SIZE(group) != GROUP_FIELDS)
+            break;
+        database = database ? database : PyTuple_GET_ITEM(group, FIELD_DATABASE);
+        if (natural_of(PyTuple_GET_ITEM(group, FIELD_DATABASE)) != natural_of(database))
+            break;
+        outcome = run_session_request(&run, &sessions, scalars, group, results);
+    }
+    replies_free(&run.replies);
+    if (outcome != FAILED && !PyErr_Occurred())
+        return Py_BuildValue("(Nn)", results, run.size_change);
+    Py_DECREF(results);
+    return NULL;
+}
+
 static inline int slot_of_key(PyObject *key) { return slot_of(&(Arg){PyBytes_AS_STRING(key), PyBytes_GET_SIZE(key)}); }
 
 /* Prefetch a window of keys from index `from`. Eviction victims are never in the CPU cache. */
@@ -353,6 +410,8 @@ static PyMethodDef FUNCTIONS[] = {
     {"decode_scalars", decode_scalars, METH_O, NULL},
     {"run", (PyCFunction)(void (*)(void))run, METH_FASTCALL, NULL},
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},
+    {"run_sessions", (PyCFunction)(void (*)(void))run_sessions, METH_FASTCALL, NULL},
+    {"read_groups", (PyCFunction)(void (*)(void))read_groups, METH_FASTCALL, NULL},
     {"delete_keys", (PyCFunction)(void (*)(void))delete_keys, METH_FASTCALL, NULL},
     {"weigh", weigh, METH_O, NULL},
     {"capture_strings", capture_strings, METH_VARARGS, NULL},
@@ -390,6 +449,9 @@ static int constants_init(void)
         {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
         {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
         {&name_decrypt, "decrypt"}, {&name_encrypt, "encrypt"},
+        {&name_session, "session"}, {&name_sequence, "sequence"},     {&name_acknowledged, "acknowledged"},
+        {&name_ttl_ms, "ttl_ms"},   {&name_used_ms, "used_ms"},       {&name_replies, "replies"},
+        {&name_session_run, "RAFT.SESSION RUN"},
     };
     for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
         if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))

@@ -8,9 +8,11 @@ from raftkv.fast.plain import murmur as murmur
 from raftkv.fast.plain import parse as parse
 from raftkv.fast.plain import patch as patch
 from raftkv.fast.plain import read_frames as read_frames
+from raftkv.fast.plain import read_groups as read_groups
 from raftkv.fast.plain import read_sockets as read_sockets
 from raftkv.fast.plain import run as run
 from raftkv.fast.plain import run_each as run_each
+from raftkv.fast.plain import run_sessions as run_sessions
 from raftkv.fast.plain import scan as scan
 from raftkv.fast.plain import scan_groups as scan_groups
 from raftkv.fast.plain import split_replies as split_replies

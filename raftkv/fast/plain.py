@@ -96,6 +96,7 @@ def _short_commands(
 LOCAL: Final = 0
 READ: Final = 1
 WRITE: Final = 2
+SESSION: Final = 3
 
 Permit: TypeAlias = dict[bytes, tuple[int, tuple[bytes, ...]]]
 """The commands that a restricted client may run without a full ACL check, by upper-case name.
@@ -222,6 +223,36 @@ def run_each(_rows: list[bytes], _proto: int, *_database: Any) -> tuple[list[Any
     return [], 0, 0
 
 
+SessionTable: TypeAlias = tuple[dict[bytes, Any], int, int, frozenset[bytes]]
+"""What :func:`run_sessions` needs besides a database: (the sessions by id, the time, the maximum of unacknowledged
+replies per session, the commands whose reply is always a string, an integer or nil).
+"""
+
+
+def run_sessions(
+    _groups: list[Any], _at: int, _sessions: SessionTable, _proto: int, *_database: Any
+) -> tuple[list[tuple[bytes, bytes]], int]:
+    """Like :func:`run`, for the groups of a log entry from index ``_at`` on, as long as each is a new session request
+    for one command in the same database. ``_proto`` must be 2.
+
+    Store each reply in its session. Return these (RESP2, RESP3) pairs and the change in the number of keys. The Python
+    version executes nothing: :mod:`raftkv.machine.sessions` defines the behaviour.
+    """
+    return [], 0
+
+
+def read_groups(
+    _entry: Buffer, at: int, _new_group: Callable[..., Any], _new_run: Callable[..., Any], /
+) -> tuple[list[Any], int]:
+    """Decode a log entry's groups from offset ``at`` on, as long as they are valid and hold independent commands, in a
+    session or not. Return them and the offset of the next.
+
+    ``_new_group`` takes the tuple of a group's fields, and ``_new_run`` takes (session, sequence, acknowledged). The
+    Python version decodes nothing: :mod:`raftkv.machine.batch` defines the format.
+    """
+    return [], at
+
+
 def delete_keys(_keys: list[bytes], _proto: int, *_database: Any) -> tuple[int, int]:
     """Delete keys in order, stopping at the first key that a client is blocked on.
 
@@ -281,9 +312,11 @@ BATCH_COMMANDS: Final = 1024
 
 Lane: TypeAlias = tuple[int, int]
 """The key by which the input of different clients is batched: database and RESP version."""
-CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[bytes], list[int], bool, dict[bytes, int]]"
+CommandBatch: TypeAlias = "tuple[Lane, list[ClientSocket], list[Any], list[int], int, dict[bytes, int]]"
 """The input of several clients that can run together: (the batching key that the clients share, the clients, the input
-of each (its *row*), the number of commands in each row, whether every row writes, the command counts by name).
+of each (its *row*), the number of commands in each row, the kind of every row, the command counts by name).
+
+A row of kind READ or WRITE is bytes. One of kind SESSION is the :data:`ScannedGroup` of one session request.
 """
 
 
@@ -348,7 +381,8 @@ def read_sockets(
     """Read the ready sockets in ``events``, and return (batches of commands, other input).
 
     A batch combines the input of clients that have the same :attr:`ClientSocket.lane` and nothing in flight, if
-    :func:`scan` accepts that input as data commands. Nothing is batched if ``table`` is None.
+    :func:`scan` accepts that input as data commands. Single session requests of unrestricted users are batched too, if
+    :func:`scan_groups` accepts them. Nothing is batched if ``table`` is None.
 
     Other input is a list of (socket, data) in arrival order. The data is ``b""`` if nothing has arrived yet, and None
     if the connection is closed.
@@ -380,9 +414,9 @@ def join_batch(
     if lane is None or client.in_flight or (found := scan(row, word_bytes_max, client.permit, table)) is None:
         return False
     size, kind, names, client.last_command = found
-    batch = next((batch for batch in reversed(batches) if batch[0] is lane and batch[4] == (kind == WRITE)), None)
+    batch = next((batch for batch in reversed(batches) if batch[0] is lane and batch[4] == kind), None)
     if batch is None or sum(map(len, batch[2])) + len(row) > BATCH_BYTES or sum(batch[3]) + size > BATCH_COMMANDS:
-        batch = (lane, [], [], [], kind == WRITE, {})
+        batch = (lane, [], [], [], kind, {})
         batches.append(batch)
     _, members, rows, sizes, _, counts = batch
     members.append(client)

@@ -2,14 +2,14 @@
 #ifndef RAFTKV_SCAN_H
 #define RAFTKV_SCAN_H
 
+#include "groups.h"
 #include "permits.h"
 
-enum { LOCAL, READ, WRITE };
+enum { LOCAL, READ, WRITE, SESSION };
 enum {
     DISTINCT_MAX = 64,       /* different commands in one pipeline */
     OTHER_NAME_BYTES_MAX = 32,
     SESSION_WORDS = 5,       /* RAFT.SESSION RUN id sequence acknowledged */
-    SESSION_ID_BYTES = 16,
 };
 
 /* What a client may send. `permit` and `table` are NULL or None if there is none. */
@@ -275,21 +275,20 @@ static PyObject *read_session_request(const char **at, const char *end, const Ru
 }
 
 /* Consume one transaction or session request, and return its ScannedGroup. NULL: there is none, or an exception. */
-static PyObject *read_group(const char **at, const char *end, const Rules *rules)
+static PyObject *read_group(const char **at, const char *end, const Rules *rules, Summary *summary)
 {
     const char *start = *at;
-    Summary summary;
     SessionHead head = {.sequence = 0};
     int is_transaction = read_bare(at, end, "MULTI");
-    PyObject *raw = (is_transaction ? read_transaction : read_session_request)(at, end, rules, &summary, &head);
+    PyObject *raw = (is_transaction ? read_transaction : read_session_request)(at, end, rules, summary, &head);
     PyObject *name, *session, *found = NULL;
     if (!raw)
         return NULL;
-    name = Py_NewRef(is_transaction ? Py_None : summary.last);
+    name = Py_NewRef(is_transaction ? Py_None : summary->last);
     session = head.sequence ? Py_BuildValue("(y#LL)", head.id, (Py_ssize_t)SESSION_ID_BYTES, head.sequence, head.acknowledged)
                             : Py_NewRef(Py_None);
     if (session)
-        found = Py_BuildValue("(y#OnOO)", start, (Py_ssize_t)(*at - start), raw, summary.count, name, session);
+        found = Py_BuildValue("(y#OnOO)", start, (Py_ssize_t)(*at - start), raw, summary->count, name, session);
     Py_XDECREF(session);
     Py_DECREF(name);
     Py_DECREF(raw);
@@ -308,7 +307,8 @@ static PyObject *scan_groups(PyObject *Py_UNUSED(module), PyObject *const *args,
     end = p + data.len;
     groups = p < end ? PyList_New(0) : NULL;
     while (groups && p < end) {
-        PyObject *group = read_group(&p, end, &rules);
+        Summary summary;
+        PyObject *group = read_group(&p, end, &rules, &summary);
         if (!group || PyList_Append(groups, group))
             Py_CLEAR(groups);
         Py_XDECREF(group);

@@ -143,6 +143,8 @@ static int send_records(ClientSocket *client, PyObject *records)
 }
 
 /* ---------------------------------------------------------------- receive */
+static PyObject *name_session_run;
+
 typedef struct {
     int socket;
     Py_ssize_t size; /* 0 if no data is available, -1 if the connection is closed */
@@ -161,7 +163,7 @@ static Py_ssize_t receive(Arrival *arrivals, Py_ssize_t at, Py_ssize_t count, ch
     return at;
 }
 
-/* Clients that share a batching key (`lane`), each with its input as one row. Reads and writes are batched apart. The
+/* Clients that share a batching key (`lane`), each with its input as one row. Each kind is batched apart. The
  * references are borrowed from the batch's tuple in Classifier.found. */
 typedef struct {
     PyObject *lane, *clients, *rows, *sizes, *counts;
@@ -188,7 +190,7 @@ static CommandBatch *batch_for(Classifier *all, PyObject *lane, int kind, Py_ssi
         return one;
     if (one == all->batches + BATCHES_MAX)
         return NULL;
-    created = Py_BuildValue("(O[][][]O{})", lane, kind == WRITE ? Py_True : Py_False);
+    created = Py_BuildValue("(O[][][]i{})", lane, kind);
     failed = !created || PyList_Append(all->found, created);
     Py_XDECREF(created);
     if (failed)
@@ -199,34 +201,50 @@ static CommandBatch *batch_for(Classifier *all, PyObject *lane, int kind, Py_ssi
     return one;
 }
 
-/* Add the client's input to a batch if it is whole data commands that may run at once. Return whether it was added; the
- * caller must check for an exception. */
-static int join_batch(Classifier *all, ClientSocket *client, PyObject *row, double now)
+/* Return the row for input that is data commands, or one session request of an unrestricted user. NULL for any other
+ * input, or with an exception. */
+static PyObject *row_of(PyObject *input, const Rules *rules, Summary *summary)
+{
+    const char *start = PyBytes_AS_STRING(input), *at = start, *end = at + PyBytes_GET_SIZE(input);
+    PyObject *request;
+    scan_commands(&at, end, rules, summary);
+    if (summary->count || PyErr_Occurred())
+        return at == end ? Py_NewRef(input) : NULL;
+    if ((rules->permit && rules->permit != Py_None) || read_bare(&at, end, "MULTI"))
+        return NULL;
+    request = read_group(&at, end, rules, summary);
+    summary->kind = SESSION;
+    if (at < end)
+        Py_CLEAR(request);
+    return request;
+}
+
+/* Add the client's input to a batch if it may run at once. Return whether it was added; the caller must check for an
+ * exception. */
+static int join_batch(Classifier *all, ClientSocket *client, PyObject *input, double now)
 {
     const Rules rules = {all->arg_bytes_max, client->permit, all->table};
-    const char *at = PyBytes_AS_STRING(row), *end = at + PyBytes_GET_SIZE(row);
     Summary summary;
     CommandBatch *batch;
-    PyObject *size;
+    PyObject *row, *size;
     int joined;
-    if (all->table == Py_None || !client->lane || client->lane == Py_None || client->in_flight)
+    if (all->table == Py_None || !client->lane || client->lane == Py_None || client->in_flight ||
+        !(row = row_of(input, &rules, &summary)))
         return 0;
-    scan_commands(&at, end, &rules, &summary);
-    if (!summary.count || at < end)
-        return 0;
-    batch = batch_for(all, client->lane, summary.kind, PyBytes_GET_SIZE(row), summary.count);
+    batch = batch_for(all, client->lane, summary.kind, PyBytes_GET_SIZE(input), summary.count);
     size = batch ? PyLong_FromSsize_t(summary.count) : NULL;
     joined = size && !PyList_Append(batch->clients, (PyObject *)client) && !PyList_Append(batch->rows, row) &&
              !PyList_Append(batch->sizes, size) && summary_tally(&summary, batch->counts);
     Py_XDECREF(size);
+    Py_DECREF(row);
     if (!joined)
         return 0;
-    batch->bytes += PyBytes_GET_SIZE(row);
+    batch->bytes += PyBytes_GET_SIZE(input);
     batch->commands += summary.count;
     client->in_flight = 1;
     client->commands += summary.count;
     client->last_interaction = now;
-    Py_XSETREF(client->last_command, Py_NewRef(summary.last));
+    Py_XSETREF(client->last_command, Py_NewRef(summary.kind == SESSION ? name_session_run : summary.last));
     return 1;
 }
 

@@ -34,6 +34,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv.errors import InvariantError
+from raftkv.fast import read_groups
 from raftkv.protocol.parser import parse_in_chunks
 from raftkv.versions import LATEST
 
@@ -69,6 +70,7 @@ _NO_WATCHES: Final = _COUNT.pack(0)
 _ENTRY_BYTES: Final = _ENTRY.size
 _GROUP_BYTES: Final = _GROUP.size
 
+RUN_HEAD_BYTES: Final = _RUN.size
 SESSION_ID_BYTES: Final = 16
 COMMAND_BYTES_MIN: Final = 10
 """The size of the shortest command (``*1 $0`` and three CRLFs). It bounds how many commands a group can declare."""
@@ -114,6 +116,8 @@ new_group: Final = partial(tuple.__new__, Group)
 """Makes a :class:`Group` from a tuple of all its fields, several times as fast as the constructor."""
 plain_head: Final = partial(_GROUP.pack, PLAIN)
 """Encodes (database, commands, bytes), which precede the RESP bytes of independent commands."""
+session_head: Final = partial(struct.Struct(_GROUP.format + _RUN.format[1:]).pack, RUN)
+"""Encodes (database, commands, bytes, session, sequence, acknowledged, inner kind), which begin a session request."""
 
 
 def header(stamp_ms: int, version: int = 1) -> bytes:
@@ -183,7 +187,7 @@ def groups(entry: bytes | memoryview, at: int = _ENTRY_BYTES) -> list[Group]:
 
     Raises InvariantError if the entry is damaged.
     """
-    found = []
+    found, at = read_groups(entry, at, new_group, SessionRequest)
     end = len(entry)
     while at < end:
         if at + _GROUP_BYTES > end:

@@ -49,9 +49,9 @@ from raftkv.machine.modes import make_eventual
 from raftkv.machine.origins import ORIGINS, ForwardingSessions
 from raftkv.machine.quarantine import QUARANTINE, Quarantine
 from raftkv.machine.results import Requester
-from raftkv.machine.runner import Observer, Runner
+from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
-from raftkv.machine.sessions import Session, Sessions
+from raftkv.machine.sessions import REPLIES_MAX, Session, Sessions
 from raftkv.machine.snapshot import VERSION, SnapshotHeader, StagedSnapshot, encode_header
 from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.users import USERS, Users
@@ -67,6 +67,7 @@ from raftkv.versions import V1, V4
 
 SESSION_REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 """The largest reply that a session stores, as every replica encodes and keeps it. A larger one becomes an error."""
+_SAME_IN_RESP3: Final = frozenset({str, int, bytes})
 
 GroupResult: TypeAlias = object
 """The result of applying one group, by kind.
@@ -128,7 +129,7 @@ class StateMachine:
         self.components[QUARANTINE] = self.quarantine = Quarantine()
         self._collect_replies = collect_replies
         self.components[RECEIPTS] = self.idempotency = IdempotencyCache(self._run_transaction)
-        self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_group)
+        self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_groups)
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""
@@ -236,7 +237,7 @@ class StateMachine:
             return None
         return Position(self._ordinal, commands.index(failed)) if commands.count(failed) == 1 else None
 
-    def _apply_entry(self, entry: bytes, found: Sequence[Group]) -> list[GroupResult]:
+    def _apply_entry(self, entry: bytes, found: list[Group]) -> list[GroupResult]:
         keyspace, runner, version = self.keyspace, self.runner, entry[1]
         stepper = runner.stepper
         housekeeping = stepper is None or stepper.admit_housekeeping()
@@ -261,11 +262,7 @@ class StateMachine:
         context.native_locks = self.native_locks and self.cluster_version == V1
         if runner.serve_blocked is not None and housekeeping:
             runner.serve_blocked(context)  # clients blocked on a key that has expired
-        results: list[GroupResult] = []
-        for group in found:
-            results.append(
-                self._run_group(context, group, None if known is None else known[len(results)], needs_replies)
-            )
+        results = self._run_groups(context, found, known, needs_replies)
         if stepper is not None:
             stepper.move_to(HOUSEKEEPING)
         if has_backlog:
@@ -279,25 +276,41 @@ class StateMachine:
             self.origins.finish()
         return results
 
-    def _run_group(
-        self, context: Context, group: Group, requests: Sequence[Requester] | None, needs_replies: bool
-    ) -> GroupResult:
+    def _run_groups(
+        self, context: Context, found: list[Group], owners: Sequence[Sequence[Requester]] | None, needs_replies: bool
+    ) -> list[GroupResult]:
         runner = self.runner
-        self._group = group
-        self._ordinal += 1
-        skipped = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
-        # A forwarded batch is never skipped as a whole, because a resent copy of it would then be applied.
-        if group.kind == FORWARDED:
-            return self.origins.run(context, group, requests, needs_replies)
-        if skipped is not None:
-            return skipped
-        if group.kind != PLAIN or group.run is not None or (requests is None and needs_replies):
-            return self._apply_group(context, group, commands_in(group), self._ordinal)
-        if requests is not None:
-            return runner.run_requests(context, requests)
-        context.db_index = group.database
-        runner.run_encoded(context, group.data, group.commands, 0, 0)
-        return None
+        results: list[GroupResult] = []
+        while (at := len(results)) < len(found):
+            self._group = group = found[at]
+            if group.run is not None and group.kind == PLAIN and (done := self._run_new_requests(found, at)):
+                self._ordinal += len(done)
+                results += done
+                continue
+            self._ordinal += 1
+            result: GroupResult = None if runner.stepper is None else runner.stepper.admit_group(self._ordinal, group)
+            # A forwarded batch is never skipped as a whole, because a resent copy of it would then be applied.
+            if group.kind == FORWARDED:
+                result = self.origins.run(context, group, None if owners is None else owners[at], needs_replies)
+            elif result is not None:
+                pass
+            elif group.kind != PLAIN or group.run is not None or (owners is None and needs_replies):
+                result = self._apply_group(context, group, commands_in(group), self._ordinal)
+            elif owners is not None:
+                result = runner.run_requests(context, owners[at])
+            else:
+                context.db_index = group.database
+                runner.run_encoded(context, group.data, group.commands, 0, 0)
+            results.append(result)
+        return results
+
+    def _run_new_requests(self, found: list[Group], at: int) -> list[tuple[bytes, bytes]]:
+        """Run the session requests from ``found[at]`` on that the fast path can handle, and return their results."""
+        runner = self.runner
+        if runner.stepper is not None or runner.refusal is not None or runner.full or runner.observers:
+            return []
+        sessions = self.sessions.by_id, self.stamp_ms, REPLIES_MAX, SCALAR_COMMANDS
+        return self.keyspace.databases[found[at].database].run_sessions(found, at, sessions)
 
     def confirm_abort(self, index: int) -> bool:
         """Apply a log record that declares a command of the earlier entry ``index`` aborted.
@@ -427,7 +440,7 @@ class StateMachine:
         reply = (
             self._run_transaction(context, group, commands)
             if group.kind == TXN
-            else self._run_alone(context, group, commands)
+            else self.runner.run(context, commands)[0]
         )
         if type(reply) not in SMALL and exceeds((reply,), SESSION_REPLY_BYTES_MAX):
             # Encoding the reply could exhaust memory on every replica at the same entry.
@@ -435,16 +448,10 @@ class StateMachine:
                 f"the command was applied, but a session does not keep replies above {SESSION_REPLY_BYTES_MAX} bytes; "
                 "read large values without a session"
             )
-        encoded = encode(reply, 2), encode(reply, 3)
+        resp2 = encode(reply, 2)
+        encoded = resp2, resp2 if type(reply) in _SAME_IN_RESP3 else encode(reply, 3)
         self.sessions.store_reply(run, encoded)
         return encoded
-
-    def _run_alone(self, context: Context, group: Group, commands: list[Argv]) -> Reply:
-        """Run the commands of a session request outside a transaction, and return the first reply. Servers log one."""
-        replies = self.runner.run_scalars(context, group.data, commands)
-        if len(replies) < len(commands):
-            replies += self.runner.run(context, commands[len(replies) :])
-        return replies[0]
 
     def reset_for_new_cluster(self) -> None:
         """Drop the state that is tied to the old cluster, so that a new cluster can start from this data.

@@ -34,10 +34,10 @@ ORIGINS_MAX: Final = 256
 A node resends a batch for only seconds, and starts a new session if its session was evicted.
 """
 
-RunGroup: TypeAlias = Callable[[Context, Group, Sequence[Requester] | None, bool], object]
-"""Applies one group of commands and produces replies for the requests that await it.
+RunGroups: TypeAlias = Callable[[Context, list[Group], Sequence[Sequence[Requester]] | None, bool], list[object]]
+"""Applies groups of commands and produces replies for the requests that await each.
 
-The flag says whether a result is needed even if there are no such requests.
+The flag says whether results are needed even if there are no such requests.
 """
 
 
@@ -86,8 +86,8 @@ class ForwardingSessions:
     Implements :class:`raftkv.machine.components.Component`.
     """
 
-    def __init__(self, run_group: RunGroup) -> None:
-        self._run_group = run_group
+    def __init__(self, run_groups: RunGroups) -> None:
+        self._run_groups = run_groups
         self.last: dict[int, int] = {}
         """The last sequence number applied for each origin, least recently used first."""
         self.local: LocalOrigin | None = None
@@ -107,19 +107,16 @@ class ForwardingSessions:
         skipped = self.admit(origin, sequence, previous)
         if skipped is not None:
             return skipped
+        found = groups_in(group)
         if requests is not None:
-            return self._run_for(context, group, cast("Batch", requests[0]))
+            return self._run_groups(context, found, cast("Batch", requests[0]).owners, True)
         local = self.local
         batch = local.unanswered(sequence) if local is not None and local.origin == origin else None
         if batch is None:
-            return [self._run_group(context, group, None, needs_replies) for group in groups_in(group)]
-        results = self._run_for(context, group, batch)
+            return self._run_groups(context, found, None, needs_replies)
+        results = self._run_groups(context, found, batch.owners, True)
         self.local_results.append((sequence, results))
         return results
-
-    def _run_for(self, context: Context, group: Group, batch: Batch) -> list[object]:
-        pairs = zip(groups_in(group), batch.owners, strict=True)
-        return [self._run_group(context, group, requests, True) for group, requests in pairs]
 
     def admit(self, origin: int, sequence: int, previous: int) -> Skipped | None:
         """Decide whether to apply batch number ``sequence`` of the writes forwarded by the node ``origin``.

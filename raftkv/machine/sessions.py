@@ -110,11 +110,10 @@ class Sessions:
 
     def collect(self, now_ms: int) -> None:
         """Remove a bounded number of expired sessions."""
-        for _ in range(COLLECT_PER_ENTRY):
-            oldest = next(iter(self.by_id), None)
-            if oldest is None:
-                return
-            session = self.by_id[oldest]
-            if session.used_ms + session.ttl_ms > now_ms:
-                return
-            del self.by_id[oldest]
+        expired: list[bytes] = []
+        for identity, session in self.by_id.items():
+            if session.used_ms + session.ttl_ms > now_ms or len(expired) == COLLECT_PER_ENTRY:
+                break
+            expired.append(identity)
+        for identity in expired:
+            del self.by_id[identity]

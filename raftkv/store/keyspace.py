@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from raftkv.documents.indexes import Collections
 from raftkv.errors import CommandError, WrongTypeError
-from raftkv.fast import ExpiryIndex, MemoryAccounting, delete_keys, patch, run, run_each, weigh
+from raftkv.fast import ExpiryIndex, MemoryAccounting, delete_keys, patch, run, run_each, run_sessions, weigh
 from raftkv.store.library import Library
 from raftkv.store.memory import ACCOUNTING_BYTES, KEY_BYTES
 from raftkv.store.sets import IndexedSet
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from random import Random
 
-    from raftkv.fast.plain import Buffer
+    from raftkv.fast.plain import Buffer, SessionTable
     from raftkv.store.value_types.base import ValueType
 
 DATABASES: Final = 16
@@ -175,6 +175,14 @@ class Database:
         if grown or changed_keys:
             self._after_fast_path(grown, changed_keys)
         return replies, misses
+
+    def run_sessions(self, groups: list[Any], at: int, sessions: SessionTable) -> list[tuple[bytes, bytes]]:
+        """Like :meth:`run`, for session requests. Return their results, as :func:`raftkv.fast.run_sessions` does."""
+        changed_keys: list[bytes] = []
+        results, grown = run_sessions(groups, at, sessions, 2, *self._fast_path_args(changed_keys, writes=True))
+        if grown or changed_keys:
+            self._after_fast_path(grown, changed_keys)
+        return results
 
     def _fast_path_args(self, changed_keys: list[bytes], *, writes: bool) -> tuple[Any, ...]:
         """Return the internal structures of this database that the fast path (:mod:`raftkv.fast`) takes as arguments.

@@ -22,6 +22,7 @@ from raftkv.server.client_state.requests import (
     encode_groups,
 )
 from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
+from raftkv.server.client_state.session_batch import SessionBatch
 from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBatch
 
 __all__ = [
@@ -42,6 +43,7 @@ __all__ = [
     "PendingRequest",
     "ReplicaOptions",
     "ResolvedCommand",
+    "SessionBatch",
     "SharedBatch",
     "SubscriptionType",
     "TrackingOptions",

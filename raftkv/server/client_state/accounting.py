@@ -11,6 +11,7 @@ from typing import Final, cast
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast.plain import ScannedGroup
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import Sampler
@@ -135,6 +136,25 @@ class Accounting:
         sampler.skip -= sampled
         for name in names:
             (self._stats.get(name) or self._stat(name, [name])).observe_many(1, seconds if name is names[-1] else 0.0)
+        return True
+
+    def record_unseen_batch(self, batch: PendingRequest, scanned: list[ScannedGroup], started: float) -> bool:
+        """Record a batch of the session requests ``scanned``, which succeeded, unless MONITOR or the slow log needs them.
+        Return False in that case, and the caller must use :meth:`record_command`.
+        """
+        seconds, sampler, counts = self.monotonic() - started, self.sampler, batch.counts or {}
+        if self.monitors.clients or seconds * 1e6 >= self._slowlog.threshold_us >= 0:
+            return False
+        try:
+            for name in counts:
+                (self._stats.get(name) or self._stat(name, [name])).observe_many(counts[name], seconds)
+            if sampler.skip >= batch.count:
+                sampler.skip -= batch.count
+            else:
+                for at in sampler.picks(batch.count):
+                    sampler.record(batch.database, parse_commands(scanned[at][1])[0])
+        except Exception as error:  # noqa: BLE001 -- the clients still get their replies
+            containment.handle("listener", error)
         return True
 
     @contain("listener")

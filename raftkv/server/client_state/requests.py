@@ -11,7 +11,7 @@ from typing import Any
 
 from raftkv.commands.registry import Argv
 from raftkv.errors import AbortedError, RaftKVError
-from raftkv.machine.batch import Group, encode_group, plain_head
+from raftkv.machine.batch import RUN, Group, encode_group, plain_head
 from raftkv.machine.results import EncodedReplies, PerRequestResults, RowReplies
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
@@ -31,7 +31,8 @@ class PendingRequest:
 
     group: Group | None = None
     """The :class:`raftkv.machine.batch.Group` (commands that are applied as a unit) of a transaction, a session request
-    or a WATCH. None for independent commands.
+    or a WATCH. None for independent commands. The kind RUN stands for the groups of a
+    :class:`raftkv.server.client_state.session_batch.SessionBatch`.
     """
     client: Client | None = None
     """The local client that sent the request, for command statistics."""
@@ -136,7 +137,7 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
     """Partition requests by the :class:`raftkv.machine.batch.Group` that will carry them in a log entry.
 
     Adjacent requests of independent commands on the same database share a group. Any other request, such as a
-    transaction, has its own.
+    transaction, has its own. A session batch is listed under the first of its groups, and the others get empty lists.
     """
     owners: list[list[PendingRequest]] = []
     run: list[PendingRequest] = []
@@ -144,6 +145,8 @@ def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:
         if request.group is not None:
             owners.append([request])
             run = []
+            if request.group.kind == RUN:
+                owners += [[]] * (request.count - 1)
         elif run and run[0].database == request.database:
             run.append(request)
         else:
@@ -157,10 +160,10 @@ def encode_groups(owners: Iterable[Sequence[PendingRequest]]) -> list[bytes]:
     item lists the requests that are encoded together as one group of commands.
     """
     parts: list[bytes] = []
-    for requests in owners:
+    for requests in filter(None, owners):
         first = requests[0]
         if first.group is not None:
-            parts.append(encode_group(first.group))
+            parts.append((first.raw or b"") if first.group.kind == RUN else encode_group(first.group))
         else:
             head = len(parts)
             parts.append(b"")

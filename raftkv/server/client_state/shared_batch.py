@@ -12,7 +12,7 @@ from typing import Final, Protocol
 
 from raftkv import fast
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.fast.plain import ClientSocket, CommandBatch
+from raftkv.fast.plain import WRITE, ClientSocket, CommandBatch, ScannedGroup
 from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
@@ -24,7 +24,7 @@ _ONLY_BYTES: Final = frozenset({bytes})
 
 
 class BatchedConnection(Protocol):
-    """The interface that a :class:`SharedBatch` needs from a client's connection. Neither method raises."""
+    """The interface that a batch needs from a client's connection. No method raises."""
 
     client: Client
 
@@ -38,11 +38,15 @@ class BatchedConnection(Protocol):
         """Send ``rest``, the unwritten tail of the reply, then process the input that arrived meanwhile."""
         ...
 
+    def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingRequest:
+        """Take over this client's session request from its batch, and return it as a request of its own."""
+        ...
+
 
 class SharedBatch(PendingRequest):
     """One row from each of several clients that use the same database and protocol version."""
 
-    __slots__ = ("_metrics", "counts", "max_reply_bytes", "proto", "rows", "sizes", "socket_states", "writes")
+    __slots__ = ("counts", "max_reply_bytes", "metrics", "proto", "rows", "sizes", "socket_states", "writes")
 
     encoded = True
     rows: list[bytes]
@@ -51,12 +55,13 @@ class SharedBatch(PendingRequest):
 
     def __init__(self, batch: CommandBatch, max_reply_bytes: int, metrics: Metrics) -> None:
         """``max_reply_bytes`` is the limit for each row."""
-        (self.database, self.proto), self.socket_states, self.rows, self.sizes, self.writes, self.counts = batch
+        (self.database, self.proto), self.socket_states, self.rows, self.sizes, kind, self.counts = batch
+        self.writes = kind == WRITE
         self.parsed = None
         self.count = sum(self.sizes)
         self.raw = raw = b"".join(self.rows)
         self.max_reply_bytes = max_reply_bytes
-        self._metrics = metrics
+        self.metrics = metrics
         metrics.bytes_in += len(raw)
 
     def split(self) -> Iterator[PendingRequest]:
@@ -66,7 +71,7 @@ class SharedBatch(PendingRequest):
     def complete_rows(self, replies: RowReplies) -> None:
         """Send the replies of the first ``len(replies)`` rows."""
         if _ONLY_BYTES.issuperset(map(type, replies)) and (size := sum(map(len, replies))) <= self.max_reply_bytes:
-            self.write(self.socket_states, replies, size)
+            send_replies(self.socket_states, replies, size, self.metrics)
             return
         checked = [
             reply
@@ -74,7 +79,7 @@ class SharedBatch(PendingRequest):
             else socket_state.owner.check_replies(EncodedReplies(reply, len(reply)) if type(reply) is bytes else reply)
             for socket_state, reply in zip(self.socket_states, replies, strict=False)
         ]
-        self.write(self.socket_states, checked, sum(map(len, checked)))
+        send_replies(self.socket_states, checked, sum(map(len, checked)), self.metrics)
 
     def complete_raw(self, replies: bytes) -> None:
         parts = fast.split_replies(replies, self.sizes)
@@ -93,18 +98,19 @@ class SharedBatch(PendingRequest):
         for row in self.split():
             row.fail(error)
 
-    def write(self, socket_states: list[ClientSocket], replies: list[bytes], size: int) -> None:
-        """Write ``replies``, of ``size`` bytes in all, to some of the batch's clients."""
-        self._metrics.bytes_out += size
-        try:
-            unfinished = fast.write_replies(socket_states, replies)
-        except Exception as error:  # noqa: BLE001 -- which of the replies were written is unknown
-            containment.handle("reply", error)
-            for socket_state in socket_states[: len(replies)]:
-                socket_state.owner.client.close()
-            return
-        for index, sent in unfinished:
-            socket_states[index].owner.finish_reply(replies[index][sent:])
+
+def send_replies(socket_states: list[ClientSocket], replies: list[bytes], size: int, metrics: Metrics) -> None:
+    """Write ``replies``, of ``size`` bytes in all, to the first of a batch's clients."""
+    metrics.bytes_out += size
+    try:
+        unfinished = fast.write_replies(socket_states, replies)
+    except Exception as error:  # noqa: BLE001 -- which of the replies were written is unknown
+        containment.handle("reply", error)
+        for socket_state in socket_states[: len(replies)]:
+            socket_state.owner.client.close()
+        return
+    for index, sent in unfinished:
+        socket_states[index].owner.finish_reply(replies[index][sent:])
 
 
 class _Row(PendingRequest):
@@ -144,7 +150,7 @@ class _Row(PendingRequest):
         self.complete_raw(self._socket_state.owner.check_replies(result))
 
     def complete_raw(self, replies: bytes) -> None:
-        self._batch.write([self._socket_state], [replies], len(replies))
+        send_replies([self._socket_state], [replies], len(replies), self._batch.metrics)
 
     def fail(self, error: RaftKVError) -> None:
         self.complete([error] * self.count)

@@ -2,8 +2,9 @@
 
 For unpipelined commands the event loop overhead dominates: a callback per socket and a write call per reply. Here one
 callback reads every ready socket and batches the data commands of idle connections, which are then executed and replied
-to together (:mod:`raftkv.server.client_state.shared_batch`). Any other input goes to ``connection.data_received``, as
-usual in asyncio.
+to together (:mod:`raftkv.server.client_state.shared_batch`), and likewise their session requests
+(:mod:`raftkv.server.client_state.session_batch`). Any other input goes to ``connection.data_received``, as usual in
+asyncio.
 
 The transports remain in use. They write whatever a socket does not accept immediately, and they detect disconnects.
 """
@@ -16,7 +17,8 @@ import select
 from typing import Final
 
 from raftkv.fast import ClientSocket, read_sockets
-from raftkv.server.client_state import SharedBatch
+from raftkv.fast.plain import SESSION, CommandBatch
+from raftkv.server.client_state import SessionBatch, SharedBatch
 from raftkv.server.connections.host import ConnectionHost, ReadableConnection
 from raftkv.server.runtime import InputRound
 from raftkv.server.telemetry import containment
@@ -82,6 +84,9 @@ class BatchReader:
             return
         for found in batches:
             try:
+                if found[4] == SESSION:
+                    self._submit_sessions(found)
+                    continue
                 batch = SharedBatch(found, settings.client_output_buffer_limit, node.metrics)
                 if node.account.monitors.clients:
                     self._show_scripts(batch)
@@ -93,6 +98,12 @@ class BatchReader:
                 _close(found[1], error)
         if others:
             self._dispatch(others)
+
+    def _submit_sessions(self, found: CommandBatch) -> None:
+        node, owner = self._node, found[1][0].owner
+        batch = SessionBatch(found, node.settings.client_output_buffer_limit, node.metrics, node.account)
+        for request in batch.split() if owner.client.eventual else (batch,):
+            owner.writer.submit(request)
 
     def _show_scripts(self, batch: SharedBatch) -> None:
         for socket_state, row in zip(batch.socket_states, batch.split(), strict=True):

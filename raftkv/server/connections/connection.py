@@ -22,14 +22,14 @@ from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
-from raftkv.server.client_state import Client
+from raftkv.server.client_state import SESSION_RUN, Client
 from raftkv.server.connections.dispatcher import Dispatcher
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.listener import limits_of
 from raftkv.server.connections.reply_sequencer import MAX_PENDING, PendingPipeline
 from raftkv.server.connections.reply_writer import address_of
 from raftkv.server.connections.scanned_groups import PendingScannedGroup, is_authorized
-from raftkv.server.connections.state import CLOSED, FAST, IDLE_STATES, READY, WAITING
+from raftkv.server.connections.state import BATCHED, CLOSED, FAST, IDLE_STATES, READY, WAITING
 from raftkv.server.context import ServerContext
 from raftkv.server.telemetry import contain
 from raftkv.server.tls import certified_user
@@ -209,13 +209,28 @@ class Connection(Dispatcher):
         if client.rights is not None and not all(is_authorized(client, client.rights, group) for group in groups):
             return False
         self._kind = WRITE
+        socket_state, started = client.socket_state, self.node.clock.monotonic()
         for group in groups:
             if self.state is CLOSED:  # the reply to a refused request closed it
                 break
-            request = PendingScannedGroup(self, group)
+            _, _, count, name, session = group
+            socket_state.commands += count + 2 if name is None else 1
+            socket_state.last_command = "EXEC" if session is None else SESSION_RUN
+            request = PendingScannedGroup(self, group, started)
             self._requests.append(request)
             self.writer.submit(request)
         return True
+
+    def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingScannedGroup:
+        """Take over this client's session request from its batch, and return it as a request of its own."""
+        socket_state = self.client.socket_state
+        socket_state.in_flight = socket_state.input_pending = False
+        socket_state.lane = None
+        if self.state is BATCHED:
+            self.state = WAITING
+        self._kind = WRITE
+        self._requests.append(request := PendingScannedGroup(self, scanned, started))
+        return request
 
     # ------------------------------------------------------------ AUTH, CONFIG SET
     def _select_paths(self) -> None:

@@ -21,7 +21,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import SESSION_RUN, Client, ResolvedCommand, resolve
+from raftkv.server.client_state import Client, ResolvedCommand, resolve
 from raftkv.server.connections.admission import owns_session
 from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer
 from raftkv.server.telemetry import contain
@@ -42,16 +42,13 @@ class PendingScannedGroup(PendingPipeline):
 
     __slots__ = ("_name", "_source", "_started", "group")
 
-    def __init__(self, connection: ReplySequencer, scanned: ScannedGroup) -> None:
+    def __init__(self, connection: ReplySequencer, scanned: ScannedGroup, started: float) -> None:
         self._source, raw, count, self._name, session = scanned
         PendingPipeline.__init__(self, connection, None, count, raw, None, mute=False)
         run = None if session is None else SessionRequest(*session)
         kind = TXN if self._name is None else PLAIN
         self.group = new_group((kind, self.database, count, raw, (), run, ()))
-        self._started = connection.node.clock.monotonic()
-        socket_state = connection.client.socket_state
-        socket_state.commands += count + 2 if kind == TXN else 1
-        socket_state.last_command = "EXEC" if run is None else SESSION_RUN
+        self._started = started
 
     def complete(self, replies: Sequence[Reply]) -> None:
         connection, value = self._connection, replies[0]

@@ -14,7 +14,7 @@ issue 26).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -126,7 +126,7 @@ class Forwarder(Component):
                 self._proposer.add(request)
                 return
             self._call_soon(self._flush)
-        self._outbox.append(request)
+        self._outbox += _sendable(request)
 
     def take_back(self, requests: Sequence[PendingRequest]) -> None:
         """Queue write requests for another attempt, after this node could not propose them because it is not the
@@ -140,7 +140,7 @@ class Forwarder(Component):
             if is_remote(request):
                 request.fail(NoLeaderError("this node is not the leader; nothing was done"))  # its origin node retries
             else:
-                self._returned.append(request)
+                self._returned += _sendable(request)
         if self._returned and not was_scheduled:
             self._call_soon(self._flush)
 
@@ -358,6 +358,11 @@ class Forwarder(Component):
         if mismatched:
             msg = f"forwarding message answers requests {mismatched} in a form that does not belong to them"
             raise ProtocolError(msg)
+
+
+def _sendable(request: PendingRequest) -> Iterable[PendingRequest]:
+    """Split a session batch, because a forwarded request is one group of commands."""
+    return (request,) if request.group is None else request.split()
 
 
 def _is_forwardable(request: PendingRequest) -> bool:

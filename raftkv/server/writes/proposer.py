@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import compress
 from typing import Any, Final, Protocol, TypeAlias
 
 from raftkv.consensus.transport.messages import ENTRY_BYTES_MAX
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.machine.batch import ALARM, DIGEST, TICK, Group, header
+from raftkv.machine.batch import ALARM, DIGEST, RUN, TICK, Group, header
 from raftkv.machine.machine import StateMachine
 from raftkv.protocol.encoder import encode_commands
 from raftkv.replicator import Replicator
@@ -107,9 +108,10 @@ class Proposer:
             request.fail(too_large(size))
             return
         if self._waiting_bytes + size > self._pending_bytes_max:
-            if request.rows is not None:  # some of its clients may still fit
-                for row in request.split():
-                    self.add(row)
+            parts = [*request.split()]
+            if parts[0] is not request:  # some of a batch's clients may still fit
+                for part in parts:
+                    self.add(part)
                 return
             if self._waiting:
                 request.fail(self._busy(size))
@@ -225,9 +227,11 @@ class Proposer:
         self._in_flight -= 1
         self._in_flight_bytes -= len(entry)
         if error is None:
-            for requests, result in zip(owners, results, strict=True):
-                complete_group(requests, result)
-            for requests in owners:
+            for at, requests in compress(enumerate(owners), owners):
+                group = requests[0].group
+                is_batch = group is not None and group.kind == RUN
+                complete_group(requests, results[at : at + requests[0].count] if is_batch else results[at])
+            for requests in filter(None, owners):
                 if requests[0].group is None:
                     self._account.record_requests(requests, started)
         else:

@@ -14,14 +14,21 @@ from array import array
 from random import Random
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest import mock
 
 from raftkv import fast
 from raftkv.commands.registry import TABLE, Context
+from raftkv.errors import InvariantError
 from raftkv.fast import plain
+from raftkv.machine import batch
+from raftkv.machine.batch import OPEN, PLAIN, SessionRequest, encode_group, header
+from raftkv.machine.batch import Group as LogGroup
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.runner import SCALAR_COMMANDS
+from raftkv.machine.sessions import Session
 from raftkv.protocol.encoder import encode_commands, encode_many
 from raftkv.protocol.parser import parse_commands
+from raftkv.versions import LATEST
 from tests.differential.grammar import Group
 from tests.differential.groups import GROUPS
 
@@ -158,14 +165,16 @@ class Twins:
     def run_rows(self, rows: list[list[list[bytes]]], proto: int, moment: int) -> None:
         """Run the commands as a shared batch, each row as if from another client."""
         raw = [encode_commands(row) for row in rows]
-        batch = SimpleNamespace(rows=raw, raw=b"".join(raw), sizes=[*map(len, rows)], proto=proto, max_reply_bytes=ROOM)
-        replies, misses = self.quick.runner.run_rows(self.now(self.quick, moment), batch)
+        shared = SimpleNamespace(
+            rows=raw, raw=b"".join(raw), sizes=[*map(len, rows)], proto=proto, max_reply_bytes=ROOM
+        )
+        replies, misses = self.quick.runner.run_rows(self.now(self.quick, moment), shared)
         context = self.now(self.slow, moment)
         expected = [self.slow.runner.run(context, row) for row in rows]
         encoded = [encode_many(row, proto) for row in expected]
         assert [getattr(row, "replies", row) for row in replies] == encoded
         assert misses == sum(row.count(None) for row in expected)
-        assert fast.split_replies(b"".join(encoded), batch.sizes) == encoded
+        assert fast.split_replies(b"".join(encoded), shared.sizes) == encoded
         self.compare()
 
     def run_scalars(self, commands: list[list[bytes]], moment: int) -> None:
@@ -175,6 +184,26 @@ class Twins:
         expected = self.slow.runner.run(self.now(self.slow, moment), commands[: len(values)])
         assert [(type(value), value) for value in values] == [(type(value), value) for value in expected]
         self.compare()
+
+    def run_sessions(self, commands: list[list[bytes]], rng: Random, moment: int) -> None:
+        """Apply an entry of new, repeated and refused session requests. One state applies it a command at a time."""
+        now_ms = max(self.slow.stamp_ms, NOW_MS + moment)
+        parts = [
+            header(now_ms, LATEST),
+            encode_group(LogGroup(OPEN, 0, 0, b"", numbers=(rng.choice((1, 900, 2**63)),))),
+        ]
+        for argv in commands:
+            identity, session = rng.choice([*self.slow.sessions.by_id.items()][-3:] or [(bytes(16), Session(0, 0))])
+            newest = max(session.replies, default=session.acknowledged)
+            sequence = min(2**64 - 1, max(0, newest + rng.choice((-1, 0, *range(1, 30), 2**63))))
+            run = SessionRequest(identity, sequence, max(0, sequence - rng.choice((0, 1, 2, 9, 99, 99, 99))))
+            parts.append(encode_group(LogGroup(PLAIN, rng.choice((0, 0, 0, 1)), 1, encode_commands([argv]), run=run)))
+        entry, index = b"".join(parts), self.slow.index + 1
+        results = self.quick.apply(index, entry)
+        assert repr(results) == repr(self.slow.apply(index, entry, on_step=lambda _position: None))
+        assert repr(self.quick.sessions.by_id) == repr(self.slow.sessions.by_id), "the order matters too"
+        self.compare()
+        play_entry(entry, rng)
 
     def run_bytes(self, data: Buffer, proto: int, moment: int) -> None:
         """Run arbitrary bytes, and check that exactly the commands before the stopping point were executed."""
@@ -213,6 +242,8 @@ class Twins:
                 self.run_rows([commands[at : at + size] for at in range(0, len(commands), size)], proto, moment)
             if rng.random() < 0.3:
                 self.run_scalars(commands, moment)
+            if rng.random() < 0.2:
+                self.run_sessions(commands, rng, moment)
             self.run(commands, proto, moment)
 
 
@@ -277,6 +308,18 @@ def play_groups(commands: list[list[bytes]], rng: Random) -> None:
         )
 
 
+def play_entry(entry: bytes, rng: Random) -> None:
+    """Decode a valid or damaged log entry with and without the C function."""
+    data, outcomes = memoryview(exactly(entry[:2000], rng)), []
+    for form in (fast, plain):
+        with mock.patch.object(batch, "read_groups", form.read_groups):
+            try:
+                outcomes.append(batch.groups(data))
+            except InvariantError as error:
+                outcomes.append(error.message)
+    assert outcomes[0] == outcomes[1]
+
+
 def play_replies(rng: Random) -> None:
     """Take valid and damaged replies apart."""
     scalars = ("OK", -7, 2**63 - 1, None, b"", b"a\r\n$-1\r\n")
@@ -299,7 +342,8 @@ def play_sockets(rng: Random) -> None:
         client.socket = near.fileno()
         client.lane = rng.choice((None, (0, 2), (0, 3), *range(12)))
         client.owner = client
-        commands = encode_commands(rng.choice((FAST_PATH_COMMANDS, *GROUPS)).generate(rng, rng.randint(1, 2)))
+        generated = rng.choice((FAST_PATH_COMMANDS, *GROUPS)).generate(rng, rng.randint(1, 2))
+        commands = encode_commands([rng.choice(([], [], SESSION)) + argv for argv in generated])
         far.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             far.send(rng.choice((commands, damaged(commands, rng), b"")) or b"x")
@@ -309,7 +353,7 @@ def play_sockets(rng: Random) -> None:
         if rng.random() < 0.2:
             far.close()
     for _, some, rows, *_ in batches:
-        fast.write_replies(some, [b"+" + row for row in rows])
+        fast.write_replies(some, [b"+%r" % (row,) for row in rows])
     for client in clients.values():
         client.owner = None
     for near, far in pairs:

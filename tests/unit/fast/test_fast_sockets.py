@@ -79,14 +79,14 @@ def test_all_input_arrives_once_and_only_data_commands_of_idle_clients_are_batch
         batches, others = sockets.read(form, direct=direct)
         found = dict(others)
         idle = {number for number, (_, lane, busy) in zip(sockets.clients, arrived, strict=True) if lane and not busy}
-        for lane, clients, rows, sizes, writes, counts in batches:
+        for lane, clients, rows, sizes, kind, counts in batches:
             assert counts == Counter(argv[0].upper() for argv in parse_commands(b"".join(rows)))
             for client, row, size in zip(clients, rows, sizes, strict=True):
                 declared = [lookup(argv) for argv in parse_commands(row)]
                 assert (client.lane, client.in_flight, client.last_interaction) == (lane, True, 7.0)
                 assert client.commands == size == len(declared)
                 assert client.last_command == declared[-1].name.encode()
-                assert any(command.write for command in declared) == writes
+                assert any(command.write for command in declared) == (kind == plain.WRITE)
                 assert all(command.scope == "data" for command in declared)
                 assert direct
                 assert client.socket in idle

@@ -1,0 +1,83 @@
+"""Session batches: one ``RAFT.SESSION RUN`` from each of many clients, as one pending request.
+
+Each request is still a group of its own in the log. As in a shared batch, the clients have nothing else in flight, and
+their later input waits. The batch stays whole only in the common case, in which the leader proposes it and every request
+gets its session's reply. Anything else, such as forwarding, an error or MONITOR, first calls :meth:`SessionBatch.split`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Any, Final
+
+from raftkv.errors import RaftKVError
+from raftkv.fast.plain import CommandBatch
+from raftkv.machine.batch import PLAIN, RUN, RUN_HEAD_BYTES, new_group, session_head
+from raftkv.server.client_state.accounting import Accounting
+from raftkv.server.client_state.requests import PendingRequest
+from raftkv.server.client_state.shared_batch import send_replies
+from raftkv.server.telemetry import Metrics
+
+_ONLY_PAIRS: Final = frozenset({tuple})
+_IN_PROTO: Final = {2: itemgetter(0), 3: itemgetter(1)}
+"""Picks one version of a reply, which a session stores in both."""
+
+
+class SessionBatch(PendingRequest):
+    """The session requests of several clients that use the same database and protocol version.
+
+    ``raw`` holds their encoded groups, and :attr:`group` has the kind RUN.
+    """
+
+    __slots__ = (
+        "_account",
+        "_metrics",
+        "_scanned",
+        "_socket_states",
+        "_started",
+        "counts",
+        "group",
+        "max_reply_bytes",
+        "proto",
+    )
+
+    proto: int
+    max_reply_bytes: int
+
+    def __init__(self, batch: CommandBatch, max_reply_bytes: int, metrics: Metrics, account: Accounting) -> None:
+        (database, self.proto), self._socket_states, self._scanned, sizes, _, self.counts = batch
+        parts: list[bytes] = []
+        for source, command, _, _, session in self._scanned:
+            parts += session_head(database, 1, RUN_HEAD_BYTES + len(command), *session, PLAIN), command
+            metrics.bytes_in += len(source)
+        self.parsed = None
+        self.database = database
+        self.count = count = len(sizes)
+        self.raw = raw = b"".join(parts)
+        self.group = new_group((RUN, database, count, raw, (), None, ()))
+        self.max_reply_bytes = max_reply_bytes
+        self._metrics = metrics
+        self._account = account
+        self._started = account.monotonic()
+
+    def split(self) -> list[PendingRequest]:
+        """Hand each request over to its connection, which tracks it from then on. Call this at most once."""
+        pairs = zip(self._socket_states, self._scanned, strict=True)
+        return [socket_state.owner.leave_batch(request, self._started) for socket_state, request in pairs]
+
+    def complete(self, replies: Sequence[Any]) -> None:
+        """Deliver ``replies[0]``, which lists the results of the requests' groups."""
+        results = replies[0]
+        if _ONLY_PAIRS.issuperset(map(type, results)):
+            encoded = [*map(_IN_PROTO[self.proto], results)]
+            size = sum(map(len, encoded))
+            if size <= self.max_reply_bytes and self._account.record_unseen_batch(self, self._scanned, self._started):
+                send_replies(self._socket_states, encoded, size, self._metrics)
+                return
+        for request, result in zip(self.split(), results, strict=True):
+            request.complete([result])
+
+    def fail(self, error: RaftKVError) -> None:
+        for request in self.split():
+            request.fail(error)
