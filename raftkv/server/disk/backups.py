@@ -92,6 +92,8 @@ class Backups(Component):
 
     def step(self) -> None:
         """Release the snapshots that have been idle for IDLE_TIMEOUT_S."""
+        if not self._held:
+            return
         oldest = self._monotonic() - IDLE_TIMEOUT_S
         for backup_id in [
             backup_id for backup_id, held in self._held.items() if held.last_used < oldest and not held.readers

@@ -23,7 +23,7 @@ IN_PROGRESS: Final = "Background save already in progress"
 class SaveTracker(Component):
     """Runs the snapshots that commands request, and tracks all snapshots since the node started."""
 
-    def __init__(self, replicator: Replicator, clock: Clock, started_s: int) -> None:
+    def __init__(self, replicator: Replicator, clock: Clock, started_s: int, applied_index: Callable[[], int]) -> None:
         self._replicator = replicator
         self._clock = clock
         self.started_s = started_s
@@ -41,8 +41,18 @@ class SaveTracker(Component):
         """The duration of the last snapshot, or -1 if none since startup."""
         self.count = 0
         """The number of snapshots completed since startup."""
-        self.base_bytes = replicator.disk().log_bytes
-        """The size of the log just after the last snapshot, or at startup."""
+        self._base_bytes = replicator.disk().log_bytes
+        self._applied_index = applied_index
+        self._measured_at = applied_index()
+
+    @property
+    def base_bytes(self) -> int:
+        """The size of the log just after the last snapshot, or at startup.
+
+        The log shrinks only some time after the snapshot, once the compaction record is synced. So this is the smallest
+        size seen since, and :meth:`step` looks whenever the log has grown.
+        """
+        return min(self._base_bytes, self._replicator.disk().log_bytes)
 
     @property
     def in_progress(self) -> str:
@@ -95,8 +105,8 @@ class SaveTracker(Component):
             kind, self.scheduled = self.scheduled, ""
             with suppress(NodeStoppedError):
                 self.begin_snapshot(_ignore_result, kind)
-        # The log shrinks only some time after the snapshot, once the compaction record is synced.
-        self.base_bytes = min(self.base_bytes, self._replicator.disk().log_bytes)
+        if (index := self._applied_index()) != self._measured_at:
+            self._measured_at, self._base_bytes = index, self.base_bytes
 
     def on_written(self, _index: int, size_bytes: int, seconds: float) -> None:
         """Update the statistics after an attempt to write a snapshot, whether automatic or requested by a command.
@@ -109,12 +119,12 @@ class SaveTracker(Component):
             self.count += bool(size_bytes)
             self.last_s = self._now_s() if size_bytes else self.last_s
         if size_bytes:
-            self.base_bytes = self._replicator.disk().log_bytes
+            self._base_bytes = self._replicator.disk().log_bytes
 
     def on_received(self) -> None:
         """Record that a snapshot was received from the leader."""
         self.last_s = self._now_s()
-        self.base_bytes = self._replicator.disk().log_bytes
+        self._base_bytes = self._replicator.disk().log_bytes
 
     def _now_s(self) -> int:
         return self._clock.wall_ms() // 1000

@@ -194,7 +194,8 @@ class RaftGroup(Component):
     def _make_copiers(self, settings: Settings, started: float) -> None:
         """Create the components that copy the data: snapshots, backups, Redis replicas and the archiver."""
         raft, clock, log = self.raft, self._process.clock, self._process.log
-        self.saves = SaveTracker(raft, clock, int(clock.wall_ms() / 1000 - (clock.monotonic() - started)))
+        started_s = int(clock.wall_ms() / 1000 - (clock.monotonic() - started))
+        self.saves = SaveTracker(raft, clock, started_s, partial(getattr, self.machine, "index"))
         self.backups = Backups(clock.monotonic)
         self.replicas = RedisReplicas(
             self._process.run_id, raft, self.machine, clock, log, self._eventual_views, settings.redis_replica_json

@@ -73,6 +73,8 @@ class MemoryManager(Component):
         self._limits: dict[str, int] = {}
         """The limits of the reachable peers."""
         self._busy = False
+        self._is_dormant = False
+        """Whether the last step found no limit in force, and left nothing to undo or to log."""
         self._severity, self._severity_at = 0, 0.0
         self._announced: object = (0, "noeviction")
         memory.on_settings = self._on_settings
@@ -86,6 +88,7 @@ class MemoryManager(Component):
         return int(1000 * self._monotonic())
 
     def _on_settings(self) -> None:
+        self._is_dormant = False
         self._limits.clear()
         self._budget.set_peer_limit(0)
         self._budget.read_settings()
@@ -96,10 +99,17 @@ class MemoryManager(Component):
         """Update the memory usage, send peers this node's limit and recently read keys, and log warnings. Called ten
         times a second.
         """
+        if self._is_dormant and not self._governs:
+            return
         self._work(ELEMENTS_PER_STEP)
         if self._budget.accounting_enabled:
             self._report()
         self._log_status()
+        self._is_dormant = not (self._governs or self._severity)
+
+    @property
+    def _governs(self) -> bool:
+        return self._budget.accounting_enabled or self._memory.full or self._memory.headroom is not None
 
     def _schedule(self) -> None:
         self._loop.call_soon(self._work)
@@ -110,8 +120,7 @@ class MemoryManager(Component):
         """
         budget = self._budget
         budget.refresh(self._now_ms, effort)
-        governs = budget.accounting_enabled or self._memory.full or self._memory.headroom is not None
-        self._proposer.governor = self if governs else None
+        self._proposer.governor = self if self._governs else None
         if self._busy:
             return
         if not budget.complete:
@@ -175,6 +184,7 @@ class MemoryManager(Component):
             self._set_peer_limit(peer, 0)
 
     def _set_peer_limit(self, peer: str, limit: int) -> None:
+        self._is_dormant = False
         self._limits[peer] = limit
         self._budget.set_peer_limit(min(filter(None, self._limits.values()), default=0))
 

@@ -231,7 +231,8 @@ class RedisReplicas(Component):
     # ------------------------------------------------------------ lifecycle
     def step(self) -> None:
         """Reap killed child processes. Called periodically."""
-        self._children = [child for child in self._children if forked.exit_status(child) is None]
+        if self._children:
+            self._children = [child for child in self._children if forked.exit_status(child) is None]
 
     async def stop(self) -> None:
         """Cancel the streams at shutdown, after the node has closed its clients."""

@@ -174,6 +174,7 @@ class FakeMachine:
         self.memory = MemoryState(Runner())
         self.eventual: tuple[int, ...] = ()
         self.cluster_version = 3
+        self.index = 0
 
     def digest(self) -> tuple[str, int]:
         return ("ab" * 16, 99)
@@ -253,7 +254,7 @@ class FakeNode:
         self.access = AccessControl(self.settings, self.clock, self.clients, self.metrics)
         self.access.up_to_date = True
         self.memory = MemoryBudget(self.settings, self.machine, dict, 8_000_000_000, Random(1))
-        self.saves = SaveTracker(self.replicator, self.clock, started_s=WALL_MS // 1000 - 100)
+        self.saves = SaveTracker(self.replicator, self.clock, WALL_MS // 1000 - 100, lambda: self.machine.index)
 
     def client_address(self, node_id: str) -> str:
         return self.addresses.get(node_id, "")

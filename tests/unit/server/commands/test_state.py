@@ -263,6 +263,18 @@ class TestSnapshots:
         server.node.clock.now_ms += 3_600_000
         assert server.line("LASTSAVE") == 1_699_999_900
 
+    def test_the_base_size_is_the_smallest_since_the_snapshot_and_costs_an_idle_node_nothing(self, server, monkeypatch):
+        node = server.node
+        node.replicator.disk_state = replace(node.replicator.disk_state, log_bytes=500)
+        node.saves.on_written(1, 1, 0.0)
+        for log_bytes, entries, base in ((500, 0, 500), (100, 0, 100), (120, 1, 120), (900, 1, 120)):
+            node.replicator.disk_state = replace(node.replicator.disk_state, log_bytes=log_bytes)
+            node.machine.index += entries
+            node.saves.step()
+            assert fields(server.line("INFO persistence"))["aof_base_size"] == str(base)
+        monkeypatch.setattr(node.replicator, "disk", None)
+        node.saves.step()
+
     def test_halted_node_starts_no_snapshot(self, server):
         server.node.saves.scheduled = "save"
         server.node.replicator.change(halted="entry 7 is damaged")
