@@ -117,6 +117,11 @@ class Accounting:
                 sampler.charge_parsing(len(request.raw or b""))
             sampler.offer(request.database, request.commands)
             return
+        if len(request.rows) == request.count:  # one command per row, so only the sampled rows are visited
+            for at in sampler.picks(request.count):
+                sampler.charge_parsing(len(request.rows[at]))
+                sampler.record(request.database, parse_commands(request.rows[at])[0])
+            return
         for row, size in zip(request.rows, cast("SharedBatch", request).sizes, strict=True):
             if sampler.skip >= size:
                 sampler.skip -= size
