@@ -187,17 +187,15 @@ class Twins:
 
     def run_sessions(self, commands: list[list[bytes]], rng: Random, moment: int) -> None:
         """Apply an entry of new, repeated and refused session requests. One state applies it a command at a time."""
-        now_ms = max(self.slow.stamp_ms, NOW_MS + moment)
-        parts = [
-            header(now_ms, LATEST),
-            encode_group(LogGroup(OPEN, 0, 0, b"", numbers=(rng.choice((1, 900, 2**63)),))),
-        ]
-        for argv in commands:
-            identity, session = rng.choice([*self.slow.sessions.by_id.items()][-3:] or [(bytes(16), Session(0, 0))])
-            newest = max(session.replies, default=session.acknowledged)
-            sequence = min(2**64 - 1, max(0, newest + rng.choice((-1, 0, *range(1, 30), 2**63))))
-            run = SessionRequest(identity, sequence, max(0, sequence - rng.choice((0, 1, 2, 9, 99, 99, 99))))
-            parts.append(encode_group(LogGroup(PLAIN, rng.choice((0, 0, 0, 1)), 1, encode_commands([argv]), run=run)))
+        ttl_ms = rng.choice((900, 5000, 10**9, 10**9, 10**9, 2**63))
+        parts = [header(NOW_MS + moment, LATEST), encode_group(LogGroup(OPEN, 0, 0, b"", numbers=(ttl_ms,)))]
+        sessions = [*self.slow.sessions.by_id.items()][-3:] or [(bytes(16), Session(0, 0))]
+        for step, argv in enumerate(commands):
+            identity, session = rng.choice(sessions)
+            sequence = max(session.replies, default=session.acknowledged) + step + rng.choice((-1, 0, 1, 1, 1))
+            sequence = min(max(sequence, 0), 2**64 - 1) if rng.random() < 0.995 else 2**63
+            run = SessionRequest(identity, sequence, max(0, sequence - rng.choice((0, 1, 2, 2, 9, 9, 99, 99))))
+            parts.append(encode_group(LogGroup(PLAIN, int(rng.random() < 0.1), 1, encode_commands([argv]), run=run)))
         entry, index = b"".join(parts), self.slow.index + 1
         results = self.quick.apply(index, entry)
         assert repr(results) == repr(self.slow.apply(index, entry, on_step=lambda _position: None))
@@ -242,7 +240,7 @@ class Twins:
                 self.run_rows([commands[at : at + size] for at in range(0, len(commands), size)], proto, moment)
             if rng.random() < 0.3:
                 self.run_scalars(commands, moment)
-            if rng.random() < 0.2:
+            if rng.random() < 0.4:
                 self.run_sessions(commands, rng, moment)
             self.run(commands, proto, moment)
 

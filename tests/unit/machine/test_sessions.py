@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv import fast
 from raftkv.errors import CommandError
 from raftkv.machine import sessions as sessions_module
 from raftkv.machine.batch import OPEN, PLAIN, TICK, TXN, WATCH, Group, SessionRequest, WatchedKey, encode_group, header
@@ -201,3 +202,15 @@ def test_oversized_reply_becomes_an_error_saying_it_was_applied(monkeypatch):
     refused = client.run(3, b"MGET", b"k", b"k")
     assert refused[0].startswith(b"-ERR the command was applied, but a session does not keep replies above 1000 bytes")
     assert client.run(3, b"MGET", b"k", b"k") == refused
+
+
+@pytest.mark.skipif(fast.FORM == "python", reason="only the C path runs these requests itself")
+def test_new_requests_for_common_commands_need_no_python_handler(monkeypatch):
+    node = Node()
+    first = node.run(1, b"INCR", b"n")
+    with monkeypatch.context() as patch:
+        patch.setattr(Sessions, "find", None)
+        assert node.run(2, b"GETDEL", b"none", at=5) == (b"$-1\r\n", b"_\r\n")
+        assert node.run(3, b"INCR", b"n", acknowledged=1, at=7) == (b":2\r\n", b":2\r\n")
+    session = node.machine.sessions.by_id[node.session]
+    assert (first, session.used_ms, session.acknowledged, [*session.replies]) == ((b":1\r\n", b":1\r\n"), 7, 1, [2, 3])
