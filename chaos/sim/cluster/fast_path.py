@@ -36,4 +36,5 @@ def machine_of(node_id: str, digest_interval: int) -> StateMachine:
         return FastPathMachine(digest_interval=digest_interval)
     machine = StateMachine(digest_interval=digest_interval)
     machine.runner.run_scalars = lambda *_: []  # type: ignore[method-assign]  # leaves every command to its handler
+    machine._run_new_requests = lambda *_: []  # type: ignore[method-assign]  # likewise for session requests
     return machine
