@@ -3,11 +3,11 @@
  * A bug here crashes the process instead of halting it with a reason, and may do so on all replicas at the same entry.
  * Therefore: no state between calls, no recursion, a bounds check before every read, no allocation sized by a number
  * that a client chose, and anything uncommon is left untouched for Python. */
-#include "commands.h"
 #include "eventual.h"
 #include "frames.h"
 #include "listpacks.h"
 #include "replies.h"
+#include "run.h"
 #include "sockets.h"
 #include "values.h"
 
@@ -92,46 +92,6 @@ static inline void prefetch_keys(const Run *run, const Prepared *ready, int coun
     }
 }
 
-/* Return whether a write touches a key that a client is blocked on. Multi-key commands check every argument. */
-static int has_blocked_clients(const Run *run, const Prepared *one)
-{
-    int last = one->command->run == del || one->command->run == mset ? one->call.count - 1 : 1;
-    int found = PyDict_Contains(run->awaited, one->call.key);
-    for (int i = 2; !found && i <= last; i++) {
-        PyObject *key = bytes_of(&one->argv[i]);
-        found = key ? PyDict_Contains(run->awaited, key) : -1;
-        Py_XDECREF(key);
-    }
-    return found;
-}
-
-static Outcome run_one(Run *run, Prepared *one)
-{
-    Py_ssize_t size = run->replies.size, misses = run->misses;
-    Outcome outcome = FALLBACK;
-    one->call.key = bytes_of(&one->argv[1]);
-    if (!one->call.key)
-        return FAILED;
-    if (run->ledger)
-        ledger_prefetch(run->ledger, one->call.key);
-    if (run->awaited && one->command->writes) {
-        int awaited = has_blocked_clients(run, one);
-        if (awaited) {
-            Py_DECREF(one->call.key);
-            return awaited < 0 ? FAILED : FALLBACK;
-        }
-    }
-    /* Reserve space first: a command that has changed something must be able to write its short reply. */
-    if (replies_reserve(&run->replies, LINE_MAX_BYTES))
-        outcome = one->command->run(run, &one->call);
-    Py_DECREF(one->call.key);
-    if (outcome != DONE) {
-        run->replies.size = size;
-        run->misses = misses;
-    }
-    return outcome;
-}
-
 /* Run commands from *at until one needs the general path, `most` are done, or the replies reach their size limit. */
 static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize_t most, Py_ssize_t *done)
 {
@@ -146,7 +106,7 @@ static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize
             break;
         prefetch_keys(run, ready, count);
         for (int i = 0; i < count && run->replies.size < run->replies.room; i++) {
-            outcome = run_one(run, &ready[i]);
+            outcome = run_command(run, ready[i].command, &ready[i].call);
             if (outcome != DONE)
                 break;
             *at = ready[i].end;
@@ -197,7 +157,8 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
     for (int count; outcome == DONE && (count = prepare_rows(run, rows, next, ready, after));) {
         prefetch_keys(run, ready, count);
         for (int i = 0; i < count && outcome == DONE; i++) {
-            outcome = run->replies.size < run->replies.room ? run_one(run, &ready[i]) : FALLBACK;
+            Prepared *one = &ready[i];
+            outcome = run->replies.size < run->replies.room ? run_command(run, one->command, &one->call) : FALLBACK;
             if (outcome != DONE)
                 break;
             next = after[i];
@@ -215,42 +176,10 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
     return outcome;
 }
 
-enum { DATABASE_ARGUMENTS = 13 };
+enum { DATABASE_ARGUMENTS = 1 + PARTS };
 
-/* Initialize `run` from the trailing arguments: proto, slots, deadlines, order, changed, changed_keys, now_ms, set_type,
- * zset_type, room, eventual, awaited, ledger. */
-static int run_init(Run *run, PyObject *const *args)
-{
-    int beyond = 0;
-    if (!PyList_CheckExact(args[1]) || !PyDict_CheckExact(args[2]) || !Py_IS_TYPE(args[3], &ExpiryIndexType)) {
-        PyErr_SetString(PyExc_TypeError, "the arguments are not the parts of a database");
-        return 0;
-    }
-    run->slots = args[1];
-    run->deadlines = args[2];
-    run->order = (ExpiryIndex *)args[3];
-    run->changed = NULL;
-    if (PyByteArray_CheckExact(args[4]) && PyByteArray_GET_SIZE(args[4]) == SLOTS)
-        run->changed = PyByteArray_AS_STRING(args[4]);
-    run->changed_keys = PyList_CheckExact(args[5]) ? args[5] : NULL;
-    run->now_ms = PyLong_AsLongLongAndOverflow(args[6], &beyond);
-    if (beyond)
-        run->now_ms = NOW_MS_MAX + 1;
-    run->set_type = args[7];
-    run->zset_type = args[8];
-    run->size_change = run->misses = 0;
-    run->eventual = args[10] == Py_True;
-    run->awaited = PyDict_CheckExact(args[11]) ? args[11] : NULL;
-    run->ledger = ledger_or_null(args[12]);
-    replies_init(&run->replies, (int)PyLong_AsLong(args[0]), PyLong_AsSsize_t(args[9]));
-    return !PyErr_Occurred();
-}
-
-/* Return whether the fast path may run. An empty database has no dicts, and deadlines must fit into 64 bits. */
-static inline int usable(const Run *run)
-{
-    return PyList_GET_SIZE(run->slots) == SLOTS && run->now_ms <= NOW_MS_MAX;
-}
+/* Initialize `run` from the trailing arguments: the protocol version and the parts of a database. */
+static int read_database(Run *run, PyObject *const *args) { return run_init(run, (int)PyLong_AsLong(args[0]), args + 1); }
 
 static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
@@ -266,7 +195,7 @@ static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
     }
     at = PyLong_AsSsize_t(args[1]);
     most = PyLong_AsSsize_t(args[2]);
-    if (!run_init(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
+    if (!read_database(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
         return NULL;
     at = Py_MAX(0, Py_MIN(at, data.len));
     p = (const char *)data.buf + at;
@@ -289,7 +218,7 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
         PyErr_SetString(PyExc_TypeError, "run_each(rows, ...)");
         return NULL;
     }
-    if (!run_init(&run, args + 1) || !(replies = PyList_New(0)))
+    if (!read_database(&run, args + 1) || !(replies = PyList_New(0)))
         return NULL;
     if (usable(&run))
         outcome = run_rows(&run, args[0], replies);
@@ -327,7 +256,7 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
         PyErr_SetString(PyExc_TypeError, "delete_keys(keys, ...)");
         return NULL;
     }
-    if (!run_init(&run, args + 1))
+    if (!read_database(&run, args + 1))
         return NULL;
     for (; usable(&run) && run.changed && done < PyList_GET_SIZE(args[0]); done++) {
         PyObject *key = PyList_GET_ITEM(args[0], done);
@@ -369,41 +298,16 @@ static PyMethodDef FUNCTIONS[] = {
 
 static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_fast", NULL, -1, FUNCTIONS, NULL, NULL, NULL, NULL};
 
-static PyObject *attribute_of(const char *module, const char *name)
+static int socket_constants_init(void)
 {
-    PyObject *imported = PyImport_ImportModule(module);
-    PyObject *found = imported ? PyObject_GetAttrString(imported, name) : NULL;
-    Py_XDECREF(imported);
-    return found;
-}
-
-/* Look up the Python objects that the commands need, once. */
-static int constants_init(void)
-{
-    const struct {
-        PyObject **place;
-        const char *text;
-    } methods[] = {
-        {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
-        {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
-        {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
-        {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
-        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
-        {&name_decrypt, "decrypt"}, {&name_encrypt, "encrypt"},
-    };
-    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
-        if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
-            return 0;
-    if (!(name_ping = PyBytes_FromString("PING")))
-        return 0;
-    return (deque_type = attribute_of("collections", "deque")) != NULL;
+    return (name_decrypt = PyUnicode_InternFromString("decrypt")) &&
+           (name_encrypt = PyUnicode_InternFromString("encrypt")) && (name_ping = PyBytes_FromString("PING"));
 }
 
 PyMODINIT_FUNC PyInit__fast(void)
 {
     PyObject *module;
-    crc16_init();
-    if (!constants_init() || !commands_init() || !(module = PyModule_Create(&MODULE)))
+    if (!constants_init() || !socket_constants_init() || !(module = PyModule_Create(&MODULE)))
         return NULL;
     if (!PyModule_AddType(module, &ClientSocketType) && !PyModule_AddType(module, &LedgerType) &&
         !PyModule_AddType(module, &ExpiryIndexType))

@@ -360,7 +360,6 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
         !(self = (Accelerator *)type->tp_alloc(type, 0)))
         return NULL;
     self->shared_bytes = self->calls.journal_max = (size_t)shared_bytes;
-    replies_init(&self->calls.run.replies, 2, 0);
     for (int i = 0; i < COUNT && !PyErr_Occurred(); i++) {
         Price *price = &self->calls.prices[i];
         PyObject *cost = PyDict_GetItemWithError(costs, names[i]);
@@ -373,7 +372,6 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
 
 static void Accelerator_dealloc(Accelerator *self)
 {
-    replies_free(&self->calls.run.replies);
     free(self->calls.journal.bytes);
     free(self->text.bytes);
     Py_TYPE(self)->tp_free(self);
@@ -399,32 +397,9 @@ static PyTypeObject AcceleratorType = {
 /* ---------------------------------------------------------------- module */
 static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_native", NULL, -1, NULL, NULL, NULL, NULL, NULL};
 
-static PyObject *attribute_of(const char *module, const char *name)
+static int import_types(void)
 {
-    PyObject *imported = PyImport_ImportModule(module);
-    PyObject *found = imported ? PyObject_GetAttrString(imported, name) : NULL;
-    Py_XDECREF(imported);
-    return found;
-}
-
-/* Look up the Python objects that this file's copy of the commands needs, as _fast.c does for its own. */
-static int constants_init(void)
-{
-    const struct {
-        PyObject **place;
-        const char *text;
-    } methods[] = {
-        {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
-        {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
-        {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
-        {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
-        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
-    };
-    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
-        if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
-            return 0;
-    return (deque_type = attribute_of("collections", "deque")) &&
-           (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
+    return (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
            (ledger_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "MemoryAccounting"));
 }
 
@@ -446,8 +421,7 @@ static int check_dependencies(void)
 PyMODINIT_FUNC PyInit__native(void)
 {
     PyObject *module;
-    crc16_init();
-    if (!constants_init() || !check_dependencies() || !commands_init() || !(module = PyModule_Create(&MODULE)))
+    if (!constants_init() || !import_types() || !check_dependencies() || !(module = PyModule_Create(&MODULE)))
         return NULL;
     if (!PyModule_AddType(module, &AcceleratorType))
         return module;

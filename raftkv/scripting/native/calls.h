@@ -7,7 +7,7 @@
 #pragma GCC diagnostic push
 #pragma GCC diagnostic ignored "-Wunused-function" /* some serve only _fast.c */
 #pragma GCC diagnostic ignored "-Wunused-variable"
-#include "../../fast/commands.h"
+#include "../../fast/run.h"
 #pragma GCC diagnostic pop
 
 #include "buffer.h"
@@ -33,56 +33,14 @@ typedef struct {
 } Calls;
 
 /* ---------------------------------------------------------------- the database */
-/* The items of `parts`: Database._after_fast_path, then Database._fast_path_args. */
-enum {
-    PART_FINISH,
-    PART_SLOTS,
-    PART_DEADLINES,
-    PART_ORDER,
-    PART_CHANGED,
-    PART_CHANGED_KEYS,
-    PART_NOW_MS,
-    PART_SET_TYPE,
-    PART_ZSET_TYPE,
-    PART_ROOM,
-    PART_EVENTUAL,
-    PART_AWAITED,
-    PART_LEDGER,
-    PARTS,
-};
-
-static PyTypeObject *expiry_index_type, *ledger_type; /* those of raftkv.fast._fast, not this file's copies */
-
-static int read_parts(Run *run, PyObject *const *parts)
-{
-    PyObject *changed = parts[PART_CHANGED];
-    int beyond;
-    if (!PyList_CheckExact(parts[PART_SLOTS]) || PyList_GET_SIZE(parts[PART_SLOTS]) != SLOTS ||
-        !PyDict_CheckExact(parts[PART_DEADLINES]) || !Py_IS_TYPE(parts[PART_ORDER], expiry_index_type))
-        return 0;
-    run->slots = parts[PART_SLOTS];
-    run->deadlines = parts[PART_DEADLINES];
-    run->order = (ExpiryIndex *)parts[PART_ORDER];
-    run->changed = PyByteArray_CheckExact(changed) && PyByteArray_GET_SIZE(changed) == SLOTS
-                       ? PyByteArray_AS_STRING(changed)
-                       : NULL;
-    run->changed_keys = PyList_CheckExact(parts[PART_CHANGED_KEYS]) ? parts[PART_CHANGED_KEYS] : NULL;
-    run->now_ms = PyLong_AsLongLongAndOverflow(parts[PART_NOW_MS], &beyond);
-    run->set_type = parts[PART_SET_TYPE];
-    run->zset_type = parts[PART_ZSET_TYPE];
-    run->awaited = PyDict_CheckExact(parts[PART_AWAITED]) ? parts[PART_AWAITED] : NULL;
-    run->ledger = Py_IS_TYPE(parts[PART_LEDGER], ledger_type) ? (Ledger *)parts[PART_LEDGER] : NULL;
-    run->size_change = 0;
-    run->replies.room = PyLong_AsSsize_t(parts[PART_ROOM]);
-    return !beyond && run->now_ms <= NOW_MS_MAX && parts[PART_EVENTUAL] == Py_False && !PyErr_Occurred();
-}
+/* `parts` is a tuple of Database._after_fast_path and the items of Database._fast_path_args. */
 
 /* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
 static Outcome attach(Calls *calls)
 {
     PyObject *parts = PyObject_CallNoArgs(calls->open);
-    if (parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == PARTS &&
-        read_parts(&calls->run, PySequence_Fast_ITEMS(parts))) {
+    if (parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == 1 + PARTS &&
+        run_init(&calls->run, 2, PySequence_Fast_ITEMS(parts) + 1) && usable(&calls->run) && !calls->run.eventual) {
         calls->parts = parts;
         return DONE;
     }
@@ -94,15 +52,18 @@ static Outcome attach(Calls *calls)
 /* Report the changes to the database, before Python uses it again. Return false on an exception. */
 static int detach(Calls *calls)
 {
-    const Run *run = &calls->run;
+    Run *run = &calls->run;
     PyObject *parts = calls->parts, *result = Py_None;
+    if (!parts)
+        return 1;
     calls->parts = NULL;
-    if (parts && !PyErr_Occurred() && (run->size_change || run->changed_keys)) {
-        result = PyObject_CallFunction(PyTuple_GET_ITEM(parts, PART_FINISH), "nO", run->size_change,
-                                       PyTuple_GET_ITEM(parts, PART_CHANGED_KEYS));
+    replies_free(&run->replies);
+    if (!PyErr_Occurred() && (run->size_change || run->changed_keys)) {
+        result = PyObject_CallFunction(PyTuple_GET_ITEM(parts, 0), "nO", run->size_change,
+                                       PyTuple_GET_ITEM(parts, 1 + PART_CHANGED_KEYS));
         Py_XDECREF(result);
     }
-    Py_XDECREF(parts);
+    Py_DECREF(parts);
     return result != NULL;
 }
 
@@ -148,18 +109,6 @@ static int read_request(const Calls *calls, lua_State *L, Request *request)
     return price->is_allowed;
 }
 
-/* Return 1 if a client is blocked on any argument of the call, 0 if not, and -1 on an exception. */
-static int names_awaited_key(const Run *run, const Call *call)
-{
-    int found = 0;
-    for (int i = 1; !found && i < call->count; i++) {
-        PyObject *key = bytes_of(&call->argv[i]);
-        found = key ? PyDict_Contains(run->awaited, key) : -1;
-        Py_XDECREF(key);
-    }
-    return found;
-}
-
 static int add_to_journal(Calls *calls, long cost)
 {
     const Replies *replies = &calls->run.replies;
@@ -178,17 +127,11 @@ static Outcome execute(Calls *calls, Request *request)
     Outcome outcome = calls->parts ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
-    if (request->command->writes) {
-        int refused = !run->changed ? 1 : run->awaited ? names_awaited_key(run, call) : 0;
-        if (refused)
-            return refused < 0 ? FAILED : FALLBACK;
-    }
+    if (request->command->writes && !run->changed)
+        return FALLBACK;
     call->slot = slot_of(&call->argv[1]);
-    if (!(call->key = bytes_of(&call->argv[1])))
-        return FAILED;
     run->replies.size = 0;
-    outcome = request->command->run(run, call);
-    Py_DECREF(call->key);
+    outcome = run_command(run, request->command, call);
     if (outcome == FAILED || (outcome == DONE && !add_to_journal(calls, request->cost))) {
         if (!PyErr_Occurred())
             PyErr_NoMemory();
