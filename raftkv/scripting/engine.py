@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from hashlib import sha1
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from lupa.lua51 import LuaRuntime
 
@@ -83,8 +83,6 @@ _FREE_ARGS: Final = 3
 _FREE_BYTES: Final = 128
 """Arguments and replies up to these sizes are covered by the fixed cost of a command (lua/redis.lua)."""
 LONG_BYTES: Final = 1024
-_PENDING_STEPS_MAX: Final = 10_000
-"""Charges accumulate in Python up to this many steps and are then passed to Lua together."""
 _ITEM_BYTES: Final = 16
 
 _RESTART: Final = (ENDED, b"restart")
@@ -172,6 +170,9 @@ class State:
 
 class Engine:
     """Runs Lua scripts with the semantics of cluster version 4 or 5. Each state machine has its own."""
+
+    _pending_steps_max: ClassVar[float] = 10_000
+    """Charges accumulate in Python up to this many steps and are then passed to Lua together."""
 
     def __init__(self, call: Call, acl_check: AclCheck, log: Log, version: int) -> None:
         self._version = version
@@ -329,7 +330,7 @@ class Engine:
             if size > _FREE_BYTES or not 0 < len(args) <= _FREE_ARGS:
                 self._charge_for(args, size)
             reply = self._next_recorded_reply() if self._replay else self._execute(args)
-            if self._pending_steps < _PENDING_STEPS_MAX:
+            if self._pending_steps < self._pending_steps_max:
                 kind = type(reply)
                 if kind is int or (kind is bytes and len(reply) <= _FREE_BYTES):
                     return reply
@@ -377,7 +378,7 @@ class Engine:
         if memory > LIMITS.private_kib * 1024:
             return b"memory", ENDED
         values = to_lua(reply, self._resp, (self._private or self._shared_state()).table)
-        if self._pending_steps < _PENDING_STEPS_MAX and size <= LONG_BYTES:
+        if self._pending_steps < self._pending_steps_max and size <= LONG_BYTES:
             return values
         steps, self._pending_steps = self._pending_steps, 0
         return (steps, CHARGE, memory, *values)

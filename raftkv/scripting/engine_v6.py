@@ -5,6 +5,7 @@ That lets the shared Lua state run them in C (:mod:`raftkv.scripting.native`).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import chain
@@ -74,6 +75,8 @@ class _SharedState(State):
 
 class EngineV6(Engine):
     """Runs Lua scripts with the semantics of cluster version 6 or later."""
+
+    _pending_steps_max = math.inf  # every price goes ahead of its reply; a separate charge costs Lua more instructions
 
     def __init__(
         self, call: Call, acl_check: AclCheck, log: Log, version: int, open_database: OpenDatabase, costs: FastCosts

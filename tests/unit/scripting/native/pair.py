@@ -24,6 +24,26 @@ _SPENT = b"""
       end
     end"""
 _JOB = b"job, input = ...\n"
+_BODY = b"local value = body()\n"
+_PROBES = {
+    _JOB: b"lua_codec_calls = (lua_codec_calls or 0) + 1\n",
+    _BODY: b"core.count_rest()\n",
+    # Instructions are charged a thousand at a time. Running until the next charge reveals the rest.
+    b"function core.stopped() return stop end\n": b"""
+        function core.count_rest()
+          local before, rounds = spent, 0
+          while spent == before do rounds = rounds + 1 end
+          spent = spent - 4 * rounds + (environment["(compare)"] and 0.001 or 0)
+        end
+        """,
+}
+"""Lua code to insert into the library, by the line that it follows."""
+
+
+def _with_probes(source: bytes) -> bytes:
+    for line, probe in _PROBES.items():
+        source = source.replace(line, line + probe)
+    return source
 
 
 class Observed(Replica):
@@ -43,10 +63,9 @@ class Observed(Replica):
     def _new_state(self, *, private: bool) -> engine.State:
         self.restarts += private
         source = engine._source
-        counting = _JOB + b"lua_codec_calls = (lua_codec_calls or 0) + 1\n"
         with (
             patch.object(native, "EXTENSION", self._extension),
-            patch.object(engine, "_source", lambda name: source(name).replace(_JOB, counting)),
+            patch.object(engine, "_source", lambda name: _with_probes(source(name))),
         ):
             state: Any = self._create(private=private)
         state.spent = state.lua.execute(_SPENT, state.core)

@@ -150,6 +150,18 @@ def test_an_endless_script_stops_after_the_same_command(monkeypatch: pytest.Monk
 
 
 @needs_extension
+def test_a_reply_of_many_short_items_does_not_move_the_point_where_a_script_stops(
+    monkeypatch: pytest.MonkeyPatch, pair: Pair
+) -> None:
+    pair.run("SADD", "m", *range(250))
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=3_000_000))
+    pair.replicas[0].engine._shared = pair.replicas[1].engine._shared = None
+    script = "for i = 1, 100 do redis.call('SMEMBERS', 'm') end while ARGV[1] < ARGV[2] do redis.call('INCR', 'n') end"
+    assert "stopped after" in str(pair.eval(script, "a", "b"))
+    pair.check_state()
+
+
+@needs_extension
 def test_functions_and_evicted_chunks(monkeypatch: pytest.MonkeyPatch, pair: Pair) -> None:
     monkeypatch.setattr(engine, "_COMPILED_MAX", 3)
     pair.run(
