@@ -1,4 +1,5 @@
-"""The interpreter from cluster version 6 on, in which commands and codecs are charged by their input and output alone.
+"""The interpreter from cluster version 6 on, in which a command is charged by its input and output alone, and a
+script's first codec calls are free.
 
 That lets the shared Lua state run them in C (:mod:`raftkv.scripting.native`).
 """
@@ -21,7 +22,8 @@ from raftkv.scripting.values import CHARGE, ENDED, LIST, command_args, to_intege
 if TYPE_CHECKING:
     from raftkv.scripting.native._native import Accelerator
 
-_COMMAND_STEPS: Final = 450
+_COMMAND_STEPS: Final = 370
+"""With its arguments and reply, no command costs more than in version 5, where a short one costs 650 steps in all."""
 
 
 class _Journal(bytes):

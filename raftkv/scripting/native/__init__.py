@@ -4,7 +4,7 @@ script.
 
 Replicas with and without the extension stay identical, including the point at which a script is stopped:
 
-* A C function either gives the same result at the same price as its Python or Lua form, or leaves the call to that
+* A C function either gives the same result and charge as its Python or Lua form, or leaves the call to that
   form. So every error comes from that form.
 * The script's thread executes the same Lua instructions either way (lua/version6/core.lua).
 * Only the shared Lua state uses the extension, and that state never decides about memory (engine.py). The C codecs

@@ -84,10 +84,9 @@ static inline int run_codec(lua_State *L, int (*convert)(Codec *))
     }
     self->allowance -= garbage_of(codec.bytes, codec.items);
     lua.pushvalue(L, LUA_UPVALUE(3));
-    lua.pushnumber(L, codec.steps);
-    lua.pushvalue(L, -3);
     lua.pushnumber(L, (double)codec.bytes);
-    return 4;
+    lua.pushvalue(L, -3);
+    return 3;
 }
 
 static int call_json_encode(lua_State *L) { return run_codec(L, json_encode); }

@@ -16,7 +16,7 @@
 
 enum { TAG_OK = 1, TAG_ERROR, TAG_ROW, TAG_ENDED, TAG_CHARGE, TAG_LIST }; /* as in values.py */
 enum { ROW_MAX = 100, TABLE_ITEMS = 10, STRING_ITEMS = 2, NIL_ITEMS = 6 }; /* as to_lua and measure in values.py */
-enum { COMMAND_STEPS = 450, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
+enum { COMMAND_STEPS = 370, ARG_STEPS = 80, ITEM_STEPS = 45, BYTES_PER_STEP = 8, LONG_BYTES = 1024 }; /* as in Python */
 
 typedef struct {
     int is_allowed;

@@ -1,7 +1,8 @@
 /* What the codecs share.
  *
- * The Lua files define each codec. The C form either gives the same result at the same price or declines the call,
- * which it may do at any point and for any reason. It never raises an error of its own. */
+ * The Lua files define each codec. The C form either gives the same result or declines the call, which it may do at any
+ * point and for any reason. It never raises an error of its own. It is offered only calls that cost the script nothing
+ * unless their text is longer than the allowance below permits (lua/version6/core.lua). */
 #ifndef RAFTKV_CODEC_H
 #define RAFTKV_CODEC_H
 
@@ -26,9 +27,8 @@ typedef struct {
     Buffer *buffer;    /* the output of an encoder, or scratch space of a decoder */
     const unsigned char *at, *end; /* the unread input of a decoder */
     size_t bytes;      /* of the encoded text, once it is known */
-    size_t items;      /* what the price counts besides bytes */
+    size_t items;      /* values, keys and escape sequences */
     size_t allowance;  /* the garbage that the call may avoid */
-    double steps;      /* the price, set on success */
 } Codec;
 
 static inline size_t garbage_of(size_t bytes, size_t items)

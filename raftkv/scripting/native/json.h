@@ -4,19 +4,16 @@
 
 #include "codec.h"
 
-/* As in lua/version6/json.lua. */
-enum { JSON_CALL_STEPS = 400, JSON_BYTE_STEPS = 2, ENCODE_MARK_STEPS = 120, DECODE_MARK_STEPS = 80 };
 enum { SPARSE_RATIO = 2, SPARSE_SAFE = 10 };
 
-/* Set the price of a text. Return false if the text exceeds the allowance. */
-static int json_price(Codec *codec, const unsigned char *text, size_t size, size_t mark_steps)
+/* Return whether a text is within the allowance. Every item after the first comes with a mark. */
+static int json_fits(Codec *codec, const unsigned char *text, size_t size)
 {
     static const unsigned char IS_MARK[256] = {[','] = 1, [':'] = 1, ['['] = 1, ['{'] = 1, ['\\'] = 1};
     size_t marks = 0;
     for (size_t i = 0; i < size; i++)
         marks += IS_MARK[text[i]];
     codec->items = marks;
-    codec->steps = (double)(JSON_CALL_STEPS + size * JSON_BYTE_STEPS + marks * mark_steps);
     return within_allowance(codec, size);
 }
 
@@ -135,7 +132,7 @@ static int json_write(Codec *codec, int depth)
 static int json_encode(Codec *codec)
 {
     const Buffer *out = codec->buffer;
-    if (!json_write(codec, 0) || !json_price(codec, (unsigned char *)out->bytes, out->size, ENCODE_MARK_STEPS))
+    if (!json_write(codec, 0) || !json_fits(codec, (unsigned char *)out->bytes, out->size))
         return 0;
     push_output(codec);
     return 1;
@@ -303,8 +300,8 @@ static int json_read(Codec *codec, int depth)
 
 static int json_decode(Codec *codec)
 {
-    return open_input(codec) && json_price(codec, codec->at, codec->bytes, DECODE_MARK_STEPS) &&
-           json_read(codec, 0) && !json_peek(codec) && codec->at == codec->end;
+    return open_input(codec) && json_fits(codec, codec->at, codec->bytes) && json_read(codec, 0) &&
+           !json_peek(codec) && codec->at == codec->end;
 }
 
 #endif

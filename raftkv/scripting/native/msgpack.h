@@ -6,8 +6,7 @@
 #include <float.h>
 #include <stdint.h>
 
-/* As in lua/version6/msgpack.lua. */
-enum { PACK_CALL_STEPS = 400, PACK_BYTES_PER_STEP = 2, PACK_VALUE_STEPS = 80, FLOAT_VALUES = 4 };
+enum { FLOAT_VALUES = 4 }; /* the further items that a float counts as, because the Lua form takes it apart */
 enum { PACK_DEPTH_MAX = 16 };
 
 /* Type codes. A wider form has the next code. */
@@ -29,12 +28,6 @@ enum {
     MP_MAP16 = 0xDE,
     MP_NEGATIVE = 0xE0,
 };
-
-static int msgpack_price(Codec *codec, size_t size)
-{
-    codec->steps = (double)(PACK_CALL_STEPS + codec->items * PACK_VALUE_STEPS) + (double)size / PACK_BYTES_PER_STEP;
-    return within_allowance(codec, size);
-}
 
 /* ---------------------------------------------------------------- pack */
 /* Write a type code and the low `size` bytes of `bits`. */
@@ -142,7 +135,7 @@ static int msgpack_write(Codec *codec, int index, int depth)
 
 static int msgpack_pack(Codec *codec)
 {
-    if (!msgpack_write(codec, -1, 0) || !msgpack_price(codec, codec->buffer->size))
+    if (!msgpack_write(codec, -1, 0) || !within_allowance(codec, codec->buffer->size))
         return 0;
     push_output(codec);
     return 1;
@@ -242,7 +235,8 @@ static int msgpack_read(Codec *codec, int depth)
 
 static int msgpack_unpack(Codec *codec)
 {
-    return open_input(codec) && msgpack_read(codec, 0) && codec->at == codec->end && msgpack_price(codec, codec->bytes);
+    return open_input(codec) && msgpack_read(codec, 0) && codec->at == codec->end &&
+           within_allowance(codec, codec->bytes);
 }
 
 #endif

@@ -1,28 +1,15 @@
--- cjson.encode and cjson.decode are charged by the size of the JSON text. native/json.h computes the same price.
-
--- The prices cover the time of the Lua form, which runs every long script.
-local CALL_STEPS, BYTE_STEPS, ENCODE_MARK_STEPS, DECODE_MARK_STEPS = 400, 2, 120, 80
-
--- Every value, key and escape sequence after the first comes with one of the marks , : [ { \
-local function priced(output, text, mark_steps)
-  local marks, last, _ = -1, -1, nil
-  repeat
-    marks = marks + 1
-    _, last = find(text, "^[^,:[{\\]*", last + 2)
-  until last == #text
-  return CALL_STEPS + #text * BYTE_STEPS + marks * mark_steps, output, #text
-end
+-- The first calls of cjson.encode and cjson.decode are free, so that native/json.h can run them (core.lua).
 
 local cjson = real[core.G.cjson]
 local encode, decode = cjson.encode, cjson.decode
 
-cjson.encode = core.priced_by_size("json_encode", encode, function(value)
+cjson.encode = core.free_at_first("json_encode", encode, function(value)
   local text = encode(value)
-  return priced(text, text, ENCODE_MARK_STEPS)
+  return #text, text
 end)
 
-cjson.decode = core.priced_by_size("json_decode", decode, function(text)
-  if type(text) == "string" then return priced(decode(text), text, DECODE_MARK_STEPS) end
+cjson.decode = core.free_at_first("json_decode", decode, function(text)
+  if type(text) == "string" then return #text, (decode(text)) end
 end)
 
 for _, options in next, OPTIONS do
