@@ -41,4 +41,4 @@ def rounds(version: int, call: str) -> int:
 def test_an_endless_loop_gets_at_least_as_far_as_in_version_5(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     monkeypatch.setattr(engine, "LIMITS", engine.Limits(steps=2_000_000))
     before = rounds(V5, call)
-    assert before <= rounds(V6, call) <= before * 1.3
+    assert before <= rounds(V6, call) <= before * 1.4

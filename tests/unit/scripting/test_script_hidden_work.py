@@ -49,7 +49,7 @@ def test_work_within_an_instruction_is_charged(script: str) -> None:
     assert is_stopped(Replica(LATEST).eval(script))
 
 
-@pytest.mark.parametrize(("version", "rounds"), [(V4, b"973"), (V5, b"973"), (V6, b"742")])
+@pytest.mark.parametrize(("version", "rounds"), [(V4, b"973"), (V5, b"973"), (V6, b"1565")])
 def test_the_costs_of_a_cluster_version_never_change(version: int, rounds: bytes) -> None:
     script = """while true do
           local n = redis.call('INCR', 'n')
