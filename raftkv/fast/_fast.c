@@ -92,6 +92,8 @@ static inline void prefetch_keys(const Run *run, const Prepared *ready, int coun
     }
 }
 
+static Outcome run_one(Run *run, Prepared *one) { return run_command(run, one->command, &one->call); }
+
 /* Run commands from *at until one needs the general path, `most` are done, or the replies reach their size limit. */
 static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize_t most, Py_ssize_t *done)
 {
@@ -106,7 +108,7 @@ static Outcome run_pipeline(Run *run, const char **at, const char *end, Py_ssize
             break;
         prefetch_keys(run, ready, count);
         for (int i = 0; i < count && run->replies.size < run->replies.room; i++) {
-            outcome = run_command(run, ready[i].command, &ready[i].call);
+            outcome = run_one(run, &ready[i]);
             if (outcome != DONE)
                 break;
             *at = ready[i].end;
@@ -157,8 +159,7 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
     for (int count; outcome == DONE && (count = prepare_rows(run, rows, next, ready, after));) {
         prefetch_keys(run, ready, count);
         for (int i = 0; i < count && outcome == DONE; i++) {
-            Prepared *one = &ready[i];
-            outcome = run->replies.size < run->replies.room ? run_command(run, one->command, &one->call) : FALLBACK;
+            outcome = run->replies.size < run->replies.room ? run_one(run, &ready[i]) : FALLBACK;
             if (outcome != DONE)
                 break;
             next = after[i];
@@ -179,7 +180,7 @@ static Outcome run_rows(Run *run, PyObject *rows, PyObject *replies)
 enum { DATABASE_ARGUMENTS = 1 + PARTS };
 
 /* Initialize `run` from the trailing arguments: the protocol version and the parts of a database. */
-static int read_database(Run *run, PyObject *const *args) { return run_init(run, (int)PyLong_AsLong(args[0]), args + 1); }
+static int run_init(Run *run, PyObject *const *args) { return read_parts(run, (int)PyLong_AsLong(args[0]), args + 1); }
 
 static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t nargs)
 {
@@ -195,7 +196,7 @@ static PyObject *run(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
     }
     at = PyLong_AsSsize_t(args[1]);
     most = PyLong_AsSsize_t(args[2]);
-    if (!read_database(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
+    if (!run_init(&run, args + 3) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE))
         return NULL;
     at = Py_MAX(0, Py_MIN(at, data.len));
     p = (const char *)data.buf + at;
@@ -218,7 +219,7 @@ static PyObject *run_each(PyObject *Py_UNUSED(module), PyObject *const *args, Py
         PyErr_SetString(PyExc_TypeError, "run_each(rows, ...)");
         return NULL;
     }
-    if (!read_database(&run, args + 1) || !(replies = PyList_New(0)))
+    if (!run_init(&run, args + 1) || !(replies = PyList_New(0)))
         return NULL;
     if (usable(&run))
         outcome = run_rows(&run, args[0], replies);
@@ -256,7 +257,7 @@ static PyObject *delete_keys(PyObject *Py_UNUSED(module), PyObject *const *args,
         PyErr_SetString(PyExc_TypeError, "delete_keys(keys, ...)");
         return NULL;
     }
-    if (!read_database(&run, args + 1))
+    if (!run_init(&run, args + 1))
         return NULL;
     for (; usable(&run) && run.changed && done < PyList_GET_SIZE(args[0]); done++) {
         PyObject *key = PyList_GET_ITEM(args[0], done);
@@ -298,16 +299,19 @@ static PyMethodDef FUNCTIONS[] = {
 
 static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_fast", NULL, -1, FUNCTIONS, NULL, NULL, NULL, NULL};
 
-static int socket_constants_init(void)
+/* Look up the Python objects that only this extension needs, once. */
+static int own_constants_init(void)
 {
-    return (name_decrypt = PyUnicode_InternFromString("decrypt")) &&
-           (name_encrypt = PyUnicode_InternFromString("encrypt")) && (name_ping = PyBytes_FromString("PING"));
+    const Name wanted[] = {
+        {&name_decrypt, "decrypt"}, {&name_encrypt, "encrypt"},
+    };
+    return intern_names(wanted, sizeof wanted / sizeof wanted[0]) && (name_ping = PyBytes_FromString("PING"));
 }
 
 PyMODINIT_FUNC PyInit__fast(void)
 {
     PyObject *module;
-    if (!constants_init() || !socket_constants_init() || !(module = PyModule_Create(&MODULE)))
+    if (!constants_init() || !own_constants_init() || !(module = PyModule_Create(&MODULE)))
         return NULL;
     if (!PyModule_AddType(module, &ClientSocketType) && !PyModule_AddType(module, &LedgerType) &&
         !PyModule_AddType(module, &ExpiryIndexType))

@@ -25,7 +25,7 @@ enum {
 static PyTypeObject *expiry_index_type = &ExpiryIndexType, *ledger_type = &LedgerType;
 
 /* Initialize `run` from the parts of a database. Return false, with an exception set, if they are something else. */
-static int run_init(Run *run, int proto, PyObject *const *parts)
+static int read_parts(Run *run, int proto, PyObject *const *parts)
 {
     PyObject *changed = parts[PART_CHANGED];
     int beyond = 0;
@@ -110,13 +110,23 @@ static PyObject *attribute_of(const char *module, const char *name)
     return found;
 }
 
+typedef struct {
+    PyObject **place;
+    const char *text;
+} Name;
+
+static int intern_names(const Name *wanted, size_t count)
+{
+    for (size_t i = 0; i < count; i++)
+        if (!(*wanted[i].place = PyUnicode_InternFromString(wanted[i].text)))
+            return 0;
+    return 1;
+}
+
 /* Fill the tables and look up the Python objects that the commands need, once. Return false on an exception. */
 static int constants_init(void)
 {
-    const struct {
-        PyObject **place;
-        const char *text;
-    } methods[] = {
+    const Name methods[] = {
         {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
         {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
         {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
@@ -124,10 +134,8 @@ static int constants_init(void)
         {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
     };
     crc16_init();
-    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
-        if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
-            return 0;
-    return (deque_type = attribute_of("collections", "deque")) && commands_init();
+    return intern_names(methods, sizeof methods / sizeof methods[0]) &&
+           (deque_type = attribute_of("collections", "deque")) && commands_init();
 }
 
 #endif

@@ -40,7 +40,7 @@ static Outcome attach(Calls *calls)
 {
     PyObject *parts = PyObject_CallNoArgs(calls->open);
     if (parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == 1 + PARTS &&
-        run_init(&calls->run, 2, PySequence_Fast_ITEMS(parts) + 1) && usable(&calls->run) && !calls->run.eventual) {
+        read_parts(&calls->run, 2, PySequence_Fast_ITEMS(parts) + 1) && usable(&calls->run) && !calls->run.eventual) {
         calls->parts = parts;
         return DONE;
     }
