@@ -6,7 +6,8 @@ have a *fast path* in :mod:`raftkv.fast`. Any command that the fast path does no
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol
@@ -27,6 +28,7 @@ from raftkv.machine.results import (
 )
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
+from raftkv.protocol.encoder import encode_short
 from raftkv.protocol.replies import Reply
 
 if TYPE_CHECKING:
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 
 GENERAL_PATH_MAX: Final = 4
 """Up to this many already parsed commands run on the general path, as the fast path would gain nothing."""
+_GROWTH: Final = 4
+"""Each time the fast path runs nothing, this many times more commands take the general path before the next attempt."""
 _SCRIPTS: Final = frozenset(b"EVAL EVALSHA FCALL RAFT.AS eval evalsha fcall".split())
 """Commands that never gain from the fast path, however many there are."""
 _SCALAR_NAMES: Final = b"""
@@ -134,12 +138,11 @@ class Runner:
     def run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run independent commands on the general path. A command's error is its reply."""
         stepper, growth = self.stepper, self.growth
-        if (
-            self.serve_blocked is None
-            and stepper is None
-            and (growth.ceiling is None or not growth.concerns(context, commands))
-        ):
-            return self.run_atomically(context, commands)
+        if self.serve_blocked is None and stepper is None:
+            if growth.ceiling is None and not self.observers:
+                return [*self._run(context, commands)]
+            if not growth.concerns(context, commands):
+                return self.run_atomically(context, commands)
         replies: list[Reply] = []
         for argv in commands:
             if stepper is not None and (skipped := stepper.admit((argv,))) is not None:
@@ -152,12 +155,24 @@ class Runner:
                 self.serve_blocked(context)
         return replies
 
+    def _run_lazily(self, context: Context, commands: Sequence[Argv]) -> Iterator[Reply]:
+        """Like :meth:`run`, but run each command when its reply is asked for, so that large replies do not pile up."""
+        if (
+            self.serve_blocked is None
+            and self.stepper is None
+            and self.growth.ceiling is None
+            and not self.observers
+            and not context.db.eventual  # their runner overrides run()
+        ):
+            return self._run(context, commands)
+        return (self.run(context, (argv,))[0] for argv in commands)
+
     def run_atomically(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
         """Run commands atomically: no blocked client is served between them, or between the commands of a script."""
         serve, self.serve_blocked = self.serve_blocked, None
         stepper, self.stepper = self.stepper, None
         counted = self.growth.ceiling is not None and self.growth.concerns(context, commands)
-        run = partial(self.growth.measure, self._run) if counted else self._run
+        run = partial(self.growth.measure, self._run_all) if counted else self._run_all
         try:
             if not self.observers or context.keyspace.local:  # a local read changes nothing
                 return run(context, commands)
@@ -173,26 +188,26 @@ class Runner:
             # Restore these even after an exception, because the node keeps running after a read that raises.
             self.serve_blocked, self.stepper = serve, stepper
 
-    def _run(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
-        replies: list[Reply] = []
-        add = replies.append
-        find = self._direct.get
+    def _run_all(self, context: Context, commands: Sequence[Argv]) -> list[Reply]:
+        return [*self._run(context, commands)]
+
+    def _run(self, context: Context, commands: Sequence[Argv]) -> Iterator[Reply]:
+        direct = self._direct
         for argv in commands:
             try:
-                direct = find(argv[0])
-                if direct is None:
-                    add(self._run_any(context, argv))
-                    continue
-                function, arity = direct
-                if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
-                    lookup(argv)  # raises the arity error
-                add(function(context, argv))
+                if (found := direct.get(argv[0])) is None:
+                    reply = self._run_any(context, argv)
+                else:
+                    function, arity = found
+                    if (len(argv) != arity) if arity >= 0 else (len(argv) < -arity):
+                        lookup(argv)  # raises the arity error
+                    reply = function(context, argv)
             except CommandError as error:
-                add(error)
+                reply = error.with_traceback(None)  # or this frame and its reply would keep each other alive
             except Exception:
                 self.failed = argv
                 raise
-        return replies
+            yield reply
 
     def _run_any(self, context: Context, argv: Argv) -> Reply:
         command = lookup(argv)
@@ -227,7 +242,7 @@ class Runner:
 
         :meth:`Database.run` runs as many commands as it can on the fast path. The next command goes to its ordinary
         handler, and then the fast path is tried again. While the fast path keeps running nothing, the number of
-        commands passed to the ordinary handlers at once doubles with each attempt. Replies beyond ``room`` bytes are
+        commands passed to the ordinary handlers at once grows with each attempt. Replies beyond ``room`` bytes are
         counted but not kept.
 
         Raises InvariantError unless ``raw`` holds exactly ``count`` commands in canonical RESP.
@@ -255,17 +270,23 @@ class Runner:
             commands, at = parse(raw, at, min(together, count), len(raw), len(raw))
             if not commands:
                 raise InvariantError(f"{count} commands are missing of those that a log entry declares")
-            together *= 2
+            together *= _GROWTH
             count -= len(commands)
             brief = self._short_reply_commands.issuperset(map(_NAME, commands))
-            for some in (commands,) if brief else zip(commands):
-                replies = self.run(context, some)
-                if proto:
-                    result = self._encoded(some, replies, proto, room - size, writes=writes)
-                    parts.append(result.replies)
-                    size += result.size
-                    misses += result.misses
-                    errors += result.errors
+            if not proto:
+                deque(self.run(context, commands) if brief else self._run_lazily(context, commands), maxlen=0)
+                continue
+            groups: Iterable[tuple[Sequence[Argv], Sequence[Reply]]] = (
+                [(commands, self.run(context, commands))]
+                if brief
+                else zip(zip(commands), zip(self._run_lazily(context, commands)), strict=True)
+            )
+            for some, replies in groups:
+                result = self._encoded(some, replies, proto, room - size, writes=writes)
+                parts.append(result.replies)
+                size += result.size
+                misses += result.misses
+                errors += result.errors
         if at != len(raw):
             raise InvariantError(f"{len(raw) - at} bytes follow the commands that a log entry declares")
         if size > room:  # the replies are discarded: joining 250 MB could stall the leader into an election
@@ -293,12 +314,33 @@ class Runner:
                         misses += self._finish_row(context, batch, results)
                     if len(results) == len(rows):
                         break
-            for row in range(len(results), min(len(results) + together, len(rows))):
+            end = min(len(results) + together, len(rows))
+            misses += self._run_general_rows(context, batch, results, end, writes=writes)
+            together *= _GROWTH
+        return results, misses
+
+    def _run_general_rows(
+        self, context: Context, batch: SharedRequester, results: RowReplies, end: int, *, writes: bool
+    ) -> int:
+        """Run the next rows up to ``end``, add their replies to ``results``, and return the number of nil replies."""
+        start, room, misses = len(results), batch.max_reply_bytes, 0
+        if sum(batch.sizes[start:end]) > end - start:
+            for row in range(start, end):
                 result = self._run_row(context, batch, row, writes=writes)
                 results.append(result if result.errors or not result.replies else result.replies)
                 misses += result.misses
-            together *= 2
-        return results, misses
+            return misses
+        raw = b"".join(batch.rows[start:end])
+        commands, _ = parse(raw, 0, end - start, len(raw), len(raw))
+        for argv, reply in zip(commands, self._run_lazily(context, commands), strict=True):
+            encoded = encode_short(reply)
+            if encoded is not None and len(encoded) <= room:
+                results.append(encoded)
+            else:
+                result = self._encoded((argv,), (reply,), batch.proto, room, writes=writes)
+                results.append(result if result.errors or not result.replies else result.replies)
+                misses += result.misses
+        return misses
 
     def _run_row(self, context: Context, batch: SharedRequester, row: int, *, writes: bool) -> EncodedReplies:
         raw, count = batch.rows[row], batch.sizes[row]
@@ -348,7 +390,7 @@ class Runner:
         return self._encoded(parsed, self.run(context, parsed), request.proto, request.max_reply_bytes, writes=writes)
 
     def _encoded(
-        self, commands: Sequence[Argv], replies: list[Reply], proto: int, room: int, *, writes: bool
+        self, commands: Sequence[Argv], replies: Sequence[Reply], proto: int, room: int, *, writes: bool
     ) -> EncodedReplies:
         """Encode replies in RESP.
 

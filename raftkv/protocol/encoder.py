@@ -35,6 +35,8 @@ _Encode: TypeAlias = Callable[[Any], bytes]
 _CACHED: Final = 1024
 _BULK: Final = tuple(b"$%d\r\n" % size for size in range(_CACHED))
 _INTEGER: Final = tuple(b":%d\r\n" % number for number in range(_CACHED))
+_SHORT_ITEMS: Final = 16
+_ARRAY: Final = tuple(b"*%d\r\n" % count for count in range(_SHORT_ITEMS + 1))
 _NEXT_BULK: Final = tuple(b"\r\n" + header for header in _BULK)
 _NEXT_ARRAY: Final = tuple(b"\r\n*%d" % count for count in range(_CACHED))
 _LINE_BREAKS: Final = str.maketrans("\r\n", "  ")
@@ -195,6 +197,29 @@ def encode_many(values: Sequence[Reply], proto: int) -> bytes:
         else:
             parts.append((table.get(kind) or _find(kind, table))(value))
     return b"".join(parts)
+
+
+def encode_short(value: Reply) -> bytes | None:
+    """Encode an integer, a short string or a short array of those, which need no size check beforehand and are the same
+    in both protocol versions. Return None for any other reply.
+    """
+    items: Sequence[Reply]
+    if type(value) is not list:
+        items, raw = (value,), b""
+    elif len(value) <= _SHORT_ITEMS:
+        items, raw = value, _ARRAY[len(value)]
+    else:
+        return None
+    for item in items:
+        if type(item) is int:
+            raw += b":%d\r\n" % item
+        elif type(item) is bytes and len(item) < _CACHED:
+            raw += _BULK[len(item)] + item + b"\r\n"
+        elif item is OK:
+            raw += b"+OK\r\n"
+        else:
+            return None
+    return raw
 
 
 def encode_command(argv: Sequence[bytes]) -> bytes:

@@ -142,12 +142,23 @@ class State:
             lua.execute(_source_in(name, version), core, name=b"=prelude")
         core[b"seal"]()
         self.lua, self.core, self.limits = lua, core, LIMITS
-        self.run, self.run_tables, self.examine = core[b"run"], core[b"run_tables"], core[b"examine"]
+        self._run, self._run_tables, self._examine = core[b"run"], core[b"run_tables"], core[b"examine"]
         self.settle, self._compile = core[b"settle"], core[b"compile"]
         self._compiled: dict[tuple[bytes, bool], Any] = {}
 
     def _prepare(self, lua: Any) -> None:
         """Change the new Lua state before the library is loaded."""
+
+    def start(self, program: Program, args: list[bytes], count: int) -> Any:
+        """Run a program and return the results of lua/run.lua. The first ``count`` arguments are keys."""
+        chunk, size = self.chunk(program), sum(map(len, args))
+        if len(args) <= _STACK_ARGS_MAX:
+            return self._run(chunk, program.function, size, count, *args)
+        return self._run_tables(chunk, program.function, size, self.table(args[:count]), self.table(args[count:]))
+
+    def examine(self, program: Program) -> Any:
+        """Load a library and return the results of lua/run.lua."""
+        return self._examine(self.chunk(program))
 
     def chunk(self, program: Program) -> Any:
         """Return the compiled program, from the cache if possible. Raise CommandError if it does not compile."""
@@ -216,11 +227,15 @@ class Engine:
         Raise CommandError if the script does not compile. Any other exception comes from a command or from this
         process.
         """
-        self._recorded_bytes = self._lines_logged = 0
+        self._recorded_bytes = self._lines_logged = self._pending_steps = 0
+        self._resp = 2
         try:
-            result = self._enter(self._shared or self._shared_state(), program, args, count)
+            state = self._shared or self._shared_state()
+            result = state.examine(program) if self._examining else state.start(program, args, count)
+            if self._fault is not None:
+                self._raise_fault()
             kind = type(result)
-            if kind is bytes or kind is list or (kind is int and result < 1 << 62):
+            if kind is list or kind is bytes or (kind is int and result < 1 << 62):
                 return result
             if result == _RESTART:
                 result = self._restart(program, args, count)
@@ -260,21 +275,10 @@ class Engine:
             self._shared = self._new_state(private=False)
         return self._shared
 
-    def _enter(self, state: State, program: Program, args: list[bytes], count: int) -> Any:
-        chunk = state.chunk(program)
-        self._resp, self._pending_steps = 2, 0
-        size = sum(map(len, args))
-        if self._examining:
-            result = state.examine(chunk)
-        elif len(args) <= _STACK_ARGS_MAX:
-            result = state.run(chunk, program.function, size, count, *args)
-        else:
-            keys, arguments = state.table(args[:count]), state.table(args[count:])
-            result = state.run_tables(chunk, program.function, size, keys, arguments)
-        if self._fault is not None:
-            fault, self._fault = self._fault, None
+    def _raise_fault(self) -> None:
+        fault, self._fault = self._fault, None
+        if fault is not None:
             raise fault
-        return result
 
     def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
         if self._shared_state().settle() > LIMITS.shared_kib // 2:
@@ -283,12 +287,15 @@ class Engine:
         self._replay.extend(self._recorded)
         self._recorded.clear()
         self._lines_to_skip = self._lines_logged
+        self._resp, self._pending_steps = 2, 0
         try:
-            self._private = self._new_state(private=True)
-            return self._enter(self._private, program, args, count)
+            state = self._private = self._new_state(private=True)
+            result = state.examine(program) if self._examining else state.start(program, args, count)
         finally:
             self._private, self._lines_to_skip = None, 0
             self._replay.clear()
+        self._raise_fault()
+        return result
 
     def _reply(self, program: Program, result: Any) -> Reply:
         if type(result) is not tuple:
@@ -341,7 +348,7 @@ class Engine:
             return self._deliver(reply)
         except CommandError as error:
             return to_lua(error, 2, list)
-        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
             self._fault = error
             return b"host", ENDED
 
@@ -388,7 +395,7 @@ class Engine:
             return function(*arguments)
         except CommandError as error:
             return to_lua(error, 2, list)
-        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
             self._fault = error
             return b"host", ENDED
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from io import BytesIO
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
@@ -54,24 +55,24 @@ class _SharedState(State):
     def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, costs: FastCosts) -> None:
         super().__init__(host, version, private=False)
         self._chunks = self.lua.table()
+        self.positions: dict[Program, int] = {}
+        """Where the accelerator finds each compiled program in ``_chunks``."""
         self.accelerator = install(self.lua, self.core, self._chunks, costs, self.limits.shared_kib * 1024)
-        self.numbers: dict[Program, int] = {}
-        """The positions of compiled programs in the Lua table where the accelerator finds them."""
 
     def _prepare(self, lua: Any) -> None:
         replace_builtins(lua)
 
-    def number(self, program: Program) -> int:
+    def add(self, program: Program) -> int:
         """Compile a program for the accelerator and return its position."""
         chunk = self.chunk(program)
-        number = self.numbers[program] = len(self.numbers) + 1
-        self._chunks[number] = chunk
-        return number
+        position = self.positions[program] = len(self.positions) + 1
+        self._chunks[position] = chunk
+        return position
 
     def forget_chunks(self) -> None:
-        for number in self.numbers.values():
-            self._chunks[number] = None
-        self.numbers.clear()
+        for position in self.positions.values():
+            self._chunks[position] = None
+        self.positions.clear()
         super().forget_chunks()
 
 
@@ -97,21 +98,20 @@ class EngineV6(Engine):
             return State(host, self._version, private=True)
         state = _SharedState(host, self._version, self._costs)
         self._accelerator = state.accelerator
+        if state.accelerator is not None:
+            start = partial(state.accelerator.run, state.positions, self._add, self._open_database)
+            state.start = start  # type: ignore[method-assign]  # an override would cost each script a Python call
         return state
 
-    def _enter(self, state: State, program: Program, args: list[bytes], count: int) -> Any:
-        if type(state) is not _SharedState or state.accelerator is None or self._examining:
-            result = super()._enter(state, program, args, count)
-            if type(result) is tuple and result[0] == LIST:
-                return [item if type(item) is bytes else to_integer(item) for item in result[2:]]
-            return result
-        chunk = state.numbers.get(program) or state.number(program)
-        self._resp, self._pending_steps = 2, 0
-        result = state.accelerator.run(chunk, program.function, args, count, self._open_database)
-        if self._fault is not None:
-            fault, self._fault = self._fault, None
-            raise fault
-        return result
+    def _add(self, program: Program) -> int:
+        """Stand in for the state's method, which would make a cycle and keep a discarded state alive."""
+        assert isinstance(self._shared, _SharedState)
+        return self._shared.add(program)
+
+    def _reply(self, program: Program, result: Any) -> Reply:
+        if type(result) is tuple and result[0] == LIST:
+            return [item if type(item) is bytes else to_integer(item) for item in result[2:]]
+        return super()._reply(program, result)
 
     def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
         self._record_journal()
@@ -157,7 +157,7 @@ class EngineV6(Engine):
             return self._with_price(self._deliver(reply))
         except CommandError as error:
             return self._pending_steps, *to_lua(error, 2, list)
-        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
             self._fault = error
             return 0, b"host", ENDED
         finally:

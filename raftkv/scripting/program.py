@@ -13,8 +13,8 @@ AclCheck = Callable[[list[bytes]], int | None]
 """Returns 1 if the script's user may run a command, 0 if not, and None if the command does not exist."""
 Log = Callable[[int, bytes], None]
 """Receives the level (Redis' 0 to 3) and the text of ``redis.log``."""
-OpenDatabase = Callable[[], tuple[Any, ...] | None]
-"""Returns the parts of the selected database for commands that run in C (native/calls.h), or None if all further
+OpenDatabase = Callable[[], tuple[Any, tuple[Any, ...]] | None]
+"""Returns the selected database and its parts for commands that run in C (native/calls.h), or None if all further
 commands of the script must go through :data:`Call`.
 """
 FastCosts = dict[bytes, tuple[int, int]]

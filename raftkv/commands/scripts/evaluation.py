@@ -114,21 +114,6 @@ def eval_ro(ctx: Context, argv: Argv) -> Reply:
 
 
 # ------------------------------------------------------------------ by SHA-1
-def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
-    name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
-    count = number_of_keys(argv) if name else 0
-    if ctx.native_locks:
-        return run_natively(ctx, name, argv[3 : 3 + count], argv[3 + count :])
-    library = ctx.keyspace.library
-    text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
-    if text is None:
-        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
-    runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
-    program, flags = script = runtime.script(text)
-    reads = read_only if flags is None else _is_read_only(script, read_only=read_only)
-    return runtime.run(ctx, program, argv, count, flags, reads=reads)
-
-
 @command(
     "EVALSHA",
     arity=-3,
@@ -143,8 +128,19 @@ def _run_cached(ctx: Context, argv: Argv, *, read_only: bool) -> Reply:
     events=no_events,
     growth=Growth.SCRIPT,
 )
-def evalsha(ctx: Context, argv: Argv) -> Reply:
-    return _run_cached(ctx, argv, read_only=False)
+def evalsha(ctx: Context, argv: Argv, *, read_only: bool = False) -> Reply:
+    name = argv[1] if len(argv[1]) == _SHA_LENGTH else b""
+    count = number_of_keys(argv) if name else 0
+    if ctx.native_locks:
+        return run_natively(ctx, name, argv[3 : 3 + count], argv[3 + count :])
+    library = ctx.keyspace.library
+    text = library.scripts.get(name) or library.scripts.get(name.lower()) or LOCK_SCRIPTS.get(name.lower())
+    if text is None:
+        raise CommandError("No matching script. Please use EVAL.", code="NOSCRIPT")
+    runtime = library.runtimes.get(ctx.version) or get_runtime(library, ctx.version)
+    script = runtime.scripts.get(text) or runtime.script(text)
+    reads = read_only if script.flags is None else _is_read_only(script, read_only=read_only)
+    return runtime.run(ctx, script.program, argv, count, script.flags, reads=reads)
 
 
 @command(
@@ -160,7 +156,7 @@ def evalsha(ctx: Context, argv: Argv) -> Reply:
     summary="Run a cached read-only script by its SHA-1 on any node, without writing to the Raft log.",
 )
 def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
-    return _run_cached(ctx, argv, read_only=True)
+    return evalsha(ctx, argv, read_only=True)
 
 
 # ------------------------------------------------------------------ SCRIPT

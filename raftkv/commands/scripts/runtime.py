@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from hashlib import sha1
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.json.compat import documents_allowed
-from raftkv.commands.registry import TABLE, Argv, Command, Context, Monitor
+from raftkv.commands.registry import TABLE, Argv, Command, Context
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
@@ -29,7 +30,8 @@ _log = logging.getLogger(__name__)
 WRITES_REFUSED: Final = "Write commands are not allowed from read-only scripts."
 
 
-class Script(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Script:
     """A parsed script and the flags from its shebang line."""
 
     program: Program
@@ -54,7 +56,8 @@ class ScriptRuntime:
             self.engine = EngineV6(*host, version, self._open_database, _fast_costs())
         else:
             self.engine = EngineV3(*host) if self.legacy else Engine(*host, version)
-        self._scripts: dict[bytes, Script] = {}
+        self.scripts: dict[bytes, Script] = {}
+        """The cache of :meth:`script`."""
         self._direct = {
             name: (command.function, command.arity, command.write, self._cost_of(command))
             for name, command in TABLE.items()
@@ -68,7 +71,6 @@ class ScriptRuntime:
         self._ctx = Context(Keyspace())
         """The context of the running script."""
         self._read_only = False
-        self._monitor: Monitor | None = None
         self._time_us = 0
         """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
         self._local_time_us = 0
@@ -81,7 +83,7 @@ class ScriptRuntime:
 
     def script(self, text: bytes) -> Script:
         """Compile a script, or return it from the cache. Raises CommandError if the text is not a valid script."""
-        found = self._scripts.get(text)
+        found = self.scripts.get(text)
         if found is None:
             head = parse_script_shebang(text)
             found = Script(Program(digest_of(text), head.body), head.flags)
@@ -89,9 +91,9 @@ class ScriptRuntime:
                 self.engine.check(found.program)
             except CommandError as error:
                 raise CommandError(f"Error compiling script (new function): {error.message}") from None
-            if len(self._scripts) >= PROGRAMS_MAX:
-                self._scripts.clear()
-            self._scripts[text] = found
+            if len(self.scripts) >= PROGRAMS_MAX:
+                self.scripts.clear()
+            self.scripts[text] = found
         return found
 
     def run(
@@ -106,32 +108,31 @@ class ScriptRuntime:
                 raise OutOfMemoryError
             ctx.out_of_memory = False
         self._ctx, self._read_only, self._time_us = ctx, reads, 0
-        self._monitor = ctx.monitor if ctx.monitor is not None and ctx.monitor.clients else None
         try:
             return self.engine.run(program, argv[3:], count)
         finally:
             ctx.db_index, ctx.out_of_memory = database, full
 
-    def _open_database(self) -> tuple[Any, ...] | None:
+    def _open_database(self) -> tuple[Database, tuple[Any, ...]] | None:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
         count them.
         """
         ctx = self._ctx
         db = ctx.keyspace.databases[ctx.db_index]
-        if ctx.runner is not None or ctx.caller is not None or self._monitor is not None:
+        if ctx.runner is not None or ctx.caller is not None or ctx.out_of_memory or type(db) is not Database:
             return None
-        if ctx.out_of_memory or type(db) is not Database:
+        if ctx.monitor is not None and ctx.monitor.clients:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
-        return db._after_fast_path, *db._fast_path_args([], writes=db.size > 0 and not self._read_only)
+        return db, db._fast_path_args([], writes=db.size > 0 and not self._read_only)
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError."""
         ctx = self._ctx
         if ctx.caller is not None and argv[0] != SEED:
             ctx.caller.check(ctx, _declaration_for(argv, ctx.version), argv)
-        if self._monitor is not None and argv[0] != SEED:
-            self._monitor.script_called(ctx.db_index, argv)
+        if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:
+            ctx.monitor.script_called(ctx.db_index, argv)
         found = self._direct.get(argv[0])
         if found is None:
             special = _SPECIAL.get(argv[0].upper())

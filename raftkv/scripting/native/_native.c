@@ -145,7 +145,7 @@ typedef struct {
     Py_ssize_t key_count, count;
 } Start;
 
-/* The tables have the sizes that Engine._enter gives them. */
+/* The tables have the sizes that State.start gives them. */
 static size_t push_strings(lua_State *L, const Start *start, Py_ssize_t first, Py_ssize_t end)
 {
     size_t bytes = 0;
@@ -271,15 +271,34 @@ static PyObject *results_of(lua_State *L, int first)
 }
 
 /* ---------------------------------------------------------------- Accelerator */
+enum { ARG_POSITIONS, ARG_ADD, ARG_OPEN, ARG_PROGRAM, ARG_ARGS, ARG_KEY_COUNT, RUN_ARGS }; /* see _native.pyi */
+enum { PROGRAM_FUNCTION = 2, PROGRAM_FIELDS };
+
+static int find_chunk(PyObject *const *args)
+{
+    PyObject *position = Py_XNewRef(PyDict_GetItemWithError(args[ARG_POSITIONS], args[ARG_PROGRAM]));
+    int chunk;
+    if (!position && !PyErr_Occurred())
+        position = PyObject_CallOneArg(args[ARG_ADD], args[ARG_PROGRAM]);
+    chunk = position ? (int)PyLong_AsLong(position) : 0;
+    Py_XDECREF(position);
+    return chunk;
+}
+
+/* Return false if the arguments have the wrong types, or on an exception. */
 static int read_start(Start *start, PyObject *const *args)
 {
-    start->chunk = (int)PyLong_AsLong(args[0]);
-    start->function = args[1];
-    start->key_count = PyLong_AsSsize_t(args[3]);
-    if (PyErr_Occurred() || !PyList_CheckExact(args[2]) || (args[1] != Py_None && !PyBytes_Check(args[1])))
+    PyObject *program = args[ARG_PROGRAM], *words = args[ARG_ARGS];
+    if (!PyDict_CheckExact(args[ARG_POSITIONS]) || !PyList_CheckExact(words) || !PyTuple_Check(program) ||
+        PyTuple_GET_SIZE(program) != PROGRAM_FIELDS)
         return 0;
-    start->args = PySequence_Fast_ITEMS(args[2]);
-    start->count = PyList_GET_SIZE(args[2]);
+    start->function = PyTuple_GET_ITEM(program, PROGRAM_FUNCTION);
+    start->key_count = PyLong_AsSsize_t(args[ARG_KEY_COUNT]);
+    start->chunk = PyErr_Occurred() ? 0 : find_chunk(args);
+    if (PyErr_Occurred() || (start->function != Py_None && !PyBytes_Check(start->function)))
+        return 0;
+    start->args = PySequence_Fast_ITEMS(words);
+    start->count = PyList_GET_SIZE(words);
     for (Py_ssize_t i = 0; i < start->count; i++)
         if (!PyBytes_Check(start->args[i]))
             return 0;
@@ -293,13 +312,14 @@ static PyObject *Accelerator_run(Accelerator *self, PyObject *const *args, Py_ss
     PyObject *result = NULL;
     Start start;
     int top, status;
-    if (nargs != 5 || !L || self->thread || !read_start(&start, args)) {
-        PyErr_SetString(PyExc_TypeError, "run(chunk, function, args, key_count, open_database), once installed");
+    if (nargs != RUN_ARGS || !L || self->thread || !read_start(&start, args)) {
+        if (!PyErr_Occurred())
+            PyErr_SetString(PyExc_TypeError, "run(positions, add, database, program, args, count), once installed");
         return NULL;
     }
     buffer_reset(&calls->journal);
     calls->journaled = 0;
-    calls->open = args[4];
+    calls->open = args[ARG_OPEN];
     self->allowance = self->shared_bytes / 2;
 
     self->thread = PyEval_SaveThread();

@@ -1,6 +1,7 @@
+from collections.abc import Callable
 from typing import Any, Self
 
-from raftkv.scripting.program import FastCosts, OpenDatabase
+from raftkv.scripting.program import FastCosts, OpenDatabase, Program
 
 # The C side of one shared Lua state. Its owner must keep that state alive.
 class Accelerator:
@@ -9,9 +10,17 @@ class Accelerator:
     # Returns the first argument for the Lua function raftkv_install.
     def address(self) -> bytes: ...
 
-    # Calls core.run_tables and returns its results as lupa would, but a number or a plain array as a reply.
+    # Calls core.run_tables and returns its results as lupa would, but a number or a plain array as a reply. The
+    # program's position in the table of compiled chunks comes from `positions`, or else from `add`.
     def run(
-        self, chunk: int, function: bytes | None, args: list[bytes], count: int, database: OpenDatabase, /
+        self,
+        positions: dict[Program, int],
+        add: Callable[[Program], int],
+        database: OpenDatabase,
+        program: Program,
+        args: list[bytes],
+        count: int,
+        /,
     ) -> Any: ...
 
     # Hands the database back to Python, and returns the journal of the commands that ran in C since the last call:

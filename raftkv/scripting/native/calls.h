@@ -24,8 +24,8 @@ typedef struct {
 } Price;
 
 typedef struct {
-    PyObject *open;  /* returns the database; borrowed for one run, and NULL while all commands are left to Python */
-    PyObject *parts; /* what `open` returned, or NULL if Python may have changed the database since */
+    PyObject *open;   /* returns the database; borrowed for one run, and NULL while all commands are left to Python */
+    PyObject *opened; /* what `open` returned, or NULL if Python may have changed the database since */
     Run run;
     Price prices[COUNT];
     Buffer journal; /* for a restart: each reply, followed by its command's script_cost as an integer reply */
@@ -33,18 +33,23 @@ typedef struct {
 } Calls;
 
 /* ---------------------------------------------------------------- the database */
-/* `parts` is a tuple of Database._after_fast_path and the items of Database._fast_path_args. */
+/* Return the items of Database._fast_path_args in what `open` returned, or NULL if it returned no database. */
+static PyObject *const *parts_of(PyObject *opened)
+{
+    PyObject *parts = PyTuple_CheckExact(opened) && PyTuple_GET_SIZE(opened) == 2 ? PyTuple_GET_ITEM(opened, 1) : NULL;
+    return parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == PARTS ? PySequence_Fast_ITEMS(parts) : NULL;
+}
 
 /* Ask Python for the selected database. If there is none to use, the rest of the run is left to Python. */
 static Outcome attach(Calls *calls)
 {
-    PyObject *parts = PyObject_CallNoArgs(calls->open);
-    if (parts && PyTuple_CheckExact(parts) && PyTuple_GET_SIZE(parts) == 1 + PARTS &&
-        read_parts(&calls->run, 2, PySequence_Fast_ITEMS(parts) + 1) && usable(&calls->run) && !calls->run.eventual) {
-        calls->parts = parts;
+    PyObject *opened = PyObject_CallNoArgs(calls->open);
+    PyObject *const *parts = opened ? parts_of(opened) : NULL;
+    if (parts && read_parts(&calls->run, 2, parts) && usable(&calls->run) && !calls->run.eventual) {
+        calls->opened = opened;
         return DONE;
     }
-    Py_XDECREF(parts);
+    Py_XDECREF(opened);
     calls->open = NULL;
     return PyErr_Occurred() ? FAILED : FALLBACK;
 }
@@ -53,17 +58,17 @@ static Outcome attach(Calls *calls)
 static int detach(Calls *calls)
 {
     Run *run = &calls->run;
-    PyObject *parts = calls->parts, *result = Py_None;
-    if (!parts)
+    PyObject *opened = calls->opened, *result = Py_None;
+    if (!opened)
         return 1;
-    calls->parts = NULL;
+    calls->opened = NULL;
     replies_free(&run->replies);
-    if (!PyErr_Occurred() && (run->size_change || run->changed_keys)) {
-        result = PyObject_CallFunction(PyTuple_GET_ITEM(parts, 0), "nO", run->size_change,
-                                       PyTuple_GET_ITEM(parts, 1 + PART_CHANGED_KEYS));
+    if (!PyErr_Occurred() && (run->size_change || (run->changed_keys && PyList_GET_SIZE(run->changed_keys)))) {
+        result = PyObject_CallMethod(PyTuple_GET_ITEM(opened, 0), "_after_fast_path", "nO", run->size_change,
+                                     parts_of(opened)[PART_CHANGED_KEYS]);
         Py_XDECREF(result);
     }
-    Py_DECREF(parts);
+    Py_DECREF(opened);
     return result != NULL;
 }
 
@@ -124,7 +129,7 @@ static Outcome execute(Calls *calls, Request *request)
 {
     Run *run = &calls->run;
     Call *call = &request->call;
-    Outcome outcome = calls->parts ? DONE : attach(calls);
+    Outcome outcome = calls->opened ? DONE : attach(calls);
     if (outcome != DONE)
         return outcome;
     if (request->command->writes && !run->changed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -57,7 +58,6 @@ class Observed(Replica):
         self._extension = native.EXTENSION if extension else None
         self._create, self.engine._new_state = self.engine._new_state, self._new_state
         self._call, self.engine._call = self.engine._call, self._record_call
-        self._enter, self.engine._enter = self.engine._enter, self._record_steps
         self.steps = 0.0
 
     def _new_state(self, *, private: bool) -> engine.State:
@@ -68,16 +68,17 @@ class Observed(Replica):
             patch.object(engine, "_source", lambda name: _with_probes(source(name))),
         ):
             state: Any = self._create(private=private)
-        state.spent = state.lua.execute(_SPENT, state.core)
+        spent = state.lua.execute(_SPENT, state.core)
+        state.start = partial(self._record_steps, state.start, spent)
         return state
 
     def _record_call(self, argv: list[bytes]) -> Any:
         self.python_commands.append(argv[0].upper())
         return self._call(argv)
 
-    def _record_steps(self, state: Any, *arguments: Any) -> Any:
-        result = self._enter(state, *arguments)
-        self.steps = state.spent()
+    def _record_steps(self, start: Any, spent: Any, *arguments: Any) -> Any:
+        result = start(*arguments)
+        self.steps = spent()
         return result
 
     @property
