@@ -5,6 +5,7 @@
 #include "calls.h"
 #include "json.h"
 #include "msgpack.h"
+#include "pool.h"
 
 enum {
     STACK_ARGS_MAX = 200, /* as in engine.py */
@@ -221,6 +222,7 @@ Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
     lua.pushcclosure(L, prepare_start, 2);
     lua.rawset(L, LUA_REGISTRYINDEX);
     self->L = L;
+    pool_install(L);
     lua.pushboolean(L, 1);
     return 1;
 }

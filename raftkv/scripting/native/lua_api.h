@@ -10,6 +10,7 @@
 
 typedef struct lua_State lua_State;
 typedef int (*lua_CFunction)(lua_State *);
+typedef void *(*lua_Alloc)(void *, void *, size_t, size_t);
 
 enum { LUA_TNIL, LUA_TBOOLEAN, LUA_TLIGHTUSERDATA, LUA_TNUMBER, LUA_TSTRING, LUA_TTABLE, LUA_TFUNCTION, LUA_TUSERDATA };
 enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, LUA_GCCOUNT = 3, LUA_ERRMEM = 4 };
@@ -20,6 +21,7 @@ enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, 
     F(int, checkstack, (lua_State *, int))                           \
     F(void, createtable, (lua_State *, int, int))                    \
     F(int, gc, (lua_State *, int, int))                              \
+    F(lua_Alloc, getallocf, (lua_State *, void **))                  \
     F(void, getfield, (lua_State *, int, const char *))              \
     F(int, getmetatable, (lua_State *, int))                         \
     F(int, getstack, (lua_State *, int, void *))                     \
@@ -40,6 +42,7 @@ enum { LUA_REGISTRYINDEX = -10000, LUA_GLOBALSINDEX = -10002, LUA_MULTRET = -1, 
     F(void, rawgeti, (lua_State *, int, int))                        \
     F(void, rawset, (lua_State *, int))                              \
     F(void, rawseti, (lua_State *, int, int))                        \
+    F(void, setallocf, (lua_State *, lua_Alloc, void *))             \
     F(void, setfield, (lua_State *, int, const char *))              \
     F(void, settop, (lua_State *, int))                              \
     F(int, toboolean, (lua_State *, int))                            \
