@@ -94,6 +94,7 @@ class EngineV6(Engine):
         host = self._host()
         host[b"call"] = self._priced_command
         host[b"call_taken"] = lambda: self._priced_command(*self._pop_buffered())
+        host[b"drop_taken"] = self._drop_buffered
         if private:
             return State(host, self._version, private=True)
         state = _SharedState(host, self._version, self._costs)
@@ -176,6 +177,9 @@ class EngineV6(Engine):
         except CommandError as error:  # a charge left pending would be collected only by a command that runs in Python
             steps, self._pending_steps = self._pending_steps, 0
             return steps, CHARGE, 0, *to_lua(error, 2, list)
+
+    def _drop_buffered(self) -> None:
+        self._buffered.clear()
 
     def _set_resp(self, version: int) -> None:
         super()._set_resp(version)

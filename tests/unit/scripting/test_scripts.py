@@ -554,3 +554,18 @@ def test_self_referencing_table_reply_is_cut_off(replica: Replica) -> None:
     while isinstance(reply, list):
         [reply] = reply
     assert "stack limit" in message(reply)
+
+
+def test_a_call_that_overflows_the_c_stack_leaves_no_arguments_behind() -> None:
+    script = """local function dive(depth)
+          if depth < 198 then pcall(dive, depth + 1) return end
+          for i = 1, ARGV[1] do end -- moves the instruction at which the step hook finds no room
+          for i = 1, 100 do redis.acl_check_cmd('GET', 'left over') end
+        end
+        dive(1)
+        return ARGV[2] and {{1}} or 1"""
+    replica = Replica(LATEST)
+    for delay in range(120):
+        assert replica.eval(script, delay) == 1
+        assert replica.eval("return {{1}}") == [[1]]
+        assert replica.eval(script, delay, "nested") == [[1]]

@@ -20,3 +20,13 @@ end
 function redis.call(...) return raised((select("#", ...) > WORDS_MAX and call_long or native.call)(...)) end
 
 function redis.pcall(...) return returned((select("#", ...) > WORDS_MAX and call_long or native.call)(...)) end
+
+-- An error can strike between sending values and the call that uses them, because the step hook needs room on the C
+-- stack. Such values must not become part of a later command or reply.
+local send = core.send
+
+function core.send(list, count)
+  core.has_sent = true
+  host.drop_taken()
+  send(list, count)
+end

@@ -46,6 +46,10 @@ end
 local finish_other = finish
 
 function finish(ok, value, kind, length)
+  if core.has_sent then -- see redis.lua
+    core.has_sent = false
+    core.host.drop_taken()
+  end
   if kind and kind ~= LIST or not ok then return finish_other(ok, value, kind) end
   body, G.KEYS, G.ARGV = nil, nil, nil
   if kind then return LIST, length, unpack(value, 1, length) end
