@@ -220,6 +220,28 @@ def test_garbage_of_the_lua_form_does_not_move_the_point_where_a_script_stops(mo
     assert pair.fast.restarts > 0
 
 
+@pytest.mark.parametrize("size", [10, 16_000, 32_700, 32_734, 32_766, 32_767, 50_000])
+def test_the_last_free_call_is_the_same_with_and_without_the_extension(
+    monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    monkeypatch.setattr(engine, "LIMITS", engine.Limits(shared_kib=2048))  # 32,768 bytes are free
+    script = """local text = string.rep('x', ARGV[1])
+        for i = 1, math.min(1000, 1e5 / #text) do cjson.encode(text) pcall(cmsgpack.unpack, '\\193') end"""
+    assert Pair().eval(script, size) is None
+
+
+def test_objects_outlive_a_full_pool() -> None:
+    script = """local kept = {}
+        for i = 1, 9000 do kept[i] = {string.rep('x', i % 1100) .. i} kept[i][i % 5 + 2] = i end
+        for i = 1, 9000 do assert(#kept[i][1] == i % 1100 + #tostring(i) and kept[i][i % 5 + 2] == i) end
+        return cjson.encode(kept[1100][1])"""
+    replica = Pair().fast
+    for _ in range(2):
+        assert [replica.eval(script) for _ in range(2)] == [b'"1100"'] * 2
+        replica.engine._shared = None
+    assert replica.restarts == 0
+
+
 WASTEFUL = {
     "members": "local t = {} for i = 1, 2100 do t[i + 0.5] = i / 7 end return t",
     "empty tables": "local t = {} for i = 1, 2100 do t[i] = {{{}}} end return t",
