@@ -1,11 +1,14 @@
-"""The interpreter from cluster version 6 on, in which commands and codecs are charged by their input and output alone.
+"""The interpreter from cluster version 6 on, in which a command is charged by its input and output alone, and a
+script's first codec calls are free.
 
 That lets the shared Lua state run them in C (:mod:`raftkv.scripting.native`).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from functools import partial
 from io import BytesIO
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
@@ -20,7 +23,8 @@ from raftkv.scripting.values import CHARGE, ENDED, LIST, command_args, to_intege
 if TYPE_CHECKING:
     from raftkv.scripting.native._native import Accelerator
 
-_COMMAND_STEPS: Final = 450
+_COMMAND_STEPS: Final = 370
+"""With its arguments and reply, no command costs more than in version 5, where a short one costs 650 steps in all."""
 
 
 class _Journal(bytes):
@@ -51,29 +55,31 @@ class _SharedState(State):
     def __init__(self, host: dict[bytes, Callable[..., Any]], version: int, costs: FastCosts) -> None:
         super().__init__(host, version, private=False)
         self._chunks = self.lua.table()
+        self.positions: dict[Program, int] = {}
+        """Where the accelerator finds each compiled program in ``_chunks``."""
         self.accelerator = install(self.lua, self.core, self._chunks, costs, self.limits.shared_kib * 1024)
-        self.numbers: dict[Program, int] = {}
-        """The positions of compiled programs in the Lua table where the accelerator finds them."""
 
     def _prepare(self, lua: Any) -> None:
         replace_builtins(lua)
 
-    def number(self, program: Program) -> int:
+    def add(self, program: Program) -> int:
         """Compile a program for the accelerator and return its position."""
         chunk = self.chunk(program)
-        number = self.numbers[program] = len(self.numbers) + 1
-        self._chunks[number] = chunk
-        return number
+        position = self.positions[program] = len(self.positions) + 1
+        self._chunks[position] = chunk
+        return position
 
     def forget_chunks(self) -> None:
-        for number in self.numbers.values():
-            self._chunks[number] = None
-        self.numbers.clear()
+        for position in self.positions.values():
+            self._chunks[position] = None
+        self.positions.clear()
         super().forget_chunks()
 
 
 class EngineV6(Engine):
     """Runs Lua scripts with the semantics of cluster version 6 or later."""
+
+    _pending_steps_max = math.inf  # every price goes ahead of its reply; a separate charge costs Lua more instructions
 
     def __init__(
         self, call: Call, acl_check: AclCheck, log: Log, version: int, open_database: OpenDatabase, costs: FastCosts
@@ -88,25 +94,25 @@ class EngineV6(Engine):
         host = self._host()
         host[b"call"] = self._priced_command
         host[b"call_taken"] = lambda: self._priced_command(*self._pop_buffered())
+        host[b"drop_taken"] = self._drop_buffered
         if private:
             return State(host, self._version, private=True)
         state = _SharedState(host, self._version, self._costs)
         self._accelerator = state.accelerator
+        if state.accelerator is not None:
+            start = partial(state.accelerator.run, state.positions, self._add, self._open_database)
+            state.start = start  # type: ignore[method-assign]  # an override would cost each script a Python call
         return state
 
-    def _enter(self, state: State, program: Program, args: list[bytes], count: int) -> Any:
-        if type(state) is not _SharedState or state.accelerator is None or self._examining:
-            result = super()._enter(state, program, args, count)
-            if type(result) is tuple and result[0] == LIST:
-                return [item if type(item) is bytes else to_integer(item) for item in result[2:]]
-            return result
-        chunk = state.numbers.get(program) or state.number(program)
-        self._resp, self._pending_steps = 2, 0
-        result = state.accelerator.run(chunk, program.function, args, count, self._open_database)
-        if self._fault is not None:
-            fault, self._fault = self._fault, None
-            raise fault
-        return result
+    def _add(self, program: Program) -> int:
+        """Stand in for the state's method, which would make a cycle and keep a discarded state alive."""
+        assert isinstance(self._shared, _SharedState)
+        return self._shared.add(program)
+
+    def _reply(self, program: Program, result: Any) -> Reply:
+        if type(result) is tuple and result[0] == LIST:
+            return [item if type(item) is bytes else to_integer(item) for item in result[2:]]
+        return super()._reply(program, result)
 
     def _restart(self, program: Program, args: list[bytes], count: int) -> Any:
         self._record_journal()
@@ -152,7 +158,7 @@ class EngineV6(Engine):
             return self._with_price(self._deliver(reply))
         except CommandError as error:
             return self._pending_steps, *to_lua(error, 2, list)
-        except BaseException as error:  # noqa: BLE001 -- raised again by _enter
+        except BaseException as error:  # noqa: BLE001 -- raised again by _raise_fault
             self._fault = error
             return 0, b"host", ENDED
         finally:
@@ -171,6 +177,9 @@ class EngineV6(Engine):
         except CommandError as error:  # a charge left pending would be collected only by a command that runs in Python
             steps, self._pending_steps = self._pending_steps, 0
             return steps, CHARGE, 0, *to_lua(error, 2, list)
+
+    def _drop_buffered(self) -> None:
+        self._buffered.clear()
 
     def _set_resp(self, version: int) -> None:
         super()._set_resp(version)

@@ -1,10 +1,10 @@
 """An optional C extension for scripts of cluster version 6 and later: ``redis.call`` of the most common commands,
-``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``, ``cmsgpack.unpack``, ``tonumber``, ``tostring``, and the start of a
-script.
+``cjson.encode``, ``cjson.decode``, ``cmsgpack.pack``, ``cmsgpack.unpack``, ``tonumber``, ``tostring``, the start of a
+script, and the allocator of the shared Lua state.
 
 Replicas with and without the extension stay identical, including the point at which a script is stopped:
 
-* A C function either gives the same result at the same price as its Python or Lua form, or leaves the call to that
+* A C function either gives the same result and charge as its Python or Lua form, or leaves the call to that
   form. So every error comes from that form.
 * The script's thread executes the same Lua instructions either way (lua/version6/core.lua).
 * Only the shared Lua state uses the extension, and that state never decides about memory (engine.py). The C codecs

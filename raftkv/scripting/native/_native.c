@@ -5,6 +5,7 @@
 #include "calls.h"
 #include "json.h"
 #include "msgpack.h"
+#include "pool.h"
 
 enum {
     STACK_ARGS_MAX = 200, /* as in engine.py */
@@ -84,10 +85,9 @@ static inline int run_codec(lua_State *L, int (*convert)(Codec *))
     }
     self->allowance -= garbage_of(codec.bytes, codec.items);
     lua.pushvalue(L, LUA_UPVALUE(3));
-    lua.pushnumber(L, codec.steps);
-    lua.pushvalue(L, -3);
     lua.pushnumber(L, (double)codec.bytes);
-    return 4;
+    lua.pushvalue(L, -3);
+    return 3;
 }
 
 static int call_json_encode(lua_State *L) { return run_codec(L, json_encode); }
@@ -146,7 +146,7 @@ typedef struct {
     Py_ssize_t key_count, count;
 } Start;
 
-/* The tables have the sizes that Engine._enter gives them. */
+/* The tables have the sizes that State.start gives them. */
 static size_t push_strings(lua_State *L, const Start *start, Py_ssize_t first, Py_ssize_t end)
 {
     size_t bytes = 0;
@@ -222,6 +222,7 @@ Py_EXPORTED_SYMBOL int raftkv_install(lua_State *L)
     lua.pushcclosure(L, prepare_start, 2);
     lua.rawset(L, LUA_REGISTRYINDEX);
     self->L = L;
+    pool_install(L);
     lua.pushboolean(L, 1);
     return 1;
 }
@@ -272,15 +273,34 @@ static PyObject *results_of(lua_State *L, int first)
 }
 
 /* ---------------------------------------------------------------- Accelerator */
+enum { ARG_POSITIONS, ARG_ADD, ARG_OPEN, ARG_PROGRAM, ARG_ARGS, ARG_KEY_COUNT, RUN_ARGS }; /* see _native.pyi */
+enum { PROGRAM_FUNCTION = 2, PROGRAM_FIELDS };
+
+static int find_chunk(PyObject *const *args)
+{
+    PyObject *position = Py_XNewRef(PyDict_GetItemWithError(args[ARG_POSITIONS], args[ARG_PROGRAM]));
+    int chunk;
+    if (!position && !PyErr_Occurred())
+        position = PyObject_CallOneArg(args[ARG_ADD], args[ARG_PROGRAM]);
+    chunk = position ? (int)PyLong_AsLong(position) : 0;
+    Py_XDECREF(position);
+    return chunk;
+}
+
+/* Return false if the arguments have the wrong types, or on an exception. */
 static int read_start(Start *start, PyObject *const *args)
 {
-    start->chunk = (int)PyLong_AsLong(args[0]);
-    start->function = args[1];
-    start->key_count = PyLong_AsSsize_t(args[3]);
-    if (PyErr_Occurred() || !PyList_CheckExact(args[2]) || (args[1] != Py_None && !PyBytes_Check(args[1])))
+    PyObject *program = args[ARG_PROGRAM], *words = args[ARG_ARGS];
+    if (!PyDict_CheckExact(args[ARG_POSITIONS]) || !PyList_CheckExact(words) || !PyTuple_Check(program) ||
+        PyTuple_GET_SIZE(program) != PROGRAM_FIELDS)
         return 0;
-    start->args = PySequence_Fast_ITEMS(args[2]);
-    start->count = PyList_GET_SIZE(args[2]);
+    start->function = PyTuple_GET_ITEM(program, PROGRAM_FUNCTION);
+    start->key_count = PyLong_AsSsize_t(args[ARG_KEY_COUNT]);
+    start->chunk = PyErr_Occurred() ? 0 : find_chunk(args);
+    if (PyErr_Occurred() || (start->function != Py_None && !PyBytes_Check(start->function)))
+        return 0;
+    start->args = PySequence_Fast_ITEMS(words);
+    start->count = PyList_GET_SIZE(words);
     for (Py_ssize_t i = 0; i < start->count; i++)
         if (!PyBytes_Check(start->args[i]))
             return 0;
@@ -294,13 +314,14 @@ static PyObject *Accelerator_run(Accelerator *self, PyObject *const *args, Py_ss
     PyObject *result = NULL;
     Start start;
     int top, status;
-    if (nargs != 5 || !L || self->thread || !read_start(&start, args)) {
-        PyErr_SetString(PyExc_TypeError, "run(chunk, function, args, key_count, open_database), once installed");
+    if (nargs != RUN_ARGS || !L || self->thread || !read_start(&start, args)) {
+        if (!PyErr_Occurred())
+            PyErr_SetString(PyExc_TypeError, "run(positions, add, database, program, args, count), once installed");
         return NULL;
     }
     buffer_reset(&calls->journal);
     calls->journaled = 0;
-    calls->open = args[4];
+    calls->open = args[ARG_OPEN];
     self->allowance = self->shared_bytes / 2;
 
     self->thread = PyEval_SaveThread();
@@ -360,7 +381,6 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
         !(self = (Accelerator *)type->tp_alloc(type, 0)))
         return NULL;
     self->shared_bytes = self->calls.journal_max = (size_t)shared_bytes;
-    replies_init(&self->calls.run.replies, 2, 0);
     for (int i = 0; i < COUNT && !PyErr_Occurred(); i++) {
         Price *price = &self->calls.prices[i];
         PyObject *cost = PyDict_GetItemWithError(costs, names[i]);
@@ -373,7 +393,6 @@ static PyObject *Accelerator_new(PyTypeObject *type, PyObject *args, PyObject *P
 
 static void Accelerator_dealloc(Accelerator *self)
 {
-    replies_free(&self->calls.run.replies);
     free(self->calls.journal.bytes);
     free(self->text.bytes);
     Py_TYPE(self)->tp_free(self);
@@ -399,32 +418,9 @@ static PyTypeObject AcceleratorType = {
 /* ---------------------------------------------------------------- module */
 static struct PyModuleDef MODULE = {PyModuleDef_HEAD_INIT, "_native", NULL, -1, NULL, NULL, NULL, NULL, NULL};
 
-static PyObject *attribute_of(const char *module, const char *name)
+static int import_types(void)
 {
-    PyObject *imported = PyImport_ImportModule(module);
-    PyObject *found = imported ? PyObject_GetAttrString(imported, name) : NULL;
-    Py_XDECREF(imported);
-    return found;
-}
-
-/* Look up the Python objects that this file's copy of the commands needs, as _fast.c does for its own. */
-static int constants_init(void)
-{
-    const struct {
-        PyObject **place;
-        const char *text;
-    } methods[] = {
-        {&name_append, "append"},   {&name_appendleft, "appendleft"}, {&name_pop, "pop"},
-        {&name_popleft, "popleft"}, {&name_members, "_members"},      {&name_positions, "_positions"},
-        {&name_scores, "_scores"},  {&name_add, "add"},               {&name_discard, "discard"},
-        {&name_remove, "remove"},   {&name_slice, "slice"},           {&name_counts, "_counts"},
-        {&name_blocks, "blocks"},   {&name_sizeof, "__sizeof__"},
-    };
-    for (size_t i = 0; i < sizeof methods / sizeof methods[0]; i++)
-        if (!(*methods[i].place = PyUnicode_InternFromString(methods[i].text)))
-            return 0;
-    return (deque_type = attribute_of("collections", "deque")) &&
-           (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
+    return (expiry_index_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "ExpiryIndex")) &&
            (ledger_type = (PyTypeObject *)attribute_of("raftkv.fast._fast", "MemoryAccounting"));
 }
 
@@ -446,8 +442,7 @@ static int check_dependencies(void)
 PyMODINIT_FUNC PyInit__native(void)
 {
     PyObject *module;
-    crc16_init();
-    if (!constants_init() || !check_dependencies() || !commands_init() || !(module = PyModule_Create(&MODULE)))
+    if (!constants_init() || !import_types() || !check_dependencies() || !(module = PyModule_Create(&MODULE)))
         return NULL;
     if (!PyModule_AddType(module, &AcceleratorType))
         return module;

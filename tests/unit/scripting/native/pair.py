@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -24,6 +25,26 @@ _SPENT = b"""
       end
     end"""
 _JOB = b"job, input = ...\n"
+_BODY = b"local value = body()\n"
+_PROBES = {
+    _JOB: b"lua_codec_calls = (lua_codec_calls or 0) + 1\n",
+    _BODY: b"core.count_rest()\n",
+    # Instructions are charged a thousand at a time. Running until the next charge reveals the rest.
+    b"function core.stopped() return stop end\n": b"""
+        function core.count_rest()
+          local before, rounds = spent, 0
+          while spent == before do rounds = rounds + 1 end
+          spent = spent - 4 * rounds + (environment["(compare)"] and 0.001 or 0)
+        end
+        """,
+}
+"""Lua code to insert into the library, by the line that it follows."""
+
+
+def _with_probes(source: bytes) -> bytes:
+    for line, probe in _PROBES.items():
+        source = source.replace(line, line + probe)
+    return source
 
 
 class Observed(Replica):
@@ -37,28 +58,27 @@ class Observed(Replica):
         self._extension = native.EXTENSION if extension else None
         self._create, self.engine._new_state = self.engine._new_state, self._new_state
         self._call, self.engine._call = self.engine._call, self._record_call
-        self._enter, self.engine._enter = self.engine._enter, self._record_steps
         self.steps = 0.0
 
     def _new_state(self, *, private: bool) -> engine.State:
         self.restarts += private
         source = engine._source
-        counting = _JOB + b"lua_codec_calls = (lua_codec_calls or 0) + 1\n"
         with (
             patch.object(native, "EXTENSION", self._extension),
-            patch.object(engine, "_source", lambda name: source(name).replace(_JOB, counting)),
+            patch.object(engine, "_source", lambda name: _with_probes(source(name))),
         ):
             state: Any = self._create(private=private)
-        state.spent = state.lua.execute(_SPENT, state.core)
+        spent = state.lua.execute(_SPENT, state.core)
+        state.start = partial(self._record_steps, state.start, spent)
         return state
 
     def _record_call(self, argv: list[bytes]) -> Any:
         self.python_commands.append(argv[0].upper())
         return self._call(argv)
 
-    def _record_steps(self, state: Any, *arguments: Any) -> Any:
-        result = self._enter(state, *arguments)
-        self.steps = state.spent()
+    def _record_steps(self, start: Any, spent: Any, *arguments: Any) -> Any:
+        result = start(*arguments)
+        self.steps = spent()
         return result
 
     @property
