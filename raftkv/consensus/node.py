@@ -43,6 +43,8 @@ TICKS_PER_HEARTBEAT: Final = 5
 """How often a member ticks while reads, an election or a snapshot are in progress. Otherwise it ticks at most once per
 heartbeat interval (:mod:`raftkv.consensus.idle`).
 """
+SHARED_WAKE_UP_SLACK_S: Final = 0.005
+"""How long a resting leader's timer waits for another timer of the same period, which drifts."""
 UNKNOWN_PEER: Final = PeerInfo()
 
 
@@ -216,6 +218,13 @@ class RaftNode:
                 self._tick()
         finally:
             self._start_timer(self.replica.sleep_s() + TIMER_SLACK_S)
+
+    def share_wake_up(self) -> None:
+        """On a resting leader, send the heartbeats now if they are due, which saves waking up for them. The caller
+        calls this whenever the process is awake for periodic work of its own.
+        """
+        if self._timer is not None and self.replica.core.is_leader and self.replica.rest():
+            self._start_timer(self.replica.sleep_s() + SHARED_WAKE_UP_SLACK_S)
 
     def _start_timer(self, idle_s: float = 0.0) -> None:
         """Schedule the next periodic tick, in place of one that is already scheduled."""

@@ -250,6 +250,7 @@ class RaftGroup(Component):
         await self._components.start()
 
     def step(self) -> None:
+        self.raft.share_wake_up()
         self._components.step()
 
     async def drain(self) -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.consensus.core import Timing
-from raftkv.consensus.node import TICKS_PER_HEARTBEAT, TIMER_SLACK_S, RaftNode
+from raftkv.consensus.node import SHARED_WAKE_UP_SLACK_S, TICKS_PER_HEARTBEAT, TIMER_SLACK_S, RaftNode
 
 TIMING = Timing(heartbeat_s=1 / 16)
 
@@ -102,3 +102,11 @@ def test_a_periodic_tick_that_finds_more_work_leaves_one_timer():
     node.replica.has_more_to_do = True
     node._on_timer()
     assert len(delays) == 1
+
+
+@pytest.mark.parametrize("is_resting", [True, False])
+def test_only_a_resting_leader_postpones_its_timer_when_the_process_is_awake_anyway(is_resting):
+    node, delays = idle_node()
+    node.replica.core.is_leader, node.replica.rest = True, lambda: is_resting
+    node.share_wake_up()
+    assert delays == [TIMING.heartbeat_s + (SHARED_WAKE_UP_SLACK_S if is_resting else TIMER_SLACK_S)]
