@@ -68,9 +68,10 @@ class HeartbeatThread:
         """
         core = self._core
         now = core.monotonic()
-        lost_s = now - self._last_tick - self._sleep_s - LATE_HEARTBEATS * core.timing.heartbeat_s
+        lost_s = now - self._last_tick - LATE_HEARTBEATS * core.timing.heartbeat_s
+        was_paused = lost_s > self._sleep_s  # then all of the planned sleep may have been part of the pause
         self._last_tick, self._sleep_s = now, 0.0
-        if lost_s > 0:
+        if was_paused:
             core.engine.discount_pause(lost_s, now)
             self._election.discount_pause(lost_s, now)
         self._heartbeat = self._replication.last_heartbeat()

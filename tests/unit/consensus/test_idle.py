@@ -118,3 +118,14 @@ def test_a_follower_that_waits_for_its_disk_notices_the_stall_in_time(trio):
     follower.core.committed = follower.core.log.last_index  # a spare follower gets entries that are already committed
     run_timer(trio, "n2", follower.core.timing.stall_s + 0.2)
     assert follower.stall.stalled
+
+
+def test_a_pause_during_a_long_sleep_leaves_the_leader_time_to_be_heard(trio):
+    trio.run("run 1500")
+    follower = trio.replica("n2")
+    follower.rest()
+    follower.sleep_s()
+    timing, left_s = follower.core.timing, follower.election.deadline - follower.core.monotonic()
+    trio.script.stage.members["n2"].clock.now += 10
+    follower.tick()
+    assert follower.election.deadline - follower.core.monotonic() >= left_s - 2 * timing.heartbeat_s - 1e-6
