@@ -45,7 +45,7 @@ FULL: Final = Extent(
     turns=7,
     turn_s=0.5,
     key_counts=(10_000, 1_000_000, 5_000_000),
-    cycle_s=60.0,
+    cycle_s=150.0,
 )
 QUICK: Final = Extent(
     rounds=1,

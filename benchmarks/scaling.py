@@ -23,6 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from benchmarks import tools
 from benchmarks.lineup import Lineup
 from benchmarks.processor import children_cpu_s, exact_cpu_s
 from benchmarks.ratios import WriteCost
@@ -38,6 +39,8 @@ from raftkv.consensus.repair.verification import CPU_SHARE, INTERVAL_MIN_S, PERI
 PIPELINE: Final = 16
 CYCLE_TURNS: Final = 2
 """The length of a turn of the snapshot cycle, in ordinary turns. The load pauses briefly between turns."""
+RANDOM_SET: Final = ("SET", "key:__key__", "__random__")
+"""Values that the log cannot compress, so that snapshots come as often as they can."""
 BYTES_PER_KEY: Final = 1500
 """The memory that three nodes need for a key, if their snapshot children cause every page to be copied."""
 NO_AUTOMATIC_DIGESTS: Final = (("RAFTKV_DIGEST_INTERVAL", str(2**31 - 1)),)
@@ -74,6 +77,8 @@ class Database:
         self._snapshots_before: list[int] = []
         self._children_before_s = 0.0
         self._leader = 0
+        self.elections = 0
+        """The changes of the leader. They are reported, but leave the CPU time of all nodes together valid."""
 
     def prepare(self) -> None:
         """Fill the running cluster, time a digest and suspend the cluster."""
@@ -108,9 +113,13 @@ class Database:
 
     def _load(self, pipeline: int, seconds: float) -> None:
         system, usage = self.system, self.usage[pipeline]
-        usage.samples.append(verified(system, Commands(CLIENTS, pipeline, keys=self.keys).run(system, seconds)))
-        if system.leader() != self._leader:
-            raise BenchError(f"the leader changed at {self.keys:,} keys, so the measurement is invalid")
+        sample = tools.resp(
+            system.port, "set", clients=CLIENTS, pipeline=pipeline, seconds=seconds, keys=self.keys, command=RANDOM_SET
+        )
+        usage.samples.append(verified(system, sample))
+        leader = system.leader()
+        self.elections += leader != self._leader
+        self._leader = leader
 
     def _nodes_cpu_s(self) -> float:
         return sum(map(exact_cpu_s, self.system.pids()))
@@ -216,6 +225,9 @@ def _measure(run: Run, lineup: Lineup) -> None:
         alternate({item: partial(item.unpipelined_turn, extent.turn_s) for item in databases}, extent.turns)
         run.console.print("  pipelined writes for one snapshot cycle")
         _run_cycles(databases, CYCLE_TURNS * extent.turn_s, extent.cycle_s)
+        for database in databases:
+            if database.elections:
+                run.console.print(f"  the leader changed {database.elections} times at {database.keys:,} keys")
         run.results.write_costs += [cost for database in databases for cost in database.costs()]
 
 
