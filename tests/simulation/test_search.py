@@ -50,7 +50,7 @@ def test_a_clean_search_prints_its_table_and_exits_with_0(sim):
 
 
 def test_a_violation_exits_with_1_and_its_command_replays_it(sim):
-    words = ("--seeds", "2..6", "--profile", "partitions", "--off", "truncation", "--storm", "3")
+    words = ("--seeds", "8..20", "--profile", "partitions", "--off", "truncation", "--storm", "3")
     code, out, _ = sim(*words, "--first", "--shrink", "12")
     assert code == 1
     whole, smaller = [line for line in out.splitlines() if line.startswith("VIOLATION partitions")]
