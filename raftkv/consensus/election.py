@@ -75,9 +75,8 @@ class ElectionGuard:
         """
         return self._core.monotonic() - self._contact < self._core.timing.election_min_s
 
-    def tick(self) -> None:
-        """Start a pre-vote when the election timer expires."""
-        now = self._core.monotonic()
+    def tick(self, now: float) -> None:
+        """Start a pre-vote if the election timer had expired at ``now``."""
         if now - self._silent_since >= self._core.timing.election_max_s:
             self.leader_timed_out = True
         if self._deadline is None or self._core.engine.is_leader or not self._core.is_voter:

@@ -140,6 +140,7 @@ class Engine(SyncObj):
         self._core = core
         self._apply_entry = apply
         self._send_entries = send_entries
+        self._check_quorum_s: float = conf.leaderFallbackTimeout
         self.applying = (-1, 0)
         """(term, commit index) as of the last entries that were applied, or are being applied."""
         self.nodes = _Nodes()
@@ -239,6 +240,14 @@ class Engine(SyncObj):
         """
         for node, when in self.last_response.items():
             self.last_response[node] = min(now, when + seconds)
+
+    def tick(self, now: float) -> None:
+        """Run pysyncobj's tick, with check-quorum decided as of ``now`` rather than by a later reading of the clock."""
+        if self.is_leader:
+            since, peers = now - self._check_quorum_s, self._core.peers
+            has_quorum = sum(self.last_response[peer] > since for peer in peers) >= (len(peers) + 1) // 2
+            self.conf.leaderFallbackTimeout = NEVER_S if has_quorum else self._check_quorum_s
+        self.doTick(0.0)
 
     def commit(self) -> None:
         """On a leader, commit the highest entry that a majority holds, if it is of this term (Raft paper, figure 2).

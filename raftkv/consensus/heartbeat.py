@@ -58,13 +58,15 @@ class HeartbeatThread:
         self._heartbeat: tuple[Heartbeat, tuple[tuple[str, Progress], ...]] = Heartbeat(-1, 0, 0), ()
         self._replies: tuple[tuple[str, AppendReply], ...] = ()
 
-    def on_tick(self) -> None:
+    def on_tick(self) -> float:
         """Record that the event loop ticked, and save the heartbeat messages that the background thread may repeat.
 
         If the event loop was blocked since the previous tick, extend the election and check-quorum timers by that
         pause. Messages from peers may be waiting unread, so the silence would otherwise trigger a needless election or
         make the leader step down. Only the part of the pause beyond :data:`LATE_HEARTBEATS` heartbeat intervals is
         added, so that the timers still expire if every tick is late.
+
+        Return the time of the tick. The timers must be compared with it, because a later pause is not yet discounted.
         """
         core = self._core
         now = core.monotonic()
@@ -76,6 +78,7 @@ class HeartbeatThread:
             self._election.discount_pause(lost_s, now)
         self._heartbeat = self._replication.last_heartbeat()
         self._replies = () if core.is_leader or core.halted else self._appends.repeatable_reply()
+        return now
 
     def on_sleep(self, seconds: float) -> None:
         """Record that the next tick is planned in ``seconds``, so that this wait is not mistaken for a pause."""

@@ -274,14 +274,14 @@ class Replica:
     def tick(self) -> None:
         """Run a full step after a timer or a message: elections, commit, apply, sending and callbacks."""
         core = self.core
-        self.heartbeat.on_tick()
+        now = self.heartbeat.on_tick()
         was_changed = core.changed
         core.changed = core.may_commit = False
         if core.log.failed is not None:
             core.halt(_log_failed(core.log.failed))
         try:
             if not core.halted:
-                self._tick()
+                self._tick(now)
         except Exception as error:  # noqa: BLE001 -- halts the node
             self._halt(error)
         if core.halted:
@@ -380,17 +380,17 @@ class Replica:
         core.awaits_disk = core.is_sole_voter or self.durability.awaits_disk or self.syncing.awaits_disk
         core.may_commit |= core.is_sole_voter
 
-    def _tick(self) -> None:
+    def _tick(self, now: float) -> None:
         core = self.core
         self.stall.update()
         if self.stall.stalled:
             self.election.restart_timer()  # a candidate syncs its own vote, which would block the event loop
         elif self._started:
-            self.election.tick()
+            self.election.tick(now)
         if not core.is_sole_voter or core.log.durable_sequence >= core.log.sequence or not self._started:
             # A sole voter's engine would commit entries that are not durable yet, so it ticks only after the log syncs.
             core.engine.commit()
-            core.engine.doTick(0.0)
+            core.engine.tick(now)
             self.snapshots.settle()
         self._started = True
         if core.journal.view_first != core.log.first_index:

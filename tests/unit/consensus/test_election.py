@@ -15,7 +15,7 @@ def follower(**own):
 
 def silence(fake, election, seconds):
     fake.now += seconds
-    election.tick()
+    election.tick(fake.now)
     return election.leader_timed_out
 
 

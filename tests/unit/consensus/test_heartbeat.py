@@ -98,7 +98,7 @@ def test_time_that_this_node_was_paused_does_not_count_as_leader_silence():
     for _ in range(3):
         node.now += 10 * TIMING.election_max_s
         node.heartbeat.on_tick()
-        node.election.tick()
+        node.election.tick(node.now)
         assert not node.election.leader_timed_out
     assert node.forgiven[-1] == (10 * TIMING.election_max_s - LATE_S, node.now)
     # A leader that dies right after a late tick is still detected within the usual timeout.
@@ -116,6 +116,6 @@ def test_timers_still_expire_if_every_tick_is_late():
     for _ in range(100):
         node.now += 1.0
         node.heartbeat.on_tick()
-        node.election.tick()
+        node.election.tick(node.now)
     assert node.election.leader_timed_out
     assert asked

@@ -129,3 +129,21 @@ def test_a_pause_during_a_long_sleep_leaves_the_leader_time_to_be_heard(trio):
     trio.script.stage.members["n2"].clock.now += 10
     follower.tick()
     assert follower.election.deadline - follower.core.monotonic() >= left_s - 2 * timing.heartbeat_s - 1e-6
+
+
+@pytest.mark.parametrize("node_id", ["n1", "n2"])
+def test_a_pause_in_the_middle_of_a_tick_causes_no_election(trio, monkeypatch, node_id):
+    trio.run("run 200")
+    member = trio.script.stage.members[node_id]
+    replica, update = member.replica, member.replica.stall.update
+
+    def pause():
+        member.clock.now += 10
+        update()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(replica.stall, "update", pause)
+        member.call(replica.tick)
+    member.call(replica.tick)
+    assert replica.leader_id == "n1"
+    assert replica.core.counters.get("pre_votes", 0) == (node_id == "n1")

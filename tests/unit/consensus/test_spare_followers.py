@@ -147,9 +147,9 @@ def test_a_lagging_candidate_makes_the_other_follower_of_three_campaign_at_once(
     election = ElectionGuard(follower.core)
     election.on_leader_contact()
     election.on_pre_vote("n2", PreVote(2, 1, 1))
-    election.tick()
+    election.tick(follower.now)
     assert follower.take() == [], "it has just heard from the leader"
     follower.now += TIMING.election_min_s
     election.on_pre_vote("n2", PreVote(2, 1, 1))
-    election.tick()
+    election.tick(follower.now)
     assert follower.take() == [(peer, PreVote(2, 2, 1)) for peer in peers if campaigns]
