@@ -195,7 +195,8 @@ class Reader:
         except Exception as error:  # noqa: BLE001 -- running them one by one finds the one that fails
             containment.handle("read", error)
             return 0
-        batch.complete_rows(replies)
+        if replies:
+            batch.complete_rows(replies)
         self._account.misses += missed
         self._account.hits += sum(batch.sizes[: len(replies)]) - missed
         return len(replies)
