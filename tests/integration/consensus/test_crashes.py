@@ -158,9 +158,10 @@ ReadIndex.barrier = lambda self, done: done(0, None)
 LOSES_REPLIES = """
 from itertools import count
 
+from raftkv import fast
 from raftkv.server.connections.connection import Connection
 
-completed, answers = Connection.completed, count(1)
+completed, write_replies, answers = Connection.completed, fast.write_replies, count(1)
 
 
 def lose(self, ticket):
@@ -170,7 +171,14 @@ def lose(self, ticket):
     completed(self, ticket)
 
 
-Connection.completed = lose
+def lose_batched(sockets, replies):
+    for socket in sockets[: len(replies)]:
+        if next(answers) % 20 == 0:
+            socket.owner.close()
+    return write_replies(sockets, replies)
+
+
+Connection.completed, fast.write_replies = lose, lose_batched
 """
 FORGETS_SESSIONS = """
 from raftkv.machine.sessions import Sessions
