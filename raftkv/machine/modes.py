@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
     from raftkv.commands.registry import Argv
-    from raftkv.fast.plain import Buffer
+    from raftkv.fast.plain import Buffer, SessionTable
 
 EVENTUAL: Final = b"EVENTUAL"
 
@@ -39,6 +39,9 @@ class EventualPlaceholder(Database):
 
     def run_each(self, _rows: list[bytes], _proto: int, *, writes: bool) -> tuple[list[bytes], int]:  # noqa: ARG002 -- signature of the base class
         return [], 0
+
+    def run_sessions(self, _groups: list[Any], _at: int, _sessions: SessionTable) -> list[tuple[bytes, bytes]]:
+        return []
 
     def set(self, key: bytes, _value: Any) -> None:
         self.get(key)
