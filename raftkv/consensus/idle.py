@@ -1,8 +1,8 @@
 """Lets a member sleep longer between ticks, and skip most of them while its group is idle.
 
 Replicating entries needs no tick. So unless something else is in progress, a member's timer fires only when a heartbeat
-or an election is due. After a second without any change or new entry, a member other than a leader with
-learners also *rests*:
+or an election is due. After a second without any change or new entry, a member also *rests*, unless it is a leader with
+learners:
 
 * It runs one full tick per second, for as long as it stays in contact with its leader or with all voters.
 * A leader sends up to half as many heartbeats, but at least four per election timeout.

@@ -7,8 +7,9 @@ def test_a_sync_is_requested_once(trio, monkeypatch):
     leader, log, asked = trio.replica(), trio.log(), []
     monkeypatch.setattr(log, "request_sync", lambda: asked.append(log.last_index))
     trio.run("propose n1 SET k 1")
+    assert set(asked) == {log.last_index}
     log.begin_sync()
-    asked[1:] = []  # until the round begins, a repeated request wakes nobody
+    asked.clear()
     trio.run("deliver n1->n2", "deliver n2->n1")
     leader.tick()
-    assert asked == [log.last_index]
+    assert asked == []
