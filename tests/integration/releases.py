@@ -15,9 +15,9 @@ from tests.forks import ForkServer
 ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
 SECOND: Final = "412f4ba"
-PREVIOUS: Final = "bbdc2c7"
+PREVIOUS: Final = "48e4fec"
 CURRENT: Final = "current"
-SUPPORTS: Final = {FIRST: 1, SECOND: 3, PREVIOUS: 5}
+SUPPORTS: Final = {FIRST: 1, SECOND: 3, PREVIOUS: 6}
 """The highest cluster version of each release."""
 USE_RELEASE: Final = """
 import gc, sys
