@@ -16,11 +16,12 @@ import raftkv.server.commands
 from persistence.directory import DataDirectory
 from raftkv import __version__, fast
 from raftkv.config import Settings
+from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
 from raftkv.server.commands.sentinel import publish_switch_master
-from raftkv.server.connections import BatchReader, ClientListener, Connection, Routing, SocketReader
+from raftkv.server.connections import BatchReader, ClientListener, Connection, RelayedConnection, Routing, SocketReader
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import YoungGenerationLimit
@@ -103,6 +104,7 @@ class ServerNode:
         The components are copied to plain attributes of the node, which keeps hot paths fast.
         """
         self.replicator = group.raft
+        self.tunnels = group.raft.links.tunnels
         self.machine = group.machine
         self.forwarder = group.forwarder
         self.readers = group.readers
@@ -132,6 +134,7 @@ class ServerNode:
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
         listener.open(lambda known: Connection(self, known))
+        self.tunnels.serve = partial(RelayedConnection, self)
         self._housekeeper.start()
         self.log.info(
             "node started",
@@ -152,6 +155,7 @@ class ServerNode:
 
     async def stop(self) -> None:
         """Transfer leadership, close clients and make everything durable. The listener must already be closed."""
+        self.tunnels.close()
         self._housekeeper.stop()
         await self._components.drain()
         await self._components.stop()
@@ -170,6 +174,9 @@ class ServerNode:
 
     def client_address(self, node_id: str) -> str:
         return self.group.client_address(node_id)
+
+    def tunnel_target(self, node_id: str) -> TunnelTarget | None:
+        return self.group.raft.links.tunnel_target(node_id)
 
     def propose_alarm(self, args: list[bytes], done: Applied) -> None:
         self.group.disk_monitor.propose_alarm(args, done)

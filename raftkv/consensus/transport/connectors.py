@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Final
@@ -14,6 +15,21 @@ from raftkv.tls.transport import TlsTransport, open_connection
 
 HANDSHAKES_MAX: Final = 32
 """The limit on concurrent TLS handshakes. A member that is turned away dials again."""
+KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
+"""TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
+Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
+"""
+
+
+def set_socket_options(writer: asyncio.StreamWriter) -> None:
+    """Disable Nagle's algorithm and enable keepalive probes."""
+    raw = writer.get_extra_info("socket")
+    if raw is not None:
+        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in KEEPALIVE_OPTIONS.items():
+            if hasattr(socket, name):  # Linux
+                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 class Connector:

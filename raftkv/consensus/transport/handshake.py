@@ -10,6 +10,7 @@ from typing import Any, Final
 from raftkv.errors import RaftKVError
 from raftkv.versions import V1, V3
 
+HANDSHAKE_S: Final = 2.0
 HANDSHAKE_BYTES_MAX: Final = 4096
 REPAIRING: Final = "repairing"
 """The refusal that a node with a corrupted disk gets until the leader readmits it."""

@@ -21,14 +21,14 @@ from __future__ import annotations
 import asyncio
 import hmac
 import re
-import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final, Protocol, cast
 
-from raftkv.consensus.transport.connectors import Connector
+from raftkv.consensus.transport.connectors import Connector, set_socket_options
 from raftkv.consensus.transport.handshake import (
+    HANDSHAKE_S,
     V3_FLAGS,
     HandshakeError,
     NotAdmittedError,
@@ -38,6 +38,7 @@ from raftkv.consensus.transport.handshake import (
 )
 from raftkv.consensus.transport.lanes import Outbound
 from raftkv.consensus.transport.messages import Application, FrameReader, Message
+from raftkv.consensus.transport.tunnels import TUNNEL_MAGIC, Tunnels, TunnelTarget
 from raftkv.errors import ProtocolError
 from raftkv.replicator import Report
 from raftkv.tls.errors import explain, is_tls_failure
@@ -47,12 +48,7 @@ from raftkv.versions import LATEST, V1
 
 MAGIC: Final = b"RAFTKV1\n"
 PROTOCOL_VERSION: Final = 3
-HANDSHAKE_S: Final = 2.0
 READ_BYTES: Final = 256 * 1024
-KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3, "TCP_USER_TIMEOUT": 5_000}
-"""TCP keepalive options in seconds (the last in milliseconds). A machine that loses power never closes its connections.
-Without these options, the restarted node would be refused as a duplicate id until the old connection timed out.
-"""
 REDIAL_MIN_S: Final = 0.05
 REDIAL_MAX_S: Final = 1.0
 _NODE_ID: Final = re.compile(r"[a-z0-9-]{1,32}")
@@ -156,6 +152,7 @@ class Links:
         """Local overrides of the addresses to dial, not shown in any status. Set before :meth:`start`."""
         self.connector = Connector()
         """Opens plain or TLS connections. Set before :meth:`start`."""
+        self.tunnels = Tunnels(me.cluster_id, me.node_id, secret, lambda: self.connector)
         self.cluster_version: Callable[[], int] = lambda: V1
         """Returns the current cluster version. Peers that do not support it are refused."""
         self.from_version_1 = False
@@ -301,6 +298,11 @@ class Links:
         reported = info.peer_address if info is not None else ""
         return list(dict.fromkeys(filter(None, (reported, self._members.get(peer, ""), self._known.get(peer, "")))))
 
+    def tunnel_target(self, peer: str) -> TunnelTarget | None:
+        """Return where to open a tunnel to the member ``peer``, or None if no address is known."""
+        address = self.routes.get(peer) or next(iter(self.addresses(peer)), "")
+        return TunnelTarget(self.me.cluster_id, peer, address) if address else None
+
     def connected(self, peer: str) -> bool:
         """Return whether the outbound connection to ``peer`` is open."""
         link = self._out.get(peer)
@@ -389,7 +391,7 @@ class Links:
             reader, writer = await self.connector.dial(host, port)
             try:
                 await self._handshake_outbound(peer, purpose, address, reader, writer)
-                _set_socket_options(writer)
+                set_socket_options(writer)
                 return Outbound(reader, writer)
             except BaseException:
                 writer.close()
@@ -433,7 +435,11 @@ class Links:
             task.add_done_callback(self._accepting.discard)
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                peer, boot, back = await self._handshake_inbound(reader, writer)
+                magic = await reader.readexactly(len(MAGIC))
+                if magic == TUNNEL_MAGIC:
+                    await self.tunnels.accept(reader, writer)
+                    return
+                peer, boot, back = await self._handshake_inbound(magic, reader, writer)
         except HandshakeError as error:
             if error.message != self._refused_last:
                 self._refused_last = error.message
@@ -449,7 +455,7 @@ class Links:
         except asyncio.CancelledError:  # by stop(); asyncio's streams report a cancelled task as an error of the loop
             writer.close()
             return
-        _set_socket_options(writer)
+        set_socket_options(writer)
         protocol = _InboundProtocol(self, peer)
         transport = cast("asyncio.Transport", writer.transport)
         protocol.connection_made(transport)
@@ -473,14 +479,13 @@ class Links:
         transport.resume_reading()
 
     async def _handshake_inbound(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, magic: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> tuple[str, str, bool]:
         """Run the handshake on an accepted connection. Return (node id, boot id, reply only).
 
         The last value is True if the peer opened this connection only to send replies, because it does not count this
         node as a member.
         """
-        magic = await reader.readexactly(len(MAGIC))
         if magic[0] == HANDSHAKE_BYTE:
             msg = "it connected with TLS, and this node has tls_peers = no"
             raise HandshakeError(msg)
@@ -593,16 +598,6 @@ class Links:
         if version < (needed := self.cluster_version()):
             msg = f"node {peer!r} supports cluster version {version}, and this cluster is at {needed}: upgrade {peer}"
             raise HandshakeError(msg)
-
-
-def _set_socket_options(writer: asyncio.StreamWriter) -> None:
-    raw = writer.get_extra_info("socket")
-    if raw is not None:
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE_OPTIONS.items():
-            if hasattr(socket, name):  # Linux
-                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
 def _ignore(*_: object) -> None:

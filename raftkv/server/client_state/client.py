@@ -104,7 +104,7 @@ class Client:
     user: str = DEFAULT_NAME
     authenticated: bool = False
     certificate_user: str = ""
-    """The user named by the client's TLS certificate."""
+    """The user named by the client's TLS certificate, or by the node that relays the connection."""
     account: User = DEFAULT
     rights: Rights | None = None
     """The client's ACL permissions; None means unrestricted."""

@@ -4,6 +4,16 @@ from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost, SocketReader
 from raftkv.server.connections.listener import ClientListener
+from raftkv.server.connections.relayed import RelayedConnection, connect_as
 from raftkv.server.connections.routing import Routing
 
-__all__ = ["BatchReader", "ClientListener", "Connection", "ConnectionHost", "Routing", "SocketReader"]
+__all__ = [
+    "BatchReader",
+    "ClientListener",
+    "Connection",
+    "ConnectionHost",
+    "RelayedConnection",
+    "Routing",
+    "SocketReader",
+    "connect_as",
+]

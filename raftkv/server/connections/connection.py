@@ -63,10 +63,10 @@ class Connection(Dispatcher):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self.transport.set_write_buffer_limits(high=node.settings.client_output_buffer_limit)
-        now = node.clock.monotonic()
+        now, (address, user) = node.clock.monotonic(), self._identity()
         self.client = Client(
             id=node.clients.next_id() if self._previous is None else self._previous.id,
-            address=address_of(transport.get_extra_info("peername")),
+            address=address,
             local_address=address_of(transport.get_extra_info("sockname")),
             created=now,
             close=self.close,
@@ -75,7 +75,7 @@ class Connection(Dispatcher):
             buffers=self._buffers,
             has_pending_replies=self.has_pending_replies,
             refresh_dispatch=self.refresh_dispatch,
-            certificate_user=certified_user(node.settings, transport) or "",
+            certificate_user=user,
         )
         self.client.socket_state.last_interaction = now
         node.access.init_client(self.client)
@@ -94,6 +94,11 @@ class Connection(Dispatcher):
         self._select_paths()
         if raw is not None:
             asyncio.get_running_loop().call_soon(node.batch_reader.add, self)  # once the transport has begun to read
+
+    def _identity(self) -> tuple[str, str]:
+        """Return the client's address, and the user that the transport has authenticated, if any."""
+        transport = self.transport
+        return address_of(transport.get_extra_info("peername")), certified_user(self.node.settings, transport) or ""
 
     def data_received(self, data: bytes) -> None:
         socket_state = self.client.socket_state

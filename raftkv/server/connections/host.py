@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
+from raftkv.consensus.transport.tunnels import Tunnels, TunnelTarget
 from raftkv.fast import ClientSocket
 from raftkv.fast.plain import Lane
 from raftkv.server.client_state import BatchedConnection, Consistency, PendingRequest
@@ -84,6 +85,11 @@ class ConnectionHost(Node, Protocol):
     routing: Routing
     readers: Readers
     batch_reader: SocketReader
+    tunnels: Tunnels
+
+    def tunnel_target(self, node_id: str) -> TunnelTarget | None:
+        """Return where to open a tunnel to another member, or None if it is unknown."""
+        ...
 
     @property
     def clients_max(self) -> int:

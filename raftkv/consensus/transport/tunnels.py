@@ -1,0 +1,148 @@
+r"""Tunnels: connections between nodes that use the peer port, but carry another protocol than Raft's.
+
+A node that acts for one of its clients cannot use another node's client port. That address may be reachable only by
+clients, and the node does not have the client's password or certificate. The peer port is reachable, and both sides
+prove that they know the peer secret, as for a peer link (:mod:`raftkv.consensus.transport.links`):
+
+    dialler   "RAFTKVT\n" | u32 length | JSON {cluster, to, node, nonce}
+    acceptor  u32 length | JSON {nonce, proof} or {error}
+    dialler   u32 length | JSON {proof, request}
+    acceptor  u32 length | JSON {ok} or {error}
+
+The dialler need not be a member of the acceptor's Raft group. FAULT CUT does not affect tunnels, so a node that was cut
+off can still be inspected and healed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import secrets
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, cast
+
+from raftkv.consensus.transport.connectors import Connector, set_socket_options
+from raftkv.consensus.transport.handshake import HANDSHAKE_S, HandshakeError, pack_message, read_message
+from raftkv.errors import RaftKVError
+from raftkv.tls.errors import explain, is_tls_failure
+from raftkv.util.setting_types import split_address
+
+TUNNEL_MAGIC: Final = b"RAFTKVT\n"
+_WRONG_MAGIC: Final = "wrong magic"
+"""Part of the refusal from a release without tunnels."""
+
+
+class TunnelError(RaftKVError):
+    """A tunnel could not be opened, so nothing was sent through it."""
+
+    code = "UNREACHABLE"
+
+
+class TunnelTarget(NamedTuple):
+    """The node at the far end of a tunnel. ``address`` is its peer address."""
+
+    cluster_id: str
+    node_id: str
+    address: str
+
+
+def _refuse(_request: dict[str, Any], _writer: asyncio.StreamWriter) -> asyncio.Protocol:
+    raise HandshakeError("it is starting or stopping")
+
+
+class Tunnels:
+    """Opens and accepts the tunnels of one node."""
+
+    def __init__(self, cluster_id: str, node_id: str, secret: bytes, connector: Callable[[], Connector]) -> None:
+        self._cluster_id = cluster_id
+        self._node_id = node_id
+        self._secret = secret
+        self._connector = connector
+        self.serve: Callable[[dict[str, Any], asyncio.StreamWriter], asyncio.Protocol] = _refuse
+        """Returns the protocol for an authenticated request, or raises RaftKVError to refuse it. The protocol must
+        keep a reference to the writer, which closes the connection when it is freed.
+        """
+
+    async def open(
+        self, target: TunnelTarget, request: dict[str, Any]
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a tunnel, whose ``request`` goes to the target's :attr:`serve`. Raises TunnelError."""
+        try:
+            async with asyncio.timeout(HANDSHAKE_S):
+                reader, writer = await self._connector().dial(*split_address(target.address))
+                try:
+                    await self._handshake_outbound(target, request, reader, writer)
+                except BaseException:
+                    writer.close()
+                    raise
+        except (OSError, asyncio.IncompleteReadError, HandshakeError, ValueError) as error:
+            raise TunnelError(f"cannot reach {target.node_id} at {target.address}: {_reason(error)}") from None
+        return reader, writer
+
+    async def _handshake_outbound(
+        self, target: TunnelTarget, request: dict[str, Any], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._check_certificate(writer, target.node_id)
+        set_socket_options(writer)
+        nonce = secrets.token_hex(32)
+        hello = {"cluster": target.cluster_id, "to": target.node_id, "node": self._node_id, "nonce": nonce}
+        writer.write(TUNNEL_MAGIC + pack_message(hello))
+        reply = await read_message(reader)
+        transcript = (target.cluster_id, target.node_id, nonce, str(reply.get("nonce", "")))
+        self._check_proof(reply, "acceptor", transcript)
+        writer.write(pack_message({"proof": self._proof("dialler", transcript), "request": request}))
+        await read_message(reader)
+
+    async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Run the handshake that follows TUNNEL_MAGIC, and hand the connection to :attr:`serve`. Raises
+        HandshakeError.
+        """
+        hello = await read_message(reader)
+        if (hello.get("cluster"), hello.get("to")) != (self._cluster_id, self._node_id):
+            raise HandshakeError(f"that address belongs to node {self._node_id!r} of cluster {self._cluster_id!r}")
+        self._check_certificate(writer, str(hello.get("node")))
+        nonce = secrets.token_hex(32)
+        transcript = (self._cluster_id, self._node_id, str(hello.get("nonce", "")), nonce)
+        writer.write(pack_message({"nonce": nonce, "proof": self._proof("acceptor", transcript)}))
+        reply = await read_message(reader)
+        self._check_proof(reply, "dialler", transcript)
+        if not isinstance(request := reply.get("request"), dict):
+            raise HandshakeError("the tunnel's request is not an object")
+        try:
+            protocol = self.serve(request, writer)
+        except RaftKVError as error:
+            raise HandshakeError(error.message) from None
+        set_socket_options(writer)
+        writer.write(pack_message({"ok": True}))
+        transport = cast("asyncio.Transport", writer.transport)
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
+    def close(self) -> None:
+        """Refuse further tunnels. Those that are open belong to their protocols."""
+        self.serve = _refuse
+
+    def _check_certificate(self, writer: asyncio.StreamWriter, peer: str) -> None:
+        if doubt := self._connector().certificate_error(writer, peer):
+            raise HandshakeError(doubt)
+
+    def _proof(self, side: str, transcript: tuple[str, ...]) -> str:
+        text = "\0".join((f"tunnel {side}", *transcript)).encode(errors="backslashreplace")
+        return hmac.new(self._secret, text, "sha256").hexdigest()
+
+    def _check_proof(self, reply: dict[str, Any], side: str, transcript: tuple[str, ...]) -> None:
+        given = str(reply.get("proof", "")).encode(errors="backslashreplace")
+        if not hmac.compare_digest(given, self._proof(side, transcript).encode()):
+            raise HandshakeError("the peer secret differs: set the same peer_secret on every node")
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, HandshakeError):
+        return "its release does not support this; upgrade it" if _WRONG_MAGIC in error.message else error.message
+    if isinstance(error, TimeoutError):
+        return f"no answer within {HANDSHAKE_S:g} s"
+    if is_tls_failure(error):
+        return explain(error)
+    if isinstance(error, ConnectionRefusedError):
+        return "connection refused"
+    return "the connection was closed" if isinstance(error, asyncio.IncompleteReadError) else str(error)
