@@ -130,6 +130,8 @@ class ReplicationStatus:
     """The log index of the latest configuration; 0 for the bootstrap configuration."""
     changing: bool = False
     """Whether the latest configuration is still uncommitted."""
+    cut: tuple[str, ...] = ()
+    """The peers that this node blocks to simulate a partition."""
     peers: dict[str, PeerStatus] = field(default_factory=dict)
     """The other members by id."""
 

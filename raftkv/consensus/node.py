@@ -487,6 +487,7 @@ class RaftNode:
             repairing="" if core.halted else replica.membership.repairing,
             configuration_index=configuration.index,
             changing=replica.membership.busy,
+            cut=self.links.severed,
             peers={member.node_id: self._peer_status(member) for member in configuration.members if member is not own},
         )
 

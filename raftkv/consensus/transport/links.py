@@ -263,6 +263,11 @@ class Links:
         for peer in [peer for peer, info in self.info.items() if info.version < self.cluster_version()]:
             self.drop(peer)
 
+    @property
+    def severed(self) -> tuple[str, ...]:
+        """The peers that :meth:`sever` blocks."""
+        return tuple(sorted(self._severed))
+
     def sever(self, peers: set[str]) -> None:
         """Simulate a network partition: close and block the connections to and from ``peers``. Each call replaces the
         previous set of blocked peers.

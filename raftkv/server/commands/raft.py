@@ -79,6 +79,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
         b"supported_version": LATEST,
         b"client_addresses": [member.address.encode() for member in members(node) if member.address],
         b"alarms": [text.encode() for text in alarm_texts(node)],
+        b"cut": [peer.encode() for peer in status.cut],
         b"halted": status.halted.encode(),
         b"apply_paused": status.apply_paused.encode(),
         b"failed_index": status.failed_index,

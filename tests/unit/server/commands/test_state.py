@@ -216,6 +216,7 @@ class TestRaft:
             b"leader_changes": 0,
             b"members": 3,
             b"alarms": [],
+            b"cut": [],
             b"halted": b"",
             b"repairing": b"",
             b"uptime_s": 100,
