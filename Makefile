@@ -31,8 +31,8 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DATA=./data); stop it with Ctrl-C
-	@exec $(BIN)/raftkv dev --nodes $(NODES) --port $(PORT) --data $(DATA)
+run: $(INSTALLED) ## start a local cluster (NODES=3, first client PORT=7379, DATA=./data, more ARGS); stop it with Ctrl-C
+	@exec $(BIN)/raftkv dev --nodes $(NODES) --port $(PORT) --data $(DATA) --faults $(ARGS)
 
 test: setup static-and-docker all-tests ## install dependencies, then run lint, type checks, the docs build and all tests on WORKERS=2 cores
 

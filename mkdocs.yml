@@ -25,6 +25,7 @@ nav:
       - guides/redis-clients.md
       - guides/command-line.md
       - guides/http-api.md
+      - guides/console.md
       - guides/json.md
       - guides/scripts.md
       - guides/pubsub.md

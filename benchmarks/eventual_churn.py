@@ -23,9 +23,10 @@ from pathlib import Path
 from benchmarks.systems import ThreeEventual
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Member
 from raftkv.admin.connection import Connection
-from raftkv.admin.resp import ErrorText, encode
+from raftkv.admin.resp import encode
 from raftkv.eventual.disk_format import dump, load
 from raftkv.eventual.replication import Limits
+from raftkv.protocol.typed import ErrorText
 from raftkv.server.memory import GC_GENERATIONS
 
 HOUR_S = 3600

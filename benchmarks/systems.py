@@ -26,8 +26,8 @@ from persistence.spares import PREPARATION_SUFFIX
 from raftkv.admin import probe
 from raftkv.admin.children import RAFTKV, search_path
 from raftkv.admin.connection import Connection
-from raftkv.admin.resp import ErrorText
 from raftkv.admin.topology import LOOPBACK, fixed_layout, free_ports, ports_in_use
+from raftkv.protocol.typed import ErrorText
 
 READY_WITHIN_S: Final = 60.0
 STOP_WITHIN_S: Final = 20.0

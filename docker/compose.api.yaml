@@ -1,10 +1,11 @@
-# Enables the HTTP API on each node of compose.yaml, with the same password: see docs/guides/http-api.md.
+# Enables the HTTP API and the web console on each node of compose.yaml, with the same password: see docs/guides/http-api.md.
 #
 #   docker compose -f docker/compose.yaml -f docker/compose.api.yaml up
 x-api: &api
   RAFTKV_API_LISTEN: 0.0.0.0:9379
   RAFTKV_API_HOSTS: n1,n2,n3,${RAFTKV_API_HOSTS:-}
   RAFTKV_API_ORIGINS:
+  RAFTKV_CONSOLE: ${RAFTKV_CONSOLE:-yes}
 
 services:
   n1:

@@ -13,6 +13,8 @@ from tests.ports import WORKER, WORKERS
 
 CLUSTERS = "tests/integration/"
 """Tests with real processes. Their elections and deadlines need timely CPU, but they spend much time waiting."""
+CONSOLE = "tests/integration/console/"
+"""Tests that all share one browser and one cluster."""
 SIMULATED = ("tests/simulation/test_matrix.py", "tests/simulation/")
 """Tests in virtual time, which need CPU but are not timing-sensitive. The longest come first."""
 SHARED_FIXTURE_PATHS = (CLUSTERS, "tests/differential/test_eventual.py", "tests/simulation/test_coverage.py")
@@ -30,6 +32,8 @@ class ByCost(LoadScopeScheduling):
     """
 
     def _split_scope(self, nodeid: str) -> str:
+        if nodeid.startswith(CONSOLE):
+            return CONSOLE
         return nodeid.split("::", maxsplit=1)[0] if nodeid.startswith(SHARED_FIXTURE_PATHS) else nodeid
 
     def _assign_work_unit(self, node: Any) -> None:

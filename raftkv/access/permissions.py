@@ -67,6 +67,12 @@ class Rights:
             key=lambda refusal: (_CHECK_ORDER[refusal.reason], argv.index(refusal.name) if refusal.name in argv else 0),
         )
 
+    def may_run(self, command: Command) -> bool:
+        """Return whether the user may run the command with at least some arguments."""
+        if "no_auth" in command.flags or command.full_name in ALWAYS_ALLOWED:
+            return True
+        return any(checker.arguments(command) != set() for checker in self._checkers)
+
     def may_subscribe(self, channel: bytes, *, pattern: bool) -> bool:
         """Return whether the user may stay subscribed to a channel or pattern."""
         return any(checker.has_channel(channel, pattern=pattern) for checker in self._checkers)

@@ -7,8 +7,9 @@ from ssl import SSLError
 from typing import Final, Self
 
 from raftkv.admin import tls
-from raftkv.admin.resp import ErrorText, Map, Parser, Push, Value, encode
+from raftkv.admin.resp import encode
 from raftkv.errors import PartialError, RaftKVError, UnknownOutcomeError
+from raftkv.protocol.typed import ErrorText, Map, Parser, Push, Value
 from raftkv.tls.errors import explain
 
 RECEIVE_SIZE: Final = 1024 * 1024

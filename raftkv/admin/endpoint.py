@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.admin.connection import Connection, ReplyError
-from raftkv.admin.resp import ErrorText
 from raftkv.errors import AuthError, ProtocolError
+from raftkv.protocol.typed import ErrorText
 from raftkv.tls.errors import PLAIN_CODE, is_tls_failure
 from raftkv.util.setting_types import join_address
 

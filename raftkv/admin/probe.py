@@ -11,9 +11,9 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 
 from raftkv.admin.connection import Connection, as_fields
-from raftkv.admin.resp import ErrorText
 from raftkv.admin.topology import LOOPBACK
 from raftkv.errors import RaftKVError
+from raftkv.protocol.typed import ErrorText
 
 Address = tuple[str, int]
 REQUEST_TIMEOUT_S: Final = 1.0

@@ -137,7 +137,9 @@ def _dev(
     ] = 7379,
     api_port: Annotated[
         int | None,
-        typer.Option("--api-port", help="First port of the HTTP data API; 0: off. Default: PORT+2000, if free."),
+        typer.Option(
+            "--api-port", help="First port of the HTTP API and the web console; 0: off. Default: PORT+2000, if free."
+        ),
     ] = None,
     data: Annotated[Path, typer.Option("--data", help="Directory; node i keeps its files in DATA/node<i>.")] = Path(
         "data"
@@ -179,6 +181,7 @@ def _dev(
         ],
         restart=restart,
         has_admin=bool(settings.admin_password),
+        has_console=settings.console != "no",
         tls_flags=tls_flags,
         api_ports=topology.api_ports(members, api_port),
     )

@@ -35,8 +35,9 @@ import uvloop
 from raftkv.admin import tls
 from raftkv.admin.connection import ReplyError
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.resp import ErrorText, encode
+from raftkv.admin.resp import encode
 from raftkv.errors import ConfigError, RaftKVError
+from raftkv.protocol.typed import ErrorText
 from raftkv.tls.errors import explain, is_tls_failure
 
 RECONNECT_DELAY_S: Final = 0.1

@@ -77,6 +77,7 @@ class Cluster:
     """Extra arguments for every ``raftkv server``."""
     restart: bool = False
     has_admin: bool = False
+    has_console: bool = True
     tls_flags: TlsFlags = field(default_factory=TlsFlags)
     api_ports: dict[int, int] = field(default_factory=dict)
     """HTTP data API port by member number, for the members that serve the API."""
@@ -189,6 +190,9 @@ class Cluster:
         echo(f"  kill -9 $(cat {leader_member.pid_file})   kill the leader; acknowledged writes survive")
         echo("Ctrl-C here stops all nodes and keeps their data.")
         echo("")
+        if self.has_console and (url := next(filter(None, map(self._api_url, self.members)), "")):
+            echo(f"Open the web console:  {url}/console")
+            echo("")
         echo(f"ready: {leader_member.node_id} is the leader at {LOOPBACK}:{leader_member.client_port}")
 
     # ------------------------------------------------------------------ watch

@@ -346,6 +346,12 @@ class SettingsSchema:
     )
     api_max_body_bytes: int = _setting(8 * MIB, Size(KIB, 512 * MIB), "Maximum size of a request body.", runtime=True)
     api_max_connections: int = _setting(512, Integer(1, 1_000_000), "Maximum number of API connections.")
+    console: str = _setting(
+        "auto",
+        TriState(Choice(("auto", "yes", "no"))),
+        "Serve the web console at /console on api_listen. auto: only if that is a loopback address.",
+        runtime=True,
+    )
     idempotency_window_s: int = _setting(
         600,
         Integer(1, 86_400),

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.resp import ErrorText
 from raftkv.cli.cluster.health import UNAVAILABLE, Health, Report, assess, best_view
 from raftkv.client.conversion import info, report
 from raftkv.errors import RaftKVError
+from raftkv.protocol.typed import ErrorText
 from raftkv.util.setting_types import split_address
 
 PROBE_S: Final = 2.0

@@ -13,11 +13,11 @@ import typer
 
 from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.resp import Map, Status, Value
 from raftkv.cli.cluster import users
 from raftkv.cli.options import Database, OutputFormat
 from raftkv.cli.shell import verbs
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.protocol.typed import Map, Status, Value
 
 EPILOG: Final = "\n\n".join(f"{', '.join(names.split())} {syntax}" for names, syntax in verbs.SYNTAX.items())
 _COMMANDS: Final = {"put": "SET", "whoami": "ACL WHOAMI", "metrics": "RAFT.METRICS"}

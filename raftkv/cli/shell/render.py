@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text as RichText
 
-from raftkv.admin.resp import ErrorText, Map, Number, Push, SetReply, Status, Text, Value
 from raftkv.protocol.quoting import quote
+from raftkv.protocol.typed import ErrorText, Map, Number, Push, SetReply, Status, Text, Value
 
 Format: TypeAlias = Literal["pretty", "raw", "json", "table"]
 

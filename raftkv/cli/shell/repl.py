@@ -12,10 +12,11 @@ from typing import BinaryIO, Final
 
 from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import ConnectError, Endpoint
-from raftkv.admin.resp import ErrorText, Push, Value, encode, split_line
+from raftkv.admin.resp import encode, split_line
 from raftkv.cli.shell.chaining import ARGUMENTS, is_single_command, split
 from raftkv.cli.shell.render import Format, is_text, render
 from raftkv.errors import ProtocolError
+from raftkv.protocol.typed import ErrorText, Push, Value
 
 _SECRET_LINE: Final = re.compile(
     r"\s*(auth\b|hello\b.*\bauth\b|config\s+set\b.*(pass|secret)|acl\s+setuser\b)", re.IGNORECASE

@@ -4,7 +4,7 @@ from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost, SocketReader
 from raftkv.server.connections.listener import ClientListener
-from raftkv.server.connections.relayed import RelayedConnection, connect_as
+from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
 from raftkv.server.connections.routing import Routing
 
 __all__ = [
@@ -16,4 +16,5 @@ __all__ = [
     "Routing",
     "SocketReader",
     "connect_as",
+    "identity_of",
 ]

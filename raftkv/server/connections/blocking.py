@@ -67,8 +67,11 @@ def _has_hung_up(connection: ReplySequencer) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
     if connection.transport.is_closing():
         return True
+    raw = connection.transport.get_extra_info("socket")
+    if raw is None:  # a connection of the HTTP API
+        return False
     poll = select.poll()
-    poll.register(connection.transport.get_extra_info("socket").fileno(), select.POLLRDHUP)
+    poll.register(raw.fileno(), select.POLLRDHUP)
     return bool(poll.poll(0))
 
 

@@ -65,11 +65,13 @@ class Dispatcher(ReplySequencer):
     A method that routes or rejects a command returns the number of commands that it consumed, or 0 if the command must wait.
     """
 
-    __slots__ = ("_catch_up_error", "_routing", "_task")
+    __slots__ = ("_catch_up_error", "_routing", "_task", "redirects")
 
     def __init__(self, node: ConnectionHost) -> None:
         super().__init__(node)
         self._routing = node.routing
+        self.redirects = True
+        """False if the client cannot follow MOVED, so that its commands are always forwarded."""
         self._catch_up_error: RaftKVError | None = None
         """The error for commands that waited for an ACL catch-up that failed."""
         self._task: asyncio.Task[None] | None = None
@@ -182,7 +184,7 @@ class Dispatcher(ReplySequencer):
         if self._routing.defer_if_paused(command, self.retry):
             return 0
         moved = None
-        if self.writer is self.node.forwarder:
+        if self.redirects and self.writer is self.node.forwarder:
             moved = self._routing.moved(command, resolved.argv, self.reader.consistency)
         end = at + 1
         if timeout_ms is None and moved is None:

@@ -17,7 +17,7 @@ from raftkv.protocol.encoder import encode_commands
 from raftkv.server.commands.replication import acknowledged_index
 from raftkv.server.http_api.connection import LocalConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
-from raftkv.server.http_api.routes import Plan
+from raftkv.server.http_api.routing import Plan
 from raftkv.server.http_api.schemas import INDEX, REPLAYED, QueryParams, ReadParams
 
 INDEX_TIMEOUT_S: Final = 2.0
@@ -42,7 +42,7 @@ async def run(
     Response headers are added to ``headers`` on both success and failure.
     """
     if params.db != "0":
-        await _select(connection, params.db)
+        await connection.select(params.db)
     if connection.client.eventual and plan.needs_consensus:
         raise _not_eventual(plan.needs_consensus)
     try:
@@ -59,16 +59,6 @@ async def run(
     return plan.respond(reply)
 
 
-async def _select(connection: LocalConnection, database: str) -> None:
-    try:
-        await connection.execute([b"SELECT", database.encode()])
-    except ProblemError as error:
-        if error.code == "ERR":
-            wrong = f"db is {database!r}; allowed: 0 to 15, and the names of the setting databases"
-            raise ProblemError("INVALID", wrong) from None
-        raise
-
-
 async def _read(
     connection: LocalConnection, commands: list[Argv], consistency: str | None, headers: dict[str, str]
 ) -> Any:
@@ -77,7 +67,7 @@ async def _read(
             raise _not_eventual(f"consistency={consistency}")
         return await _run_atomically(connection, commands, writes=False)
     if consistency is not None:
-        await connection.execute([b"READ", *consistency.encode().split(b"-")])
+        await connection.set_consistency(consistency)
     reply = await _run_atomically(connection, commands, writes=False)
     headers[INDEX] = str(connection.index)
     return reply
@@ -120,8 +110,7 @@ async def _write_once(connection: LocalConnection, commands: list[Argv], name: b
 
 
 async def _run_atomically(connection: LocalConnection, commands: list[Argv], *, writes: bool) -> Any:
-    # MOVED would name a port that does not speak HTTP. A transaction is always forwarded, regardless of the setting.
-    if len(commands) == 1 and connection.node.settings.redirect != "moved":
+    if len(commands) == 1:
         return await connection.execute(commands[0], writes=writes)
     return _last_reply(await _transact(connection, commands, [b"EXEC"], writes=writes))
 

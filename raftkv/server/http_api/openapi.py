@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -10,11 +10,14 @@ import msgspec
 
 from raftkv import __version__
 from raftkv.server.http_api.problems import PROBLEM_JSON, STATUSES, Problem
-from raftkv.server.http_api.routes import ROUTES, Route
+from raftkv.server.http_api.routes import ROUTES
+from raftkv.server.http_api.routing import Route
 from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_PATTERN, INDEX, REPLAYED
+from raftkv.server.http_api.streams import EVENT_STREAM
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
+STREAMS_TAG: Final = "streams"
 _SCHEMA: Final = "#/components/schemas/{name}"
 _KEY: Final = {
     "name": "key",
@@ -43,12 +46,14 @@ _SECURITY: Final = {
 def describe() -> dict[str, Any]:
     """Return the OpenAPI document. It is served without authentication, so it reveals nothing about this cluster."""
     routes = [route for methods in ROUTES.values() for route in methods.values()]
-    shapes = [shape for route in routes for shape in (route.body, route.response) if shape not in {None, bytes}]
-    _, schemas = msgspec.json.schema_components([*shapes, Problem], ref_template=_SCHEMA)
+    used = (shape for route in routes for shape in (route.body, route.response) if shape not in {None, bytes})
+    shapes = [*dict.fromkeys([*used, Problem])]
+    references, schemas = msgspec.json.schema_components(shapes, ref_template=_SCHEMA)
+    schema_of = {bytes: {"type": "string", "format": "binary"}, **dict(zip(shapes, references, strict=True))}
     problems = {
         str(status): {
             "description": ", ".join(code for code, its in STATUSES.items() if its == status),
-            "content": _content(Problem, PROBLEM_JSON),
+            "content": {PROBLEM_JSON: {"schema": schema_of[Problem]}},
         }
         for status in STATUSES.values()
     }
@@ -57,41 +62,47 @@ def describe() -> dict[str, Any]:
         "info": {"title": "raftkv", "version": __version__, "description": "Any node accepts any request."},
         "security": [{name: []} for name in _SECURITY],
         "paths": {
-            path: {method.lower(): _operation(route, problems) for method, route in methods.items()}
+            path: {method.lower(): _operation(route, problems, schema_of) for method, route in methods.items()}
             for path, methods in ROUTES.items()
         },
         "components": {"schemas": schemas, "responses": problems, "securitySchemes": _SECURITY},
     }
 
 
-def _operation(route: Route, statuses: Iterable[str]) -> dict[str, Any]:
-    headers = _INDEX | _REPLAYED if route.writes else _INDEX
+def _operation(route: Route, statuses: Iterable[str], schema_of: Mapping[Any, Any]) -> dict[str, Any]:
+    success: dict[str, Any] = {"description": "OK", "content": _content(route.response, schema_of)}
     operation: dict[str, Any] = {
-        "operationId": route.plan.__name__,
-        "summary": route.plan.__doc__,
+        "operationId": route.function.__name__,
+        "summary": " ".join((route.function.__doc__ or "").partition("\n\n")[0].split()),
         "parameters": list(_parameters(route)),
-        "responses": {
-            "200": {"description": "OK", "headers": headers, "content": _content(route.response)},
-            **{status: {"$ref": f"#/components/responses/{status}"} for status in statuses},
-        },
+        "responses": {"200": success, **{status: {"$ref": f"#/components/responses/{status}"} for status in statuses}},
     }
+    if route.kind == "plan":
+        success["headers"] = _INDEX | _REPLAYED if route.takes_idempotency_key else _INDEX
+    elif route.kind == "stream":
+        operation["tags"] = [STREAMS_TAG]
+        success["description"] = "Server-sent events, whose data is JSON. An event named problem ends the stream."
+        success["content"] = {EVENT_STREAM: {"schema": {"type": "string"}, "x-event-data": schema_of[route.response]}}
+    if route.needs:
+        commands = ", ".join(b" ".join(argv).decode() for argv in route.needs)
+        operation["description"] = f"The user needs permission for {commands}."
     if route.body is not None:
         required = route.body is not bytes and any(field.required for field in msgspec.structs.fields(route.body))
-        operation["requestBody"] = {"required": required, "content": _content(route.body)}
+        operation["requestBody"] = {"required": required, "content": _content(route.body, schema_of)}
     return operation
 
 
 def _parameters(route: Route) -> Iterator[dict[str, Any]]:
     if "key" in route.takes:
         yield _KEY
-    for name, field in msgspec.json.schema(route.query)["$defs"][route.query.__name__]["properties"].items():
+    query = msgspec.json.schema(route.query)["$defs"][route.query.__name__]
+    for name, field in query["properties"].items():
         schema = field.get("anyOf", [field])[0]  # a URL cannot express null; the parameter is omitted instead
-        yield {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
-    if route.writes:
+        parameter = {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
+        yield parameter | ({"required": True} if name in query["required"] else {})
+    if route.takes_idempotency_key:
         yield _IDEMPOTENCY_KEY
 
 
-def _content(shape: type, media_type: str = JSON) -> dict[str, Any]:
-    if shape is bytes:
-        return {BYTES: {"schema": {"type": "string", "format": "binary"}}}
-    return {media_type: {"schema": {"$ref": _SCHEMA.format(name=shape.__name__)}}}
+def _content(shape: Any, schema_of: Mapping[Any, Any]) -> dict[str, Any]:
+    return {BYTES if shape is bytes else JSON: {"schema": schema_of[shape]}}

@@ -14,8 +14,8 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
 from raftkv.server.http_api.problems import ProblemError
-from raftkv.server.http_api.routes import KEY, ROUTES
-from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_PATTERN, QueryParams
+from raftkv.server.http_api.routing import KEY, ROUTES
+from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_PATTERN, Strict
 
 BODY_TIMEOUT_S: Final = 60.0
 _AUTHORITY: Final = re.compile(r"\Ahttps?://[^/?]*")
@@ -39,7 +39,7 @@ def parse_target(request: web.BaseRequest) -> tuple[str, bytes, str]:
     return declared, unquote_to_bytes(_as_sent(key)), query
 
 
-def parse_parameters(query: str, shape: type[QueryParams]) -> QueryParams:
+def parse_parameters(query: str, shape: type[Strict]) -> Strict:
     """Parse and validate the query string."""
     try:
         pairs = parse_qsl(_as_sent(query).decode(), keep_blank_values=True, errors="strict")

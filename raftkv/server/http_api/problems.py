@@ -11,6 +11,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.server.telemetry import internal_errors
 
 PROBLEM_JSON: Final = "application/problem+json"
 DETAIL_CHARACTERS_MAX: Final = 1000
@@ -24,6 +25,8 @@ STATUSES: Final = {
     "ORIGIN": 403,
     "NOKEY": 404,
     "NOROUTE": 404,
+    "NONODE": 404,
+    "DISABLED": 404,
     "METHOD": 405,
     "SLOW": 408,
     "WRONGTYPE": 409,
@@ -38,7 +41,9 @@ STATUSES: Final = {
     "LOADING": 503,
     "MISCONF": 503,
     "CLOSED": 503,
+    "UNREACHABLE": 503,
     "UNKNOWN": 504,
+    "TIMEOUT": 504,
     "NOSPACE": 507,
     "OOM": 507,
 }
@@ -69,16 +74,25 @@ class ProblemError(RaftKVError):
         self.status = STATUSES.get(code, 400)
         self._headers = headers or {}
 
+    def document(self) -> Problem:
+        """Build the problem document for this error."""
+        detail = self.message[:DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
+        return Problem(HTTPStatus(self.status).phrase, self.status, self.code, detail, self.definite)
+
     def response(self) -> web.Response:
         """Build the HTTP response for this error."""
-        detail = self.message[:DETAIL_CHARACTERS_MAX].encode(errors="backslashreplace").decode()
-        problem = Problem(HTTPStatus(self.status).phrase, self.status, self.code, detail, self.definite)
         return web.Response(
             status=self.status,
-            body=msgspec.json.encode(problem) + b"\n",
+            body=msgspec.json.encode(self.document()) + b"\n",
             content_type=PROBLEM_JSON,
             headers={**_HEADERS.get(self.status, {}), **self._headers},
         )
+
+
+def internal_problem(error: Exception, method: str) -> ProblemError:
+    """Report an unexpected exception, and return the error that ends its request."""
+    internal_errors.report("http", error, method=method)
+    return ProblemError("INTERNAL", "internal error; see the server log", definite=False)
 
 
 def to_problem(reply: RaftKVError) -> ProblemError:

@@ -52,8 +52,12 @@ def to_text(stored: bytes) -> Text:
 
 
 # ---------------------------------------------------------------- parameters
+class NoParams(Strict):
+    """The query of a route that takes no parameters."""
+
+
 class QueryParams(Strict):
-    """Query parameters common to all routes."""
+    """Query parameters common to all routes that use a database."""
 
     db: Annotated[str, Meta(description="Number or name of the database.")] = "0"
 

@@ -17,15 +17,19 @@ from aiohttp import web
 
 from raftkv import __version__
 from raftkv.config import Settings
+from raftkv.server import console
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.http_api import browsers, parsing
+from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.connection import LocalConnection
 from raftkv.server.http_api.execution import log_in, run
 from raftkv.server.http_api.openapi import BYTES, JSON, describe
-from raftkv.server.http_api.problems import ProblemError
-from raftkv.server.http_api.routes import ROUTES, Route
+from raftkv.server.http_api.problems import ProblemError, internal_problem
+from raftkv.server.http_api.routes import ROUTES
+from raftkv.server.http_api.routing import Route
+from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, QueryParams
+from raftkv.server.http_api.streams import EventStream
 from raftkv.server.monitoring import KEEPALIVE_TIMEOUT_S
-from raftkv.server.telemetry import internal_errors
 
 _DESCRIPTION: Final = "/openapi.json"
 _PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
@@ -52,21 +56,26 @@ class Api(web.Server):
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         headers = dict(browsers.SECURITY_HEADERS)
         try:
-            headers |= browsers.check_origin(request, self._first_settings if self.node is None else self.node.settings)
+            headers |= browsers.check_origin(request, self._settings)
             response = await self._dispatch(request, headers)
         except ProblemError as error:
             response = error.response()
         except Exception as error:  # noqa: BLE001 -- fails only this request
-            internal_errors.report("http", error, method=request.method)
-            response = ProblemError("INTERNAL", "internal error; see the server log", definite=False).response()
-        response.headers.update(headers)
+            response = internal_problem(error, request.method).response()
+        if response.prepared:  # a stream
+            return response
+        for name, value in headers.items():
+            response.headers.setdefault(name, value)
+        browsers.avoid_login_dialog(request, response)
         # If the client awaits 100 Continue, its next request would be read as this body.
         if not request.content.is_eof():
             response.force_close()
         return response
 
-    async def _dispatch(self, request: web.BaseRequest, headers: dict[str, str]) -> web.Response:
+    async def _dispatch(self, request: web.BaseRequest, headers: dict[str, str]) -> web.StreamResponse:
         path, key, query = parsing.parse_target(request)
+        if path == console.PATH or path.startswith(f"{console.PATH}/"):
+            return self._console(request, path)
         methods: Collection[str] = ("GET",) if path in _PUBLIC else ROUTES.get(path, ())
         if not methods:
             raise ProblemError("NOROUTE", f"the routes are {', '.join(ROUTES)}; {_DESCRIPTION} describes them")
@@ -78,23 +87,47 @@ class Api(web.Server):
             raise ProblemError("METHOD", f"{path} takes {allowed}", headers={"Allow": allowed})
         if path in _PUBLIC:
             return _response(describe() if path == _DESCRIPTION else self._health())
-        return _response(await self._serve(request, ROUTES[path][method], key, query, headers))
+        return await self._serve(request, ROUTES[path][method], key, query, headers)
 
     async def _serve(
         self, request: web.BaseRequest, route: Route, key: bytes, query: str, headers: dict[str, str]
-    ) -> object:
+    ) -> web.StreamResponse:
         node = self._serving()
         if request.transport is None:
             raise ProblemError("CLOSED", "the client is gone")
         with closing(LocalConnection(node, request.transport)) as connection:
             await log_in(connection, parsing.parse_credentials(request))
             params = parsing.parse_parameters(query, route.query)
-            name = parsing.parse_idempotency_key(request) if route.writes else None
+            name = parsing.parse_idempotency_key(request) if route.takes_idempotency_key else None
             body = await parsing.read_body(request, route.body, node.settings.api_max_body_bytes)
             given = {"key": key, "query": params, "body": body}
-            return await run(
-                connection, route.plan(**{take: given[take] for take in route.takes}), params, name, headers
-            )
+            if route.kind == "plan":
+                assert isinstance(params, QueryParams)
+                plan = route.function(**{take: given[take] for take in route.takes})
+                return _response(await run(connection, plan, params, name, headers))
+            if request.method not in {"GET", "HEAD"} and IDEMPOTENCY_KEY in request.headers:
+                raise ProblemError("INVALID", f"this route cannot run exactly once; send it without {IDEMPOTENCY_KEY}")
+            with closing(Caller(connection)) as caller:
+                given["caller"] = caller
+                caller.require(*route.needs)
+                result = route.function(**{take: given[take] for take in route.takes})
+                if route.kind == "stream":
+                    return await EventStream(request, headers, caller).serve(result)
+                return _response(await result)
+
+    def _console(self, request: web.BaseRequest, path: str) -> web.Response:
+        if not console.is_enabled(self._settings):
+            raise ProblemError("DISABLED", console.why_disabled(self._settings))
+        if request.method not in {"GET", "HEAD"}:
+            raise ProblemError("METHOD", f"{console.PATH} takes GET", headers={"Allow": "GET"})
+        response = console.respond(request, path)
+        if response is None:
+            raise ProblemError("NOROUTE", f"the console has no such file; open {console.PATH}")
+        return response
+
+    @property
+    def _settings(self) -> Settings:
+        return self._first_settings if self.node is None else self.node.settings
 
     def _serving(self) -> ConnectionHost:
         if self.node is None:

@@ -7,8 +7,8 @@ import json
 import pytest
 import redis
 
-from raftkv.admin.resp import ErrorText
 from raftkv.client import RaftKV
+from raftkv.protocol.typed import ErrorText
 from tests.forks import AFTER_IMPORTS
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.connection import as_fields
-from raftkv.admin.resp import ErrorText
+from raftkv.protocol.typed import ErrorText
 from tests.forks import AFTER_IMPORTS
 from tests.integration.disks import info, wait_for_exit
 from tests.repetition import in_soak, scaled

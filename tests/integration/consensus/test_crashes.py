@@ -16,7 +16,7 @@ import pytest
 from chaos.checkers.availability import first_acknowledged_s, longest_gap_s
 from chaos.checkers.linearizability import check
 from chaos.load import Load
-from raftkv.admin.resp import ErrorText
+from raftkv.protocol.typed import ErrorText
 from tests.forks import AFTER_IMPORTS
 from tests.integration.load_checks import both_paces, check_load, describe
 from tests.repetition import in_soak, scaled

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.cluster import Cluster, wait_until
-from raftkv.admin.resp import ErrorText
+from raftkv.protocol.typed import ErrorText
 from tests.forks import AFTER_IMPORTS
 
 BUG = """

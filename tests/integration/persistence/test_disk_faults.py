@@ -14,8 +14,8 @@ import pytest
 
 from chaos.cluster import wait_until
 from chaos.trouble import FailingDisk
-from raftkv.admin.resp import ErrorText
 from raftkv.consensus.stall import COOLDOWN_S
+from raftkv.protocol.typed import ErrorText
 from raftkv.server.disk.failure import EXIT_DISK
 from tests.integration.disks import fill_up, grow_log_with_deletes, info, log_of, move_to, start_on, wait_for_exit
 from tests.integration.load_checks import both_paces, check_load, describe

@@ -6,7 +6,7 @@ import os
 import time
 
 from raftkv.admin.probe import as_fields
-from raftkv.admin.resp import ErrorText
+from raftkv.protocol.typed import ErrorText
 from tests.integration.wire import OK, QUEUED, Wire
 
 SMALL_SEGMENTS = {"segment_bytes": "1mb", "log_retain_bytes": "64mb"}

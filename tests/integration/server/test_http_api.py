@@ -337,7 +337,8 @@ def user(node, web, name, rules):
     ],
 )
 def test_every_route_by_every_role(node, web, rules, allowed):
-    assert set(REQUESTS) == {f"{method} {path}" for path in ROUTES for method in ROUTES[path]}
+    plans = {f"{method} {path}" for path in ROUTES for method, route in ROUTES[path].items() if route.kind == "plan"}
+    assert set(REQUESTS) == plans
     as_user = user(node, web, "somebody", rules)
     for line, body in REQUESTS.items():
         for key in (None, uuid4().hex):

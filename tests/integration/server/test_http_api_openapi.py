@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from raftkv.server.http_api.openapi import STREAMS_TAG
 from raftkv.server.http_api.routes import ROUTES
 from tests.integration.web import serving
 from tests.repetition import scaled
@@ -14,6 +15,7 @@ from tests.repetition import scaled
 CONFIGURATION = """
 [parameters]
 "query.db" = "2"  # the document does not list the database names
+"query.node" = "n1"
 "query.consistency" = "at-least-1"  # an index beyond the log would correctly return 503
 
 # Point reads at existing keys, so that their responses are checked.
@@ -54,6 +56,8 @@ def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
             f"{web.url}/openapi.json",
             "--header",
             "Authorization: Bearer sesame",
+            "--exclude-tag",
+            STREAMS_TAG,  # their responses do not end
             "--seed",
             "1",
             "--phases",
@@ -70,5 +74,6 @@ def test_node_conforms_to_its_openapi_document(tmp_path, phases, examples):
         )
         print(done.stdout, done.stderr)
         assert done.returncode == 0
-        assert f"Tested: {sum(map(len, ROUTES.values()))}\n" in done.stdout
+        finite = sum(route.kind != "stream" for methods in ROUTES.values() for route in methods.values())
+        assert f"Tested: {finite}\n" in done.stdout
         assert web("GET /health").status == 200

@@ -14,9 +14,10 @@ import pytest
 import raftkv.server.commands  # noqa: F401 -- fills the table
 from chaos.cluster import Cluster
 from raftkv.admin.connection import Connection
-from raftkv.admin.resp import ErrorText, encode
+from raftkv.admin.resp import encode
 from raftkv.commands.registry import TABLE, all_commands
 from raftkv.commands.scripts.runtime import STUB_COMMANDS
+from raftkv.protocol.typed import ErrorText
 from raftkv.server.commands.introspection import is_container, with_subcommands
 from raftkv.versions import V4
 from tests.differential.groups import GROUPS

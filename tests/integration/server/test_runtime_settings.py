@@ -286,6 +286,13 @@ def api_origins(node):
 
 
 @check
+def console(node):
+    assert node.api("GET /console").status == 200
+    node.set(console="no")
+    assert node.api("GET /console").status == 404
+
+
+@check
 def api_max_body_bytes(node):
     assert node.api("POST /kv/k", {"value": "x" * 2000}).status == 200
     node.set(api_max_body_bytes=1024)

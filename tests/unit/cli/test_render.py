@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from raftkv.admin.resp import ErrorText, Map, Number, SetReply, Status, Text, Value
 from raftkv.cli.shell.render import is_text, render
+from raftkv.protocol.typed import ErrorText, Map, Number, SetReply, Status, Text, Value
 
 NESTED: Value = [b"a", [1, [None, Status("OK")]], []]
 FIELDS = Map(((b"role", b"leader"), (b"term", 3)))

@@ -4,22 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.admin.resp import (
-    DEPTH_MAX,
-    LINE_MAX,
-    ErrorText,
-    Map,
-    Number,
-    Parser,
-    Push,
-    SetReply,
-    Status,
-    Text,
-    encode,
-    split_line,
-)
+from raftkv.admin.resp import encode, split_line
 from raftkv.errors import ProtocolError
 from raftkv.protocol.quoting import quote
+from raftkv.protocol.typed import DEPTH_MAX, LINE_MAX, ErrorText, Map, Number, Parser, Push, SetReply, Status, Text
 
 WIRE = [
     (b"+OK\r\n", Status("OK")),

@@ -1,7 +1,4 @@
-"""The API routes. Each translates a request into commands, and their reply into a response, without I/O.
-
-A function's signature declares the route: the types of ``query`` and ``body`` validate the request and, with the return
-type, generate the OpenAPI document. ``bytes`` means a raw body.
+"""Routes for strings, documents, counters and lists. Each translates a request into commands, without I/O.
 
 The commands of a plan run as one transaction, which continues after an error. They are therefore chosen so that nothing
 has changed if one of them fails, and the error can be reported as ``definite``.
@@ -11,8 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar, get_args, get_type_hints
+from typing import Any, Final
 
 from msgspec import Raw
 
@@ -22,67 +18,13 @@ from raftkv.errors import CommandError
 from raftkv.machine.batch import VERSION
 from raftkv.server.http_api import schemas
 from raftkv.server.http_api.problems import ProblemError
-from raftkv.server.http_api.schemas import Deleted, Done, QueryParams, ReadParams, to_bytes, to_text
+from raftkv.server.http_api.routing import Plan, route
+from raftkv.server.http_api.schemas import Deleted, Done, ReadParams, to_bytes, to_text
 from raftkv.store.keyspace import Keyspace
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
-
-KEY: Final = "{key}"
-"""The placeholder at the end of a path. It matches the rest of the path, including slashes."""
 _SCRATCH: Final = Context(Keyspace(), version=VERSION)
 """An empty scratch keyspace for validating commands."""
 _CONDITIONS: Final = {None: [], "absent": [b"NX"], "present": [b"XX"]}
-
-
-@dataclass(frozen=True, slots=True)
-class Plan(Generic[T]):
-    """The commands to run for one request, and how to build the response."""
-
-    commands: list[Argv]
-    respond: Callable[[Any], T]
-    """Builds the response from the reply to the last command."""
-    needs_consensus: str = ""
-    """Names the feature that needs a linearizable database, if any. An eventual database might run it only partly."""
-    failure: str = "ERR"
-    """The error code that replaces ERR in the response. Set only if an ERR can be caused by nothing but the key's
-    current value.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class Route:
-    """The handler and types for one HTTP method on one path."""
-
-    plan: Callable[..., Plan[Any]]
-    takes: frozenset[str]
-    """The parameters that the handler takes, out of key, query and body."""
-    query: type[QueryParams]
-    body: type | None
-    response: type
-
-    @property
-    def writes(self) -> bool:
-        """Whether the route can modify data, regardless of its HTTP method."""
-        return not issubclass(self.query, ReadParams)
-
-
-ROUTES: Final[dict[str, dict[str, Route]]] = {}
-"""All routes, by path and then by method."""
-
-
-def route(method: str, path: str, query: type[QueryParams] = QueryParams) -> Callable[[F], F]:
-    """Declare a route. ``query`` gives the parameter type for a handler that has no ``query`` argument."""
-
-    def declare(plan: F) -> F:
-        types = get_type_hints(plan)
-        (response,) = get_args(types.pop("return"))
-        declared = Route(plan, frozenset(types), types.get("query", query), types.get("body"), response)
-        assert not (method == "GET" and declared.writes)
-        ROUTES.setdefault(path, {})[method] = declared
-        return plan
-
-    return declare
 
 
 # ---------------------------------------------------------------- strings

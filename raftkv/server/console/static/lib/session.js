@@ -1,0 +1,23 @@
+/** What GET /whoami last said about the user and the serving node. */
+
+import { request } from "./api.js";
+
+/** @typedef {{number: number, name: ?string, mode: "linearizable" | "eventual"}} Database */
+
+export const session = {
+  user: "",
+  node: "",
+  version: "",
+  faults: false,
+  /** @type {string[]} */ members: [],
+  /** @type {Database[]} */ databases: [],
+  /** @type {string[]} */ commands: [],
+
+  /** Whether the user may run all these commands, such as "SLOWLOG GET", with at least some keys. */
+  may: (/** @type {string[]} */ ...names) => names.every((name) => session.commands.includes(name)),
+
+  /** Fetch the fields again. Throws ApiError. */
+  async refresh() {
+    Object.assign(session, await request("GET", "/whoami", { signal: AbortSignal.timeout(10_000) }));
+  },
+};

@@ -1,0 +1,9 @@
+/**
+ * The views, in the order of the navigation. The view `id` is the module views/`id`.js with the stylesheet
+ * views/`id`.css and the icon `id`. The module exports `mount(root, context)`; shell/outlet.js describes the context.
+ * `g` followed by `key` opens it, and `allowed` hides it from some users.
+ * @type {{id: string, title: string, key: string, allowed?: (session: import("./lib/session.js").session) => boolean}[]}
+ */
+export const VIEWS = [
+  { id: "commands", title: "Commands", key: "p" },
+];

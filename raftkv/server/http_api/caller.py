@@ -1,0 +1,142 @@
+"""The authenticated user of a request. It is all that handlers and streams know of the node that they run on."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv, Command, lookup
+from raftkv.config import Settings
+from raftkv.errors import RaftKVError
+from raftkv.server.connections import RelayedConnection, connect_as, identity_of
+from raftkv.server.http_api.connection import CLIENT_NAME, LocalConnection, NodeConnection, RemoteConnection
+from raftkv.server.http_api.problems import ProblemError, to_problem
+
+REPLY_TIMEOUT_S: Final = 10.0
+_HELLO: Final = [b"HELLO", b"3", b"SETNAME", CLIENT_NAME.encode()]
+
+
+class Caller:
+    """Opens connections to any member as the request's user, and closes them when the request ends."""
+
+    def __init__(self, login: LocalConnection) -> None:
+        """``login`` is the connection that authenticated the request. The node closes it if the user is removed."""
+        self._login = login
+        self._node = login.node
+        self._required: list[Argv] = []
+        self._opened: list[NodeConnection] = []
+        self._shared: dict[tuple[str, str], NodeConnection] = {}
+
+    # ------------------------------------------------------------ the node
+    @property
+    def node_id(self) -> str:
+        """The id of the node that serves the request."""
+        return self.settings.node_id
+
+    @property
+    def settings(self) -> Settings:
+        """The serving node's current settings."""
+        return self._node.settings
+
+    def members(self) -> list[str]:
+        """Return the sorted ids of this node and of the members that it knows."""
+        return sorted({self.node_id, *self._node.replicator.status().peers})
+
+    def eventual_databases(self) -> tuple[int, ...]:
+        """Return the numbers of the eventual databases."""
+        return self._node.machine.eventual
+
+    # ------------------------------------------------------------ permissions
+    @property
+    def user(self) -> str:
+        """The name of the ACL user."""
+        return self._login.client.user
+
+    def may_run(self, command: Command) -> bool:
+        """Return whether the user may run the command with at least some arguments."""
+        rights = self._login.client.rights
+        return rights is None or rights.may_run(command)
+
+    def require(self, *commands: Argv) -> None:
+        """Raise ProblemError unless the user may run the commands. A stream ends once that is no longer so."""
+        self._required += commands
+        self.check()
+
+    def check(self) -> None:
+        """Raise ProblemError if the user is no longer logged in, or has lost a required permission."""
+        client, access = self._login.client, self._node.access
+        if self._login.is_closing():
+            raise ProblemError("CLOSED", "the node is stopping, the user was removed, or the client was killed")
+        client.socket_state.last_interaction = self._node.now  # a request in progress is not an idle client
+        try:
+            for argv in self._required:
+                access.check(client, lookup(argv), argv)
+        except RaftKVError as error:
+            access.record_denial(client, error)
+            raise to_problem(error) from None
+
+    async def logged_out(self) -> None:
+        """Wait until the node ends the login."""
+        await self._login.closed.wait()
+
+    # ------------------------------------------------------------ connections
+    async def connect(
+        self, node_id: str | None = None, db: str = "0", *, timeout_s: float = REPLY_TIMEOUT_S
+    ) -> NodeConnection:
+        """Open a RESP3 connection to a member, by default this node. Raises ProblemError: NONODE if there is no such
+        member, and UNREACHABLE if it is down or refuses.
+        """
+        self.check()
+        node_id = node_id or self.node_id
+        connection = self._open_local() if node_id == self.node_id else await self._open_remote(node_id)
+        self._opened = [*(other for other in self._opened if not _reap(other)), connection]
+        connection.timeout_s = timeout_s
+        try:
+            await connection.execute(_HELLO)
+        except ProblemError as error:
+            connection.close()
+            raise ProblemError("UNREACHABLE", f"cannot reach {node_id}: {error.message}") from None
+        if db != "0":
+            try:
+                await connection.select(db)
+            except ProblemError:
+                connection.close()
+                raise
+        return connection
+
+    async def shared(self, node_id: str | None = None, db: str = "0") -> NodeConnection:
+        """Like :meth:`connect`, but return the same connection for as long as it stays open. A stream calls this in
+        every round, and so reconnects to a member that has restarted.
+        """
+        key = (node_id or self.node_id, db)
+        connection = self._shared.get(key)
+        if connection is None or connection.is_closing():
+            connection = self._shared[key] = await self.connect(*key)
+        return connection
+
+    def close(self) -> None:
+        """Close all connections."""
+        for connection in self._opened:
+            connection.close()
+
+    def _open_local(self) -> NodeConnection:
+        return LocalConnection(
+            self._node, self._login.outer, RelayedConnection(self._node, identity_of(self._login.client))
+        )
+
+    async def _open_remote(self, node_id: str) -> NodeConnection:
+        members = self.members()
+        target = self._node.tunnel_target(node_id) if node_id in members else None
+        if target is None:
+            raise ProblemError("NONODE", f"{node_id!r} is not a member; the members are {', '.join(members)}")
+        try:
+            return RemoteConnection(*await connect_as(self._node.tunnels, target, self._login.client))
+        except RaftKVError as error:
+            raise to_problem(error) from None
+
+
+def _reap(connection: NodeConnection) -> bool:
+    """Release a connection that the other side has closed, and return whether it is closed."""
+    if connection.is_closing():
+        connection.close()
+        return True
+    return False

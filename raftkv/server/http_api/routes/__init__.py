@@ -1,0 +1,15 @@
+"""The API routes, one module per feature. Importing a module declares its routes."""
+
+from raftkv.server.http_api.routes import (
+    commands,
+    identity,
+    values,
+)
+from raftkv.server.http_api.routing import ROUTES
+
+__all__ = [
+    "ROUTES",
+    "commands",
+    "identity",
+    "values",
+]
