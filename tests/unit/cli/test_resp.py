@@ -7,7 +7,19 @@ from hypothesis import strategies as st
 from raftkv.admin.resp import encode, split_line
 from raftkv.errors import ProtocolError
 from raftkv.protocol.quoting import quote
-from raftkv.protocol.typed import DEPTH_MAX, LINE_MAX, ErrorText, Map, Number, Parser, Push, SetReply, Status, Text
+from raftkv.protocol.typed import (
+    DEPTH_MAX,
+    LINE_MAX,
+    BigInteger,
+    ErrorText,
+    Map,
+    Number,
+    Parser,
+    Push,
+    SetReply,
+    Status,
+    Text,
+)
 
 WIRE = [
     (b"+OK\r\n", Status("OK")),
@@ -23,7 +35,7 @@ WIRE = [
     (b"#t\r\n", True),
     (b"#f\r\n", False),
     (b",3.14\r\n", Number("3.14")),
-    (b"(12345678901234567890123\r\n", Number("12345678901234567890123")),
+    (b"(12345678901234567890123\r\n", BigInteger("12345678901234567890123")),
     (b"=7\r\ntxt:abc\r\n", Text(b"abc")),
     (b"!5\r\nERR x\r\n", ErrorText("ERR x")),
     (b"%2\r\n+a\r\n:1\r\n+b\r\n:2\r\n", Map(((Status("a"), 1), (Status("b"), 2)))),
