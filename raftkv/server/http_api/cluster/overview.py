@@ -1,0 +1,132 @@
+"""Combines the members' reports into one description of the cluster. It does no I/O.
+
+The reports are not simultaneous and may disagree: a partitioned leader believes in its leadership for up to an election
+timeout, and so do the followers of a dead one. A member therefore counts as the leader only while a majority of the
+voters is linked to it and in its term.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import combinations
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from raftkv.server.http_api.cluster.reports import MemberState, Peer, Report, Resources
+
+RECENT_CONTACT_MS: Final = 1500
+"""A member that does not reply to polls counts as linked to a peer that had a message from it within this time."""
+
+LinkState: TypeAlias = Literal["up", "down", "cut", "unknown"]
+
+
+class Member(Struct):
+    """A member. If error is set, the other fields are the last known ones."""
+
+    id: str
+    voter: bool
+    error: Annotated[str | None, Meta(description="Why the member did not reply.")]
+    age_ms: Annotated[int | None, Meta(description="The time since its last reply.")]
+    state: MemberState | None
+    resources: Annotated[Resources | None, Meta(description="Needs permission for INFO.")]
+    console_url: Annotated[str | None, Meta(description="Needs permission for CONFIG GET.")]
+
+
+class Link(Struct):
+    """The connections between two members. The state cut means that FAULT CUT blocks them."""
+
+    a: str
+    b: str
+    state: LinkState
+
+
+class Cluster(Struct):
+    """The cluster, as far as the serving node can reach it."""
+
+    node: Annotated[str, Meta(description="The serving node.")]
+    time_ms: int
+    health: Literal["healthy", "degraded", "unavailable"]
+    leader: Annotated[str | None, Meta(description="The leader that a majority follows.")]
+    term: Annotated[int, Meta(description="The leader's term, or else the highest one.")]
+    commit_index: int
+    voters: int
+    quorum: int
+    members: list[Member]
+    links: list[Link]
+
+
+def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: int) -> Cluster:
+    """Describe the cluster. ``now`` is on the clock of ``Report.received_at``."""
+    current = {name: report.state for name, report in reports.items() if report.state and report.error is None}
+    configuration = _newest_configuration(reports)
+    names = sorted({*reports, *configuration})
+    voters = {name for name, peer in configuration.items() if peer.voter}
+    quorum = len(voters) // 2 + 1
+    links = [Link(a, b, _link_state(a, b, reports)) for a, b in combinations(names, 2)]
+    term, leader = _leadership(current, links, voters, quorum)
+    commit_index = max((report.state.commit_index for report in reports.values() if report.state), default=0)
+    members = []
+    for name in names:
+        report = reports.get(name) or Report(f"{node} does not know this member yet")
+        state = report.state and replace(report.state, lag=max(0, commit_index - report.state.applied_index))
+        age_ms = state and int(1000 * (now - report.received_at))
+        members.append(Member(name, name in voters, report.error, age_ms, state, report.resources, report.console_url))
+    complete = len(current) == len(names) and all(link.state == "up" for link in links)
+    healthy = complete and not any(state.alarms for state in current.values())
+    return Cluster(
+        node=node,
+        time_ms=time_ms,
+        health="unavailable" if leader is None else "healthy" if healthy else "degraded",
+        leader=leader,
+        term=term,
+        commit_index=commit_index,
+        voters=len(voters),
+        quorum=quorum,
+        members=members,
+        links=links,
+    )
+
+
+def _newest_configuration(reports: Mapping[str, Report]) -> dict[str, Peer]:
+    """Return the configuration of the member that has committed the most, preferring members that reply."""
+    ranked = [
+        ((report.error is None, report.state.commit_index, report.state.role == "leader"), report.configuration)
+        for report in reports.values()
+        if report.state and report.configuration
+    ]
+    return max(ranked, key=lambda pair: pair[0])[1] if ranked else {}
+
+
+def _link_state(a: str, b: str, reports: Mapping[str, Report]) -> LinkState:
+    views = []
+    for name, other in ((a, b), (b, a)):
+        report = reports.get(name)
+        if report and report.error is None and report.state and report.configuration:
+            if other in report.state.cut:
+                return "cut"
+            views.append(report.configuration.get(other))
+    if not all(view and view.connected for view in views):
+        return "down"
+    # The connections of a frozen member stay open, so one end's word is not enough.
+    if len(views) == 2 or any(view and 0 <= view.last_contact_ms <= RECENT_CONTACT_MS for view in views):
+        return "up"
+    return "unknown"
+
+
+def _leadership(
+    current: Mapping[str, MemberState], links: list[Link], voters: set[str], quorum: int
+) -> tuple[int, str | None]:
+    """Return the term and id of the leader that a majority follows, or the highest term and None."""
+    for term, leader in sorted(
+        {(state.term, state.leader) for state in current.values() if state.leader}, reverse=True
+    ):
+        if leader in current and current[leader].role != "leader":
+            continue
+        linked = {leader}.union(
+            *({link.a, link.b} for link in links if link.state == "up" and leader in {link.a, link.b})
+        )
+        if sum(name not in current or current[name].term == term for name in linked & voters) >= quorum:
+            return term, leader
+    return max((state.term for state in current.values()), default=0), None

@@ -1,0 +1,106 @@
+"""The Cluster view and GET /cluster."""
+
+from __future__ import annotations
+
+import re
+
+from playwright.sync_api import expect
+
+from tests.integration.console.conftest import PASSWORD
+from tests.integration.web import ask
+
+
+def node(page, place):
+    return page.locator(f"[data-node=n{place + 1}]")
+
+
+def row(page, place):
+    return page.get_by_role("table", name="Members").get_by_role("row").nth(place + 1)
+
+
+def headline(page):
+    return page.locator(".cluster-status h2")
+
+
+def test_every_member_describes_itself(served, wait_until):
+    cluster, webs = served
+    found = wait_until(lambda: (found := webs[0]("GET /cluster").ok)["health"] == "healthy" and found, "health")
+    assert (found["node"], found["leader"], found["quorum"]) == ("n1", f"n{cluster.leader() + 1}", 2)
+    assert sorted(member["state"]["role"] for member in found["members"]) == ["follower", "follower", "leader"]
+    assert [member["console_url"] for member in found["members"]] == [f"{web.url}/console" for web in webs]
+    assert all(member["resources"]["memory_bytes"] > 0 for member in found["members"])
+
+
+def test_the_acl_decides_what_is_shown(console):
+    cluster, web = console.cluster, console.webs[0]
+    ask(cluster, "ACL", "SETUSER", "watcher", "reset", "on", f">{PASSWORD}", "+raft.status", "+raft.members")
+    ask(cluster, "ACL", "LOG", "RESET")
+    members = web("GET /cluster", authorization=f"Bearer watcher:{PASSWORD}").ok["members"]
+    assert [(member["error"], member["resources"], member["console_url"]) for member in members] == [(None,) * 3] * 3
+    assert ask(cluster, "ACL", "LOG") == []
+    page = console.open(user="watcher")
+    expect(headline(page)).to_have_text("Healthy")
+    ask(cluster, "ACL", "SETUSER", "watcher", "-raft.members")
+    expect(page.get_by_text("You do not have permission to see this").first).to_be_visible()
+    expect(headline(page)).to_be_hidden()
+    assert web("GET /cluster", authorization=f"Bearer watcher:{PASSWORD}").refused == (403, "NOPERM")
+
+
+def test_failover_loss_of_quorum_and_recovery(console):
+    cluster = console.cluster
+    old, serving = cluster.leader(), cluster.follower()
+    other = 3 - old - serving
+    page = console.open(at=serving)
+    expect(headline(page)).to_have_text("Healthy")
+    expect(node(page, old)).to_have_attribute("data-role", "leader")
+    console.screenshot("cluster")
+
+    cluster.kill(old)
+    expect(node(page, cluster.leader())).to_have_attribute("data-role", "leader")
+    expect(node(page, old)).to_have_attribute("data-role", "unreachable")
+    expect(headline(page)).to_have_text("Degraded")
+    expect(row(page, old)).to_contain_text("Stale for")
+    expect(page.locator("[data-link][data-state=down]")).to_have_count(2)
+
+    cluster.kill(other)
+    expect(headline(page)).to_have_text("No quorum")
+    expect(page.locator("[data-role=leader]")).to_have_count(0)
+    page.reload()
+    expect(headline(page)).to_have_text("No quorum")
+    expect(row(page, old)).to_contain_text("No reply")
+    console.screenshot("cluster-no-quorum")
+
+    cluster.heal()
+    expect(headline(page)).to_have_text("Healthy")
+
+
+def test_a_partitioned_leader_is_shown_replaced_on_its_own_console(console):
+    cluster = console.cluster
+    old = cluster.leader()
+    page = console.open(at=old)
+    ask(cluster, "FAULT", "CUT", "*", at=old)
+    expect(page.locator("[data-link][data-state=cut]")).to_have_count(2)
+    expect(page.locator(f"[data-role=leader]:not([data-node=n{old + 1}])")).to_be_visible()
+    expect(node(page, old)).to_have_attribute("data-role", re.compile("candidate|leaderless"))
+    console.screenshot("cluster-partition")
+
+
+def test_frozen_members_are_marked_stale(console):
+    cluster = console.cluster
+    serving = cluster.follower()
+    frozen = 3 - serving - cluster.leader()
+    page = console.open(at=serving)
+    expect(headline(page)).to_have_text("Healthy")
+    cluster.pause(frozen)
+    expect(row(page, frozen)).to_contain_text("no reply within 2 s")
+    expect(headline(page)).to_have_text("Degraded")
+    cluster.resume(frozen)
+    expect(headline(page)).to_have_text("Healthy")
+
+    cluster.pause(serving)
+    expect(headline(page)).to_have_text("Stale")
+    expect(page.locator(".diagram.stale")).to_be_visible()
+    console.screenshot("cluster-stale")
+    page.get_by_role("link", name=f"Console of n{frozen + 1}").click()
+    expect(page).to_have_url(re.compile(re.escape(f"{console.webs[frozen].url}/console")))
+    expect(page.get_by_label("Password")).to_be_visible()
