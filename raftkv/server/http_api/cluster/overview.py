@@ -71,7 +71,7 @@ def combine(node: str, reports: Mapping[str, Report], *, now: float, time_ms: in
     for name in names:
         report = reports.get(name) or Report(f"{node} does not know this member yet")
         state = report.state and replace(report.state, lag=max(0, commit_index - report.state.applied_index))
-        age_ms = state and int(1000 * (now - report.received_at))
+        age_ms = int(1000 * (now - report.received_at)) if state else None
         members.append(Member(name, name in voters, report.error, age_ms, state, report.resources, report.console_url))
     complete = len(current) == len(names) and all(link.state == "up" for link in links)
     healthy = complete and not any(state.alarms for state in current.values())

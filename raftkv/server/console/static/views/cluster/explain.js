@@ -21,7 +21,7 @@ export function roleOf({ id, voter, error, state }, cluster) {
   if (state.role === "leader") return id === cluster.leader ? "leader" : "minority";
   if (state.role === "candidate") return "candidate";
   if (!voter) return "learner";
-  return state.leader ? "follower" : "leaderless";
+  return state.leader && state.leader === cluster.leader ? "follower" : "leaderless";
 }
 
 /** The members that have a working link to `id`, and that member itself. @param {Cluster} cluster */

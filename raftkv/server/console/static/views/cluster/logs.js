@@ -5,7 +5,7 @@ import { count } from "../../lib/format.js";
 import { nodeColor } from "../../lib/ui.js";
 
 const CELLS = 16;
-const KINDS = { committed: "Committed", appended: "Not yet committed", missing: "Missing" };
+const KINDS = { committed: "Committed", appended: "Not yet committed", missing: "No entry" };
 
 /** @returns {{element: HTMLElement, update: (cluster: import("./feed.js").Cluster, stale: boolean) => void}} */
 export function createLogs() {
