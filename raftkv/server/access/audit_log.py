@@ -49,6 +49,8 @@ AUDITED: Final = frozenset(
 )
 FILE_BYTES: Final = 4 * 1024 * 1024
 """The size at which a file is rotated, replacing the previously rotated file."""
+READ_BYTES: Final = 64 * 1024
+"""The size of the blocks in which a file is read backwards."""
 ARGUMENT_BYTES_MAX: Final = 256
 REFUSALS_PER_S: Final = 100
 """The rate limit for writing denials. Denials above it are only counted."""
@@ -176,9 +178,26 @@ class AuditLog:
             self._log.warning("the audit log cannot be written", file=str(newer), error=error.strerror)
 
     def _read(self, category: AuditCategory, count: int) -> list[dict[str, Any]]:
-        lines = [line for file in self._files(category) if file.exists() for line in file.read_bytes().splitlines()]
+        lines: list[bytes] = []
+        for file in reversed(self._files(category)):
+            if len(lines) < count and file.exists():
+                lines = _last_lines(file, count - len(lines)) + lines
         found = []
-        for line in lines[-count:]:
+        for line in lines:
             with suppress(ValueError, TypeError):  # truncated by a crash or a full disk
                 found.append(dict(json.loads(line)))
         return found
+
+
+def _last_lines(path: Path, count: int) -> list[bytes]:
+    """Return a file's last ``count`` lines, reading only the blocks that hold them."""
+    blocks: list[bytes] = []
+    line_ends = 0
+    with path.open("rb") as file:
+        end = file.seek(0, os.SEEK_END)
+        while end and line_ends <= count:  # one more, because the first block begins within a line
+            start = file.seek(max(0, end - READ_BYTES))
+            blocks.append(file.read(end - start))
+            line_ends += blocks[-1].count(b"\n")
+            end = start
+    return b"".join(reversed(blocks)).splitlines()[-count:]

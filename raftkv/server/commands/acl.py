@@ -312,7 +312,7 @@ def acl_log(context: ServerContext, argv: Argv) -> Reply:
     since="raftkv 0.1.0",
     scope="server",
     syntax="<CHANGES | REFUSALS> [count]",
-    complexity="O(N) with N the size of the audit log",
+    complexity="O(N) with N the number of records returned",
     summary="Return this node's latest audit records, oldest first: changes to users, members and settings, or denials.",
 )
 async def audit(context: ServerContext, argv: Argv) -> Reply:
