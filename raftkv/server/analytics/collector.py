@@ -65,13 +65,13 @@ class AnalyticsCollector(Component):
     def attach(self, events: GroupEvents) -> None:
         events.messages.register(ANALYTICS_MARK, self.on_message)
 
-    async def collect(self, question: AnalyticsQuery) -> dict[str, Report | None]:
+    async def collect(self, question: AnalyticsQuery, *, local: bool = False) -> dict[str, Report | None]:
         """Send the query to every member, including this node, and return their reports by node id. A member's report
-        is None if it did not reply or has analytics turned off.
+        is None if it did not reply or has analytics turned off. With ``local``, only this node is queried.
         """
         raft, number = self._raft, secrets.randbits(63)  # random, so that replies to an earlier incarnation never match
         question = msgspec.structs.replace(question, key=short_name(question.key))
-        reports: dict[str, Report | None] = dict.fromkeys(raft.status().peers)
+        reports: dict[str, Report | None] = dict.fromkeys(() if local else raft.status().peers)
         data = ANALYTICS_MARK + _encode(_Message(number, question))
         awaited = self._pending[number] = {
             peer: asyncio.get_running_loop().create_future()

@@ -4,6 +4,7 @@ from raftkv.server.client_state.accounting import Accounting
 from raftkv.server.client_state.awaiting import completed
 from raftkv.server.client_state.client import (
     CHANNEL,
+    CONSOLE_CLIENT_NAME,
     PATTERN,
     SHARD,
     Client,
@@ -27,6 +28,7 @@ from raftkv.server.client_state.shared_batch import BatchedConnection, SharedBat
 
 __all__ = [
     "CHANNEL",
+    "CONSOLE_CLIENT_NAME",
     "LINEARIZABLE",
     "LOCAL",
     "PATTERN",

@@ -11,11 +11,11 @@ from typing import Final, cast
 from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command, lookup
 from raftkv.errors import CommandError, RaftKVError
-from raftkv.fast.plain import ScannedGroup
+from raftkv.fast.plain import ClientSocket, ScannedGroup
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.analytics import Sampler
-from raftkv.server.client_state.client import Client
+from raftkv.server.client_state.client import CONSOLE_CLIENT_NAME, Client
 from raftkv.server.client_state.monitors import Monitors
 from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.client_state.resolved import SESSION_RUN_WORDS, ResolvedCommand
@@ -113,21 +113,25 @@ class Accounting:
         """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
         sampler = self.sampler
         if request.rows is None:
+            if request.client is not None and request.client.name == CONSOLE_CLIENT_NAME:
+                return
             if request.parsed is None:
                 sampler.charge_parsing(len(request.raw or b""))
             sampler.offer(request.database, request.commands)
             return
-        if len(request.rows) == request.count:  # one command per row, so only the sampled rows are visited
-            for at in sampler.picks(request.count):
-                sampler.charge_parsing(len(request.rows[at]))
-                sampler.record(request.database, parse_commands(request.rows[at])[0])
+        batch = cast("SharedBatch", request)
+        if len(batch.rows) == batch.count:  # one command per row, so only the sampled rows are visited
+            for at in sampler.picks(batch.count):
+                if not _is_console(batch.socket_states[at]):
+                    sampler.charge_parsing(len(batch.rows[at]))
+                    sampler.record(batch.database, parse_commands(batch.rows[at])[0])
             return
-        for row, size in zip(request.rows, cast("SharedBatch", request).sizes, strict=True):
+        for at, size in enumerate(batch.sizes):
             if sampler.skip >= size:
                 sampler.skip -= size
-            else:
-                sampler.charge_parsing(len(row))
-                sampler.offer(request.database, parse_commands(row))
+            elif not _is_console(batch.socket_states[at]):
+                sampler.charge_parsing(len(batch.rows[at]))
+                sampler.offer(batch.database, parse_commands(batch.rows[at]))
 
     def record_unseen(self, names: tuple[bytes, ...], sampled: int, started: float) -> bool:
         """Count the commands ``names``, which succeeded, unless MONITOR, the slow log or the key sampler needs their
@@ -163,8 +167,10 @@ class Accounting:
         return True
 
     @contain("listener")
-    def record_transaction(self, database: int, commands: list[Argv]) -> None:
+    def record_transaction(self, client: Client, database: int, commands: list[Argv]) -> None:
         """Sample the keys of an executed transaction that began in ``database``."""
+        if client.name == CONSOLE_CLIENT_NAME:
+            return
         start = 0
         for at, argv in enumerate(commands):
             if argv[0].upper() == b"SELECT" and argv[1] in _DATABASES:
@@ -192,14 +198,17 @@ class Accounting:
         else:
             stat = self._metrics.stat(TABLE.get(argv[SESSION_RUN_WORDS].upper(), command))
         stat.observe_many(1, seconds)
+        console = client.name == CONSOLE_CLIENT_NAME
         if isinstance(value, RaftKVError):
             stat.errors += 1
-        elif command.scope == "data":
+        elif command.scope == "data" and not console:
             self.sampler.offer(client.db, (argv,))
         elif wrapped is not None:
             self.sampler.offer(client.db, (argv[SESSION_RUN_WORDS:],))
         if self.monitors.clients:
             self.monitors.broadcast(client, (argv,))
+        if console and command.scope != "data":  # its data commands are logged, because users type those too
+            return
         micros = int(seconds * 1e6)
         if micros >= self._slowlog.threshold_us >= 0 and "skip_slowlog" not in command.flags:
             self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
@@ -216,6 +225,10 @@ class Accounting:
     @property
     def _wall_s(self) -> int:
         return self._clock.wall_ms() // 1000
+
+
+def _is_console(socket_state: ClientSocket) -> bool:
+    return socket_state.owner is not None and socket_state.owner.client.name == CONSOLE_CLIENT_NAME
 
 
 def _by_client(requests: Sequence[PendingRequest]) -> Iterator[tuple[Client, PendingRequest]]:

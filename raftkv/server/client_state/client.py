@@ -16,6 +16,9 @@ from raftkv.server.client_state.consistency import LINEARIZABLE, Consistency
 from raftkv.server.client_state.resolved import ResolvedCommand
 from raftkv.server.telemetry import contain
 
+CONSOLE_CLIENT_NAME: Final = "raftkv-console"
+"""The name of the web console's connections. It polls, so it would fill the slow log and make keys hot by itself."""
+
 Cleanup: TypeAlias = Callable[["Client"], object]
 """Releases what one feature holds for a client. It must do nothing if the client has already left the feature."""
 

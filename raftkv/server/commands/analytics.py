@@ -22,12 +22,12 @@ _HOTKEYS_DEFAULT: Final = 10
 
 
 async def _query_members(
-    context: ServerContext, question: AnalyticsQuery
+    context: ServerContext, question: AnalyticsQuery, *, local: bool = False
 ) -> tuple[dict[str, Report], dict[bytes, Reply]]:
     """Send an analytics query to all members. Return their reports, and the reply fields that give the sampling rate
     and list which nodes did and did not answer.
     """
-    answers = sorted((await context.node.analytics.collect(question)).items())
+    answers = sorted((await context.node.analytics.collect(question, local=local)).items())
     reports = {node: report for node, report in answers if report is not None}
     if not reports:
         raise CommandError("analytics are off on every node that replied: run CONFIG SET analytics yes on each node")
@@ -112,17 +112,18 @@ async def suggest(context: ServerContext, argv: Argv) -> Reply:
     group="server",
     since=_SINCE,
     scope="server",
-    syntax="[count]",
-    summary="List this database's most accessed keys in the last five minutes, across all nodes.",
+    syntax="[count] [LOCAL]",
+    summary="List this database's most accessed keys in the last five minutes, across all nodes or on this one.",
     complexity=_COMPLEXITY,
 )
 async def hotkeys(context: ServerContext, argv: Argv) -> Reply:
-    if len(argv) > 2:
+    local = argv[-1].upper() == b"LOCAL"
+    if len(argv) - local > 2:
         raise syntax_error()
     count = _HOTKEYS_DEFAULT
-    if len(argv) == 2:
+    if len(argv) - local == 2:
         count = parse_int(argv[1], f"the count must be an integer from 1 to {RANKED_MAX}", low=1, high=RANKED_MAX)
-    reports, coverage = await _query_members(context, AnalyticsQuery("ranking", context.client.db))
+    reports, coverage = await _query_members(context, AnalyticsQuery("ranking", context.client.db), local=local)
     ranking = Ranking.of(report.ranking for report in reports.values() if report.ranking is not None)
     keys = [{b"key": key, **_counts(estimate)} for key, estimate in list(ranking.keys.items())[:count]]
     return {b"keys": keys, b"window_s": _window_s(reports), **coverage}

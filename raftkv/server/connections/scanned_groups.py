@@ -88,7 +88,7 @@ class PendingScannedGroup(PendingPipeline):
             if not isinstance(value, RaftKVError):
                 if account.monitors.clients:
                     account.monitors.finished(client, commands[1:-1])
-                account.record_transaction(self.database, commands[1:-1])
+                account.record_transaction(client, self.database, commands[1:-1])
             last = last if last.wrapped is None else last.unwrap()
         account.record_command(last, self._started, value, client)
         if isinstance(value, RaftKVError):

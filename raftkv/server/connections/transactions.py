@@ -100,7 +100,7 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         if connection.node.account.monitors.clients:
             connection.node.account.monitors.finished(client, [item.argv for item in queue])
         if result is not NIL_ARRAY:
-            connection.node.account.record_transaction(client.db, data)
+            connection.node.account.record_transaction(client, client.db, data)
         if tracked:
             track_reads(connection, compress(queue, replicated), local=reads_only)
         if result is NIL_ARRAY or run is not None:

@@ -8,11 +8,10 @@ from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 from raftkv.server.connections import RelayedConnection, connect_as, identity_of
-from raftkv.server.http_api.connection import CLIENT_NAME, LocalConnection, NodeConnection, RemoteConnection
+from raftkv.server.http_api.connection import LocalConnection, NodeConnection, RemoteConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
 
 REPLY_TIMEOUT_S: Final = 10.0
-_HELLO: Final = [b"HELLO", b"3", b"SETNAME", CLIENT_NAME.encode()]
 
 
 class Caller:
@@ -91,7 +90,7 @@ class Caller:
         self._opened = [*(other for other in self._opened if not _reap(other)), connection]
         connection.timeout_s = timeout_s
         try:
-            await connection.execute(_HELLO)
+            await connection.execute([b"HELLO", b"3", b"SETNAME", self._login.client.name.encode()])
         except ProblemError as error:
             connection.close()
             raise ProblemError("UNREACHABLE", f"cannot reach {node_id}: {error.message}") from None

@@ -18,6 +18,7 @@ from aiohttp import web
 from raftkv import __version__
 from raftkv.config import Settings
 from raftkv.server import console
+from raftkv.server.client_state import CONSOLE_CLIENT_NAME
 from raftkv.server.connections import ConnectionHost
 from raftkv.server.http_api import browsers, parsing
 from raftkv.server.http_api.caller import Caller
@@ -96,6 +97,8 @@ class Api(web.Server):
         if request.transport is None:
             raise ProblemError("CLOSED", "the client is gone")
         with closing(LocalConnection(node, request.transport)) as connection:
+            if request.headers.get("X-Requested-With") == CONSOLE_CLIENT_NAME:
+                connection.client.name = CONSOLE_CLIENT_NAME
             await log_in(connection, parsing.parse_credentials(request))
             params = parsing.parse_parameters(query, route.query)
             name = parsing.parse_idempotency_key(request) if route.takes_idempotency_key else None

@@ -6,4 +6,5 @@
  */
 export const VIEWS = [
   { id: "commands", title: "Commands", key: "p" },
+  { id: "diagnostics", title: "Diagnostics", key: "i" },
 ];

@@ -2,6 +2,7 @@
 
 from raftkv.server.http_api.routes import (
     commands,
+    diagnostics,
     identity,
     values,
 )
@@ -10,6 +11,7 @@ from raftkv.server.http_api.routing import ROUTES
 __all__ = [
     "ROUTES",
     "commands",
+    "diagnostics",
     "identity",
     "values",
 ]

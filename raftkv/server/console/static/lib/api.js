@@ -38,7 +38,7 @@ export const credentials = {
 export async function send(method, path, { query = {}, body, signal } = {}) {
   const url = new URL(`.${path}`, ROOT);
   for (const [name, value] of Object.entries(query)) if (value != null) url.searchParams.set(name, value);
-  const headers = { "X-Requested-With": "fetch" };
+  const headers = { "X-Requested-With": "raftkv-console" };
   if (credentials.present()) headers.Authorization = `Basic ${sessionStorage.getItem(CREDENTIALS)}`;
   if (body !== undefined) headers["Content-Type"] = "application/json";
   const request = fetch(url, { method, headers, signal, body: JSON.stringify(body) });
