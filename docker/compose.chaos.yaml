@@ -6,6 +6,8 @@
 # Or leave the cluster running and test it from the host, which can also kill and pause containers:
 #
 #   raftkv chaos run --cluster compose --nemesis partition,kill,pause
+#
+# The web console at http://localhost:9401/console shows the test as it runs.
 x-node: &node
   image: ${IMAGE:-raftkv}
   pull_policy: never  # built locally by the toxiproxy service
@@ -15,7 +17,10 @@ x-node: &node
 x-settings: &settings
   RAFTKV_PEERS: n1=n1:17379,n2=n2:17379,n3=n3:17379,n4=n4:17379,n5=n5:17379
   RAFTKV_PEER_LISTEN: 0.0.0.0:17379
-  RAFTKV_INSECURE: "yes"  # only these containers can reach the nodes
+  RAFTKV_INSECURE: "yes"  # only these containers and the Docker host can reach the nodes
+  RAFTKV_API_LISTEN: 0.0.0.0:9379
+  RAFTKV_CONSOLE: "yes"
+  RAFTKV_FAULTS: "yes"  # for the console's Faults view
   RAFTKV_EVENTUAL: "1"
   RAFTKV_LOGFILE: /var/lib/raftkv/node.log  # in the node's volume, where the chaos service can read it
   RAFTKV_LOGFILE_ROTATION: none
@@ -55,6 +60,7 @@ services:
       <<: *settings
       RAFTKV_NODE_ID: n1
       RAFTKV_PEER_ROUTES: n2=toxiproxy:17412,n3=toxiproxy:17413,n4=toxiproxy:17414,n5=toxiproxy:17415
+    ports: ["127.0.0.1:${N1_CONSOLE_PORT:-9401}:9379"]
     volumes: [n1:/var/lib/raftkv]
 
   n2:
@@ -63,6 +69,7 @@ services:
       <<: *settings
       RAFTKV_NODE_ID: n2
       RAFTKV_PEER_ROUTES: n1=toxiproxy:17421,n3=toxiproxy:17423,n4=toxiproxy:17424,n5=toxiproxy:17425
+    ports: ["127.0.0.1:${N2_CONSOLE_PORT:-9402}:9379"]
     volumes: [n2:/var/lib/raftkv]
 
   n3:
@@ -71,6 +78,7 @@ services:
       <<: *settings
       RAFTKV_NODE_ID: n3
       RAFTKV_PEER_ROUTES: n1=toxiproxy:17431,n2=toxiproxy:17432,n4=toxiproxy:17434,n5=toxiproxy:17435
+    ports: ["127.0.0.1:${N3_CONSOLE_PORT:-9403}:9379"]
     volumes: [n3:/var/lib/raftkv]
 
   n4:
@@ -79,6 +87,7 @@ services:
       <<: *settings
       RAFTKV_NODE_ID: n4
       RAFTKV_PEER_ROUTES: n1=toxiproxy:17441,n2=toxiproxy:17442,n3=toxiproxy:17443,n5=toxiproxy:17445
+    ports: ["127.0.0.1:${N4_CONSOLE_PORT:-9404}:9379"]
     volumes: [n4:/var/lib/raftkv]
 
   n5:
@@ -87,6 +96,7 @@ services:
       <<: *settings
       RAFTKV_NODE_ID: n5
       RAFTKV_PEER_ROUTES: n1=toxiproxy:17451,n2=toxiproxy:17452,n3=toxiproxy:17453,n4=toxiproxy:17454
+    ports: ["127.0.0.1:${N5_CONSOLE_PORT:-9405}:9379"]
     volumes: [n5:/var/lib/raftkv]
 
 volumes:

@@ -2,7 +2,8 @@
 #
 #   docker compose -f docker/compose.yaml up
 #
-# That page lists the variables, which come from the environment or from a .env file in this directory.
+# The web console is then at http://localhost:9479/console.
+# The variables, listed in docker.md, come from the environment or from a .env file in this directory.
 x-node: &node
   image: ${IMAGE:-raftkv}
   pull_policy: never  # built locally by the secrets service
@@ -22,6 +23,8 @@ x-settings: &settings
   RAFTKV_CLUSTER_ID:  # needed only for a restored cluster
   RAFTKV_REQUIREPASS_FILE: /etc/raftkv/password
   RAFTKV_PEER_SECRET_FILE: /etc/raftkv/peer-secret
+  RAFTKV_API_LISTEN: 0.0.0.0:9379  # for the console; published on loopback only, whatever BIND says
+  RAFTKV_CONSOLE: ${RAFTKV_CONSOLE:-yes}
 
 services:
   # Runs once before the nodes: stores the given secrets and generates any that are missing.
@@ -47,6 +50,7 @@ services:
     ports:
       - ${BIND:-127.0.0.1}:${N1_PORT:-7379}:7379
       - 127.0.0.1:${N1_HTTP_PORT:-8379}:8379
+      - 127.0.0.1:${N1_CONSOLE_PORT:-9479}:9379
     volumes: [n1:/var/lib/raftkv, secrets:/etc/raftkv:ro]
 
   n2:
@@ -58,6 +62,7 @@ services:
     ports:
       - ${BIND:-127.0.0.1}:${N2_PORT:-7380}:7379
       - 127.0.0.1:${N2_HTTP_PORT:-8380}:8379
+      - 127.0.0.1:${N2_CONSOLE_PORT:-9480}:9379
     volumes: [n2:/var/lib/raftkv, secrets:/etc/raftkv:ro]
 
   n3:
@@ -69,6 +74,7 @@ services:
     ports:
       - ${BIND:-127.0.0.1}:${N3_PORT:-7381}:7379
       - 127.0.0.1:${N3_HTTP_PORT:-8381}:8379
+      - 127.0.0.1:${N3_CONSOLE_PORT:-9481}:9379
     volumes: [n3:/var/lib/raftkv, secrets:/etc/raftkv:ro]
 
 volumes:

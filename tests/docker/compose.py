@@ -22,7 +22,8 @@ from redis.exceptions import RedisError
 from chaos.cluster import wait_until
 from raftkv.admin import probe
 from raftkv.client import BoltClient
-from tests.ports import free_ports
+from raftkv.server.console.files import STATIC
+from tests.ports import free_fixed_layout, free_ports
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 NODES: Final = ("n1", "n2", "n3")
@@ -66,13 +67,15 @@ class Compose:
     """An isolated Compose project, whose names, ports and image do not clash with a real cluster."""
 
     def __init__(self) -> None:
-        ports = free_ports(3 * len(NODES))
+        ports = free_ports(4 * len(NODES))
         self.ports = dict(zip(NODES, ports, strict=False))
         self.env = {name: value for name, value in os.environ.items() if name not in OWN_VARIABLES}
         self.env = dict.fromkeys(BUILD_ARGUMENTS, "") | self.env
         self.env |= {"IMAGE": "raftkv-test"} | {f"{name.upper()}_PORT": str(port) for name, port in self.ports.items()}
         self.env |= {f"{name.upper()}_HTTP_PORT": str(port) for name, port in zip(NODES, ports[3:6], strict=True)}
-        self.env |= {f"{name.upper()}_API_PORT": str(port) for name, port in zip(NODES, ports[6:], strict=True)}
+        self.env |= {f"{name.upper()}_API_PORT": str(port) for name, port in zip(NODES, ports[6:9], strict=True)}
+        self.env |= {f"{name.upper()}_CONSOLE_PORT": str(port) for name, port in zip(NODES, ports[9:], strict=True)}
+        self.env |= {"RAFTKV_CONSOLE": "yes"}  # compose.api.yaml turns it off otherwise
         self._words = [*compose_command(), "-p", f"raftkv-test-{os.getpid()}", "-f", "docker/compose.yaml"]
         self._words += ["-f", "docker/compose.api.yaml"]
 
@@ -127,6 +130,54 @@ def test_http_api_serves_volt_style_requests(compose):
     assert json.loads(run(*curl, first, "-d", '{"value": "v"}')) == {"success": True}
     assert json.loads(run(*curl, second)) == {"value": "v"}
     assert json.loads(run(*curl[:-2], second))["code"] == "NOAUTH"
+
+
+def console_request(port: str, path: str, *options: str) -> str:
+    """Send a request as the console's page does, and return the body."""
+    origin = f"http://localhost:{port}"
+    return run("curl", "-sS", "--fail-with-body", "--noproxy", "*", "-H", f"Origin: {origin}", *options, origin + path)
+
+
+def run_on_member(port: str, node: str, command: str, *options: str) -> Any:
+    body = json.dumps({"commands": [command.split()]})
+    return json.loads(console_request(port, f"/commands?node={node}", "--json", body, *options))["replies"][0]
+
+
+def test_the_image_serves_every_file_of_the_console_on_loopback(compose):
+    """The image installs a wheel, so this also checks the package data."""
+    port = compose.env["N1_CONSOLE_PORT"]
+    for path in STATIC.rglob("*.*"):
+        name = path.relative_to(STATIC).as_posix()
+        served = console_request(port, "/console" if name == "index.html" else f"/console/{name}")
+        assert served == path.read_text(encoding="utf-8"), name
+    assert f"127.0.0.1:{port}" in run("docker", "port", compose.container("n1"), "9379").split()
+
+
+def test_the_console_reaches_every_member(compose):
+    login = ("-H", f"Authorization: Bearer {compose.password}")
+    for node in NODES:
+        reply = run_on_member(compose.env["N2_CONSOLE_PORT"], node, "CONFIG GET node-id", *login)
+        assert reply == {"map": [["node-id", node]]}
+
+
+def test_the_console_of_the_chaos_cluster_cuts_a_link_of_another_member(compose, tmp_path):
+    members = [f"n{number}" for number in range(1, 6)]
+    first = free_fixed_layout(5, tmp_path)
+    ports = [str(port) for port in free_ports(11) if not first <= port < first + 5]
+    env = compose.env | {f"{node.upper()}_CONSOLE_PORT": port for node, port in zip(members, ports, strict=False)}
+    env |= {"TOXIPROXY_PORT": ports[5], "CLIENT_PORTS": f"{first}-{first + 4}"}
+    words = [*compose_command(), "-p", f"raftkv-test-chaos-{os.getpid()}", "-f", "docker/compose.chaos.yaml"]
+    try:
+        run(*words, "up", "-d", *members, env=env)
+        for port in ports[:5]:
+            health = ("curl", "-sf", "--noproxy", "*", f"http://localhost:{port}/health")
+            wait_until(lambda health=health: succeeds(*health), "the node serves", 90)
+        assert "<title>raftkv" in console_request(ports[0], "/console")
+        assert json.loads(console_request(ports[0], "/whoami"))["faults"]
+        assert run_on_member(ports[0], "n5", "FAULT CUT n1") == {"status": "OK"}
+        assert run_on_member(ports[0], "n5", "FAULT HEAL") == {"status": "OK"}
+    finally:
+        run(*words, "down", "--volumes", "--timeout", "5", env=env)
 
 
 def test_single_container_serves_a_bolt_client(compose):

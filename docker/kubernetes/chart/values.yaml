@@ -33,6 +33,11 @@ api:
   enabled: false
   hosts: []
 
+# The web console (docs/guides/console.md), at /console on port 9379. Without api.enabled it listens on each pod's
+# loopback address, so only kubectl port-forward reaches it. With api.enabled, whoever reaches the API can open it.
+console:
+  enabled: false
+
 storage:
   size: 10Gi
   # Empty: the cluster's default. Local SSDs give the fastest writes.

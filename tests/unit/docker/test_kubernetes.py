@@ -153,6 +153,25 @@ def test_the_api_can_be_switched_on():
     assert {"raftkv", "raftkv.$(POD_NAMESPACE).svc", "kv.example"} < set(env["RAFTKV_API_HOSTS"].split(","))
 
 
+@pytest.mark.parametrize(
+    ("api", "console", "listen"),
+    [
+        (False, False, None),
+        (False, True, "127.0.0.1:9379"),
+        (True, False, "0.0.0.0:9379"),
+        (True, True, "0.0.0.0:9379"),
+    ],
+)
+def test_the_console_is_off_by_default_and_leaves_the_pod_only_with_the_api(api, console, listen):
+    made = documents(render(api={"enabled": api}, console={"enabled": True} if console else {}))
+    assert not any(map(validation_error, made))
+    (container,) = made[-1]["spec"]["template"]["spec"]["containers"]
+    env = {item["name"]: item.get("value") for item in container["env"]}
+    assert (env.get("RAFTKV_API_LISTEN"), env.get("RAFTKV_CONSOLE")) == (listen, "yes" if console else None)
+    ports = [port["port"] for item in made if item["kind"] == "Service" for port in item["spec"]["ports"]]
+    assert (9379 in ports) == api
+
+
 def test_chart_requires_a_secret():
     with pytest.raises(ValueError, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})

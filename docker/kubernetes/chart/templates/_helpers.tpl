@@ -17,6 +17,11 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ if and .Values.tls.secretName (has (toString .Values.tls.http) (list "yes" "true")) }}yes{{ end }}
 {{- end }}
 
+{{- /* Not empty if the console is on. After helm upgrade --reuse-values, the value may be missing. */ -}}
+{{- define "raftkv.console" -}}
+{{ if (.Values.console).enabled }}yes{{ end }}
+{{- end }}
+
 {{- define "raftkv.founders" -}}
 {{- $founders := list }}
 {{- range $place := until (int .Values.founders) }}

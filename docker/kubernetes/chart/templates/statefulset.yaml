@@ -80,6 +80,11 @@ spec:
             {{- $own := list (include "raftkv.name" .) $service (printf "%s.svc" $service) (printf "%s.svc.cluster.local" $service) }}
             - {name: RAFTKV_API_LISTEN, value: "0.0.0.0:9379"}
             - {name: RAFTKV_API_HOSTS, value: {{ concat $own .Values.api.hosts | join "," | quote }}}
+            {{- else if include "raftkv.console" . }}
+            - {name: RAFTKV_API_LISTEN, value: "127.0.0.1:9379"}
+            {{- end }}
+            {{- if include "raftkv.console" . }}
+            - {name: RAFTKV_CONSOLE, value: "yes"}
             {{- end }}
             # A folder in the volume: next to it are lost+found of the file system, and the file join.
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
