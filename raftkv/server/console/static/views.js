@@ -5,6 +5,7 @@
  * @type {{id: string, title: string, key: string, allowed?: (session: import("./lib/session.js").session) => boolean}[]}
  */
 export const VIEWS = [
+  { id: "cluster", title: "Cluster", key: "c" },
   { id: "commands", title: "Commands", key: "p" },
   { id: "diagnostics", title: "Diagnostics", key: "i" },
 ];

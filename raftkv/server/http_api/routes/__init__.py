@@ -1,6 +1,7 @@
 """The API routes, one module per feature. Importing a module declares its routes."""
 
 from raftkv.server.http_api.routes import (
+    cluster,
     commands,
     diagnostics,
     identity,
@@ -10,6 +11,7 @@ from raftkv.server.http_api.routing import ROUTES
 
 __all__ = [
     "ROUTES",
+    "cluster",
     "commands",
     "diagnostics",
     "identity",
