@@ -68,7 +68,7 @@ SERVER_MAY_IMPORT: Final = {
     "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
     "monitoring": "telemetry disk context commands",
     "console": "",
-    "http_api": "telemetry commands connections monitoring console",
+    "http_api": "telemetry client_state commands connections monitoring console",
     "process": "runtime telemetry tls analytics client_state access",
     "group": "runtime telemetry analytics writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process",
     "node": "runtime telemetry tls client_state disk pubsub access memory eventual commands connections monitoring process group",
