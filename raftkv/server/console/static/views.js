@@ -7,4 +7,5 @@
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "commands", title: "Commands", key: "p" },
+  { id: "diagnostics", title: "Diagnostics", key: "i" },
 ];
