@@ -69,6 +69,22 @@ def test_an_eventual_database_checks_the_local_replica(served):
     assert preview(web, "GET k", db=1).ok["replies"] == ["a"]
 
 
+def test_an_eventual_database_reports_each_write_that_passed_the_check_late(served):
+    _, (web, *_) = served
+    assert transact(web, {}, "SET n 0", db=1).ok["applied"]
+
+    def increment(_):
+        (seen,) = preview(web, "GET n", db=1).ok["replies"]
+        return seen, transact(web, {"GET n": seen}, "INCR n", db=1).ok
+
+    with ThreadPoolExecutor(6) as pool:
+        applied = [(seen, outcome) for seen, outcome in pool.map(increment, range(60)) if outcome["applied"]]
+    assert applied
+    for seen, outcome in applied:
+        before = str(outcome["replies"][0] - 1)
+        assert outcome["actual"] == (None if before == seen else [before])
+
+
 def test_refusals(served):
     cluster, (web, *_) = served
     for line in ("SET k v", "PING", "XREAD BLOCK 0 STREAMS k $", "WATCH k"):
