@@ -151,7 +151,7 @@ def _dev(
         ),
     ] = "",
     faults: Annotated[
-        bool, typer.Option("--faults", help="Allow FAULT CUT and FAULT HEAL, to try partitions.")
+        bool, typer.Option("--faults", help="Allow FAULT and the Faults view, to try partitions.")
     ] = False,
     with_tls: Annotated[
         bool, typer.Option("--tls", help="TLS on all ports, with a generated CA that is kept in DATA/tls.")

@@ -485,7 +485,7 @@ class SettingsSchema:
         unit="milliseconds",
     )
     faults: bool = _setting(
-        False, YesNo(), "Allow FAULT CUT and FAULT HEAL, which partition this node from its peers. For testing."
+        False, YesNo(), "Allow the FAULT commands, which partition this node from its peers, and the console's Faults view. For testing."
     )
 
     # -- Durability

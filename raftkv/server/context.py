@@ -14,10 +14,11 @@ from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockedClients
 from raftkv.server.client_state import Accounting, Client, ClientRegistry
 from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, SaveTracker
+from raftkv.server.faults import FaultInjector
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.pubsub import PubSub
 from raftkv.server.redis_replicas import RedisReplicas
-from raftkv.server.telemetry import Metrics, ProcessUsage, Progress, Slowlog, Statistics
+from raftkv.server.telemetry import History, Metrics, ProcessUsage, Progress, Slowlog, Statistics
 from raftkv.server.tls import NodeTls
 from raftkv.server.tracking import Tracking
 from raftkv.server.watch import WatchService
@@ -47,6 +48,10 @@ class Node(Protocol):
     acl_replicator: AclReplicator
     """Replicates ACL changes."""
     metrics: Metrics
+    history: History
+    """Recent throughput, latency and events."""
+    faults: FaultInjector
+    """Simulated network partitions."""
     slowlog: Slowlog
     account: Accounting
     """Command statistics, key sampling and MONITOR."""
@@ -112,12 +117,6 @@ class Node(Protocol):
 
     def pause_clients(self, until: float, *, writes_only: bool) -> None:
         """CLIENT PAUSE: hold commands back until ``clock.monotonic()`` reaches ``until`` (0: unpause)."""
-        ...
-
-    def partition_from(self, peers: set[str], ms: int) -> None:
-        """Simulate a network partition between this node and ``peers`` for ``ms`` milliseconds, for the FAULT command.
-        If ``ms`` is 0, the partition lasts until the next call.
-        """
         ...
 
     def change_settings(self, settings: Settings) -> None:

@@ -30,6 +30,7 @@ from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySe
 from raftkv.server.pubsub import FailoverAnnouncer
 from raftkv.server.runtime import ComponentSet, Housekeeper, Periodic
 from raftkv.server.telemetry import (
+    History,
     Metrics,
     ProcessUsage,
     Progress,
@@ -73,9 +74,10 @@ class ServerNode:
         self.run_id = secrets.token_hex(20)
         self.slowlog = Slowlog(settings.slowlog_max_len, settings.slowlog_log_slower_than)
         self.account = Accounting(clock, metrics, self.slowlog)
+        self.history = History(metrics, clock.wall_ms)
         self.supervisor = ClientSupervisor(settings, clients, clock, metrics, self.log)
 
-        process = ProcessServices(self.run_id, clock, self.log, metrics, self.account, clients, access, tls)
+        process = ProcessServices(self.run_id, clock, self.log, metrics, self.history, self.account, clients, access, tls)
         self.group = group = RaftGroup(settings, process, directory, disk, eventual, recovery, bootstrap_users)
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))
@@ -87,6 +89,7 @@ class ServerNode:
             access,
             TelemetrySettings(self.slowlog, self.account.sampler),
             Periodic(lambda: metrics.sample(self.now)),
+            Periodic(self.history.step),
             Periodic(lambda: self.account.sampler.step(self.now)),
             self.routing,
             FailoverAnnouncer(group.client_address, partial(publish_switch_master, group.pubsub)),
@@ -116,6 +119,7 @@ class ServerNode:
         self.tracking = group.tracking
         self.watch_service = group.watch_service
         self.analytics = group.analytics
+        self.faults = group.faults
         self.saves = group.saves
         self.backups = group.backups
         self.replicas = group.replicas
@@ -184,9 +188,6 @@ class ServerNode:
     def pause_clients(self, until: float, *, writes_only: bool) -> None:
         self.routing.pause_clients(until, writes_only=writes_only)
 
-    def partition_from(self, peers: set[str], ms: int) -> None:
-        self.group.replica_service.partition_from(peers, ms)
-
     def change_settings(self, settings: Settings) -> None:
         self.settings = settings
         self._components.apply_settings(settings)
@@ -201,6 +202,7 @@ class ServerNode:
 
     def reset_statistics(self) -> None:
         self.metrics.reset()
+        self.history.rebase()
         self.clients.reset_counters()
         self.account.hits = self.account.misses = 0
         self.machine.memory.evicted_keys = self.memory.peak = 0

@@ -41,8 +41,10 @@ AUDITED: Final = frozenset(
         "RAFT.TRANSFER",
         "RAFT.ALARM CLEAR",
         "RAFT.BACKUP BEGIN",
+        "FAULT ADD",
         "FAULT CUT",
         "FAULT HEAL",
+        "FAULT REMOVE",
         "CLIENT KILL",
         "CLIENT PAUSE",
     }

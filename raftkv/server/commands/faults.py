@@ -18,6 +18,22 @@ def _check_allowed(node: Node) -> None:
         )
 
 
+def _select(argument: bytes, peers: set[str]) -> set[str]:
+    name = argument.decode("utf-8", "backslashreplace")
+    if name != "*" and name not in peers:
+        raise CommandError(f"unknown peer '{name[:32]}'; the peers are: {', '.join(sorted(peers))}")
+    return peers if name == "*" else {name}
+
+
+def _parse_cut(node: Node, argv: Argv) -> tuple[set[str], int]:
+    """Return the peers to cut off and the duration in milliseconds, which is 0 if none is given."""
+    _check_allowed(node)
+    peers = _select(argv[2], set(node.replicator.status().peers))
+    if len(argv) > 4:
+        raise CommandError("syntax error")
+    return peers, parse_int(argv[3], "milliseconds must be positive", low=1) if len(argv) > 3 else 0
+
+
 @command(
     "FAULT CUT",
     arity=-3,
@@ -26,20 +42,59 @@ def _check_allowed(node: Node) -> None:
     since=_SINCE,
     scope="server",
     syntax="member|* [milliseconds]",
-    summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time.",
+    summary="Partition this node from one peer or all peers, until FAULT HEAL or for the given time. Replaces earlier cuts.",
 )
 def cut(context: ServerContext, argv: Argv) -> Reply:
+    context.node.faults.replace(*_parse_cut(context.node, argv))
+    return OK
+
+
+@command(
+    "FAULT ADD",
+    arity=-3,
+    flags="admin noscript no_multi loading stale",
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="member|* [milliseconds]",
+    summary="Like FAULT CUT, but keep this node's other cuts.",
+)
+def add(context: ServerContext, argv: Argv) -> Reply:
+    context.node.faults.add(*_parse_cut(context.node, argv))
+    return OK
+
+
+@command(
+    "FAULT REMOVE",
+    arity=3,
+    flags="admin noscript no_multi loading stale",
+    group="server",
+    since=_SINCE,
+    scope="server",
+    syntax="member|*",
+    summary="End this node's cut of the link to one peer or all peers.",
+)
+def remove(context: ServerContext, argv: Argv) -> Reply:
     node = context.node
     _check_allowed(node)
-    peers = node.replicator.status().peers
-    name = argv[2].decode("utf-8", "backslashreplace")
-    if name != "*" and name not in peers:
-        raise CommandError(f"unknown peer '{name[:32]}'; the peers are: {', '.join(peers)}")
-    if len(argv) > 4:
-        raise CommandError("syntax error")
-    ms = parse_int(argv[3], "milliseconds must be positive", low=1) if len(argv) > 3 else 0
-    node.partition_from(set(peers) if name == "*" else {name}, ms)
+    cuts = node.faults.cuts()
+    # A peer that was cut off may have left the cluster since.
+    node.faults.remove(_select(argv[2], {*cuts, *node.replicator.status().peers}))
     return OK
+
+
+@command(
+    "FAULT LIST",
+    arity=2,
+    flags="admin noscript no_multi loading stale",
+    group="server",
+    since=_SINCE,
+    scope="server",
+    summary="List the peers that this node has cut off, each with the milliseconds left, or -1 if the cut is not timed.",
+)
+def list_cuts(context: ServerContext, _argv: Argv) -> Reply:
+    _check_allowed(context.node)
+    return {peer.encode(): -1 if ms is None else ms for peer, ms in context.node.faults.cuts().items()}
 
 
 @command(
@@ -53,5 +108,5 @@ def cut(context: ServerContext, argv: Argv) -> Reply:
 )
 def heal(context: ServerContext, _argv: Argv) -> Reply:
     _check_allowed(context.node)
-    context.node.partition_from(set(), 0)
+    context.node.faults.remove(context.node.faults.cuts())
     return OK

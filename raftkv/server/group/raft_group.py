@@ -14,6 +14,7 @@ from raftkv.server.access import AclReplicator, BootstrapUsers
 from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockingService
 from raftkv.server.disk import Backups, DiskMonitor, Integrity, RecoveredDisk, ReplayTracker, SaveTracker, make_archiver
+from raftkv.server.faults import FaultInjector
 from raftkv.server.group.eventual_loader import EventualLoader
 from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
@@ -80,6 +81,7 @@ class RaftGroup(Component):
             settings, directory, self._time, disk, process.run_id, process.tls.peer_connector()
         )
         self.replica_service = ReplicaService(raft, log)
+        self.faults = FaultInjector(raft.links.sever, process.history, log)
         self._replay = ReplayTracker(recovery, raft, machine, log)
         self._make_write_path(settings)
         self._make_notifiers(settings)
@@ -130,7 +132,7 @@ class RaftGroup(Component):
             self.analytics,
             self.blocking,
             self.watch_service,
-            GroupTelemetry(raft, machine, metrics, log),
+            GroupTelemetry(raft, machine, metrics, process.history, log),
             self.integrity,
             DigestProposer(raft, machine, self._proposer),
             self.archiver,

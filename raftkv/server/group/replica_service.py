@@ -27,7 +27,6 @@ class ReplicaService(Component):
         self._raft = raft
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._healing: asyncio.TimerHandle | None = None
 
     def attach(self, events: GroupEvents) -> None:
         raft = self._raft
@@ -70,13 +69,3 @@ class ReplicaService(Component):
                 await done
         except TimeoutError:
             self._log.warning("leadership was not handed over in time")
-
-    def partition_from(self, peers: set[str], ms: int) -> None:
-        """Simulate a network partition between this node and ``peers`` for ``ms`` milliseconds. If ``ms`` is 0, the
-        partition lasts until the next call.
-        """
-        if self._healing is not None:
-            self._healing.cancel()
-        self._log.warning("fault injection: partitioned from", peers=",".join(sorted(peers)) or "nobody", ms=ms)
-        self._raft.links.sever(peers)
-        self._healing = self._loop.call_later(ms / 1000, self.partition_from, set(), 0) if ms else None

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from raftkv.server.access import AccessControl
 from raftkv.server.client_state import Accounting, ClientRegistry
-from raftkv.server.telemetry import Logger, Metrics
+from raftkv.server.telemetry import History, Logger, Metrics
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock
 
@@ -20,6 +20,7 @@ class ProcessServices:
     clock: Clock
     log: Logger
     metrics: Metrics
+    history: History
     account: Accounting
     clients: ClientRegistry
     access: AccessControl

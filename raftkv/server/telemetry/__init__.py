@@ -1,7 +1,8 @@
 """A node's telemetry: logs, counters, the slow log, process usage and startup progress."""
 
 from raftkv.server.telemetry.containment import contain
-from raftkv.server.telemetry.counters import CommandStat, CommandStatistics, Histogram, Metrics, Statistics
+from raftkv.server.telemetry.counters import LATENCY_BOUNDS_S, CommandStat, CommandStatistics, Histogram, Metrics, Statistics
+from raftkv.server.telemetry.history import EventKind, History
 from raftkv.server.telemetry.internal_errors import Where
 from raftkv.server.telemetry.log_file import LogFile
 from raftkv.server.telemetry.logs import Logger, get_logger
@@ -11,10 +12,13 @@ from raftkv.server.telemetry.slowlog import Slowlog, redacted
 from raftkv.server.telemetry.timing import TimedFiles
 
 __all__ = [
+    "LATENCY_BOUNDS_S",
     "AbandonedError",
     "CommandStat",
     "CommandStatistics",
+    "EventKind",
     "Histogram",
+    "History",
     "LogFile",
     "Logger",
     "Metrics",

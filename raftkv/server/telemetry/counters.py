@@ -281,6 +281,11 @@ class Metrics:
         calls = sum(map(sum, map(_LATENCY_COUNTS, self._stats.values())))
         self._samples.append((now, calls, self.bytes_in, self.bytes_out))
 
+    @property
+    def sampled_calls(self) -> int:
+        """The total number of calls at the last :meth:`sample`."""
+        return self._samples[-1][1] if self._samples else 0
+
     def statistics(self, *, expired_keys: int = 0, keyspace_hits: int = 0, keyspace_misses: int = 0) -> Statistics:
         """Return the statistics for INFO. The caller supplies the keyspace counters. Per-second rates are computed from
         the totals that :meth:`sample` has recorded.
