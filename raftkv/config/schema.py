@@ -491,7 +491,9 @@ class SettingsSchema:
         unit="milliseconds",
     )
     faults: bool = _setting(
-        False, YesNo(), "Allow the FAULT commands, which partition this node from its peers, and the console's Faults view. For testing."
+        False,
+        YesNo(),
+        "Allow the FAULT commands, which partition this node from its peers, and the console's Faults view. For testing.",
     )
 
     # -- Durability

@@ -77,7 +77,9 @@ class ServerNode:
         self.history = History(metrics, clock.wall_ms)
         self.supervisor = ClientSupervisor(settings, clients, clock, metrics, self.log)
 
-        process = ProcessServices(self.run_id, clock, self.log, metrics, self.history, self.account, clients, access, tls)
+        process = ProcessServices(
+            self.run_id, clock, self.log, metrics, self.history, self.account, clients, access, tls
+        )
         self.group = group = RaftGroup(settings, process, directory, disk, eventual, recovery, bootstrap_users)
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))

@@ -31,6 +31,8 @@ def metrics_history(context: ServerContext, argv: Argv) -> Reply:
         b"started_ms": history.started_ms,
         b"until_ms": history.until_ms,
         b"latency_bounds_us": [round(bound * 1e6) for bound in LATENCY_BOUNDS_S],
-        b"samples": [[time_ms, reads, writes, errors, list(latency)] for time_ms, reads, writes, errors, latency in samples],
+        b"samples": [
+            [time_ms, reads, writes, errors, list(latency)] for time_ms, reads, writes, errors, latency in samples
+        ],
         b"events": [[time_ms, kind.encode(), member.encode(), number] for time_ms, kind, member, number in events],
     }

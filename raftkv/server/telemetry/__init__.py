@@ -1,7 +1,14 @@
 """A node's telemetry: logs, counters, the slow log, process usage and startup progress."""
 
 from raftkv.server.telemetry.containment import contain
-from raftkv.server.telemetry.counters import LATENCY_BOUNDS_S, CommandStat, CommandStatistics, Histogram, Metrics, Statistics
+from raftkv.server.telemetry.counters import (
+    LATENCY_BOUNDS_S,
+    CommandStat,
+    CommandStatistics,
+    Histogram,
+    Metrics,
+    Statistics,
+)
 from raftkv.server.telemetry.history import EventKind, History
 from raftkv.server.telemetry.internal_errors import Where
 from raftkv.server.telemetry.log_file import LogFile

@@ -203,7 +203,12 @@ def fuzz(make_cluster, seed, nodes, rounds):
         assert not re.search(rb"-(ERR|UNKNOWN) internal error", replies), (
             f"seed {seed}: {[[str(word)[:40] for word in words] for words in commands]}"
         )
-        if {tuple(words[:2]) for words in commands} & {("CONFIG", "SET"), ("CLIENT", "PAUSE"), ("FAULT", "CUT"), ("FAULT", "ADD")}:
+        if {tuple(words[:2]) for words in commands} & {
+            ("CONFIG", "SET"),
+            ("CLIENT", "PAUSE"),
+            ("FAULT", "CUT"),
+            ("FAULT", "ADD"),
+        }:
             repair(port, settings)
         if added := [words[1] for words in commands if words[0] == "RAFT.ADD"]:  # ACL changes would wait for them
             send(port, [("RAFT.REMOVE", name) for name in added], half_close=True)

@@ -7,4 +7,5 @@
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "commands", title: "Commands", key: "p" },
+  { id: "faults", title: "Faults", key: "f", allowed: (session) => session.faults && session.may("FAULT ADD") },
 ];

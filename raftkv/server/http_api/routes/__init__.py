@@ -3,7 +3,10 @@
 from raftkv.server.http_api.routes import (
     cluster,
     commands,
+    faults,
+    history,
     identity,
+    load,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -12,6 +15,9 @@ __all__ = [
     "ROUTES",
     "cluster",
     "commands",
+    "faults",
+    "history",
     "identity",
+    "load",
     "values",
 ]

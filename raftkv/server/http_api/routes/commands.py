@@ -42,7 +42,8 @@ UNAVAILABLE: Final = {name: remedy for remedy, names in _REMEDIES.items() for na
 DESTRUCTIVE: Final = frozenset(
     {"FLUSHALL", "FLUSHDB", "CLEAR", "SWAPDB", "MIGRATE", "SCRIPT FLUSH", "FUNCTION FLUSH", "FUNCTION DELETE"}
     | {"FUNCTION RESTORE", "ACL SETUSER", "ACL DELUSER", "ACL LOAD", "CONFIG SET", "CONFIG RESETSTAT", "SLOWLOG RESET"}
-    | {"CLIENT KILL", "CLIENT PAUSE", "DEBUG", "FAULT CUT", "COMPACT", "RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE"}
+    | {"CLIENT KILL", "CLIENT PAUSE", "DEBUG", "FAULT ADD", "FAULT CUT", "COMPACT"}
+    | {"RAFT.ADD", "RAFT.REMOVE", "RAFT.PROMOTE"}
     | {"RAFT.TRANSFER", "RAFT.ABORT", "RAFT.REPAIR", "RAFT.ALARM CLEAR", "RAFT.QUARANTINE CLEAR"}
 )
 """The commands that discard data wholesale, or can disrupt clients or the cluster."""

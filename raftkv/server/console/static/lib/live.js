@@ -96,7 +96,7 @@ function deliver(listener, event) {
 }
 
 /** Yield the messages of a response. A comment is a message without data. */
-async function* messages(response) {
+export async function* messages(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (let chunk; !(chunk = await reader.read()).done; ) {

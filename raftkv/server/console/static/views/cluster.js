@@ -1,5 +1,6 @@
 /** The Cluster view: what Raft is doing now, and the state of each member. */
 
+import { mountCharts } from "../charts/charts.js";
 import { fill, h } from "../lib/dom.js";
 import { card, errorState, loadingState, streamBadge } from "../lib/ui.js";
 import { createDiagram } from "./cluster/diagram.js";
@@ -27,7 +28,9 @@ export function mount(root, { signal, toolbar }) {
   const bottom = h("div", { hidden: true }, card({ title: "Members", flush: true }, members.element));
   const freshness = h("span", streamBadge("connecting"));
   fill(toolbar, consoles.element, freshness);
-  fill(root, placeholder, top, bottom);
+  const charts = h("div");
+  mountCharts(charts, signal);
+  fill(root, placeholder, top, charts, bottom);
 
   const show = (loaded) => {
     placeholder.hidden = loaded;
