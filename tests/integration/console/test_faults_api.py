@@ -10,7 +10,7 @@ import pytest
 
 from chaos.cluster import wait_until
 from raftkv.server.http_api.routes.load import LOADS_MAX, TTL_S
-from tests.integration.web import ask, setting
+from tests.integration.web import ask, serving
 
 
 @contextmanager
@@ -52,8 +52,8 @@ def test_cuts_are_independent_and_heal_from_either_end(served):
     assert cuts(web) == {}
 
 
-def test_refusals(served):
-    cluster, (web, *_) = served
+def test_refusals(served, tmp_path):
+    _, (web, *_) = served
     assert web("POST /faults", {"node": "n9"}).refused == (404, "NONODE")
     assert web("POST /faults", {"node": "n1", "peer": "n1"}).refused == (400, "INVALID")
     assert web("DELETE /faults?peer=n1").refused == (400, "INVALID")
@@ -67,28 +67,30 @@ def test_refusals(served):
     ]
     for line, body in requests:
         assert web(line, body, **login("reader")).refused == (403, "NOPERM")
-    with setting(cluster, "faults", "no"):
+    with serving(tmp_path, 1) as (_, (without_faults,)):
         for line, body in requests:
-            assert web(line, body).refused == (404, "DISABLED")
+            assert without_faults(line, body).refused == (404, "DISABLED")
     assert cuts(web) == {}
 
 
 def test_history_counts_each_command_once_on_its_own_node(served):
-    _, (web, other, _) = served
+    cluster, webs = served
+    leader = cluster.leader()
+    web, other = webs[leader - 1], webs[leader]
     with events(web, "GET /history/events") as stream:
-        begin = next(stream)["members"][1]["until_ms"]
         # Earlier tests may have run commands in the current second.
-        while next(stream)["members"][1]["until_ms"] == begin:
+        begin = max(member["until_ms"] for member in next(stream)["members"])
+        while min(member["until_ms"] for member in next(stream)["members"]) <= begin + 1000:
             pass
         assert other("POST /commands", {"commands": [["SET", "a", "1"]] * 7 + [["GET", "a"]] * 4 + [["LPOP", "a"]]}).ok
         samples = []
         while sum(sum(sample["latency"]) for sample in samples) < 12:
-            first, second, third = next(stream)["members"]
-            assert first["samples"] == third["samples"] == []
-            samples += second["samples"]
+            members = next(stream)["members"]
+            samples += members.pop(leader)["samples"]
+            assert [member["samples"] for member in members] == [[], []]
     assert [sum(sample[name] for sample in samples) for name in ("writes", "reads", "errors")] == [7, 4, 1]
     later = web(f"GET /history?from_ms={samples[0]['time_ms']}", **login("reader")).ok
-    assert later["members"][1]["samples"] == samples
+    assert later["members"][leader]["samples"] == samples
 
 
 @pytest.mark.soak

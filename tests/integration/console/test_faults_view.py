@@ -7,7 +7,7 @@ import re
 from playwright.sync_api import expect
 
 from chaos.cluster import wait_until
-from tests.integration.web import ask, setting
+from tests.integration.web import ask
 
 
 def accept(page, action):
@@ -63,10 +63,10 @@ def test_the_view_needs_the_setting_and_the_permission(console):
     page.get_by_label("Log out").click()
     console.log_in("default")
     expect(link).to_be_visible()
-    with setting(console.cluster, "faults", "no"):
-        page.reload()
-        expect(page.get_by_role("navigation")).to_be_visible()
-        expect(link).to_have_count(0)
+    page.route("**/whoami", lambda route: route.fulfill(json=console.webs[0]("GET /whoami").ok | {"faults": False}))
+    page.reload()
+    expect(page.get_by_role("navigation")).to_be_visible()
+    expect(link).to_have_count(0)
 
 
 def test_timeline_merges_members(console):

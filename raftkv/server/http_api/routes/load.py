@@ -80,7 +80,6 @@ async def run_load(caller: Caller, query: QueryParams, body: Load) -> AsyncItera
             crashed, _ = await asyncio.wait(tasks, timeout=REPORT_S)
             for task in crashed:
                 task.result()
-            require_faults(caller)
     finally:
         _running.discard(prefix)
         for task in tasks:

@@ -7,7 +7,7 @@ import { card, errorState, field, loadingState, notice, select, streamBadge } fr
 import { drawEvents, drawLines, linearScale, logScale, symbol, timeAt, xOf } from "./plot.js";
 import { Timeline } from "./timeline.js";
 
-const RANGES = [1, 5, 15].map((minutes) => [minutes, `Last ${format.plural(minutes, "minute")}`]);
+const RANGES = [[1, "Last minute"], [5, "Last 5 minutes"], [15, "Last 15 minutes"]];
 const PIXELS_PER_POINT = 3;
 const EVENTS_LISTED = 5;
 const CHARTS = [

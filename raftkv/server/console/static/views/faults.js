@@ -15,7 +15,7 @@ import { Narrator } from "./faults/narrator.js";
 const DURATIONS = [[5, "for 5 seconds"], [15, "for 15 seconds"], [60, "for 1 minute"], [0, "until healed"]];
 
 /** @param {HTMLElement} root @param {import("../shell/outlet.js").ViewContext} context */
-export function mount(root, { signal }) {
+export function mount(root, { signal, toolbar }) {
   let cluster = null;
   let seconds = 15;
   let listed = null;
@@ -43,6 +43,7 @@ export function mount(root, { signal }) {
   const right = h("div.stack");
   mountCharts(right, signal, { minutes: 1 });
   fill(root, h("div.stack", story, h("div.fault-columns", left, right)));
+  fill(toolbar, load.controls);
   watchCluster(signal, update, (error) => fill(story, errorState(error)));
 
   function update(current, stale) {

@@ -7,10 +7,10 @@ import { messages } from "../../lib/live.js";
 import { session } from "../../lib/session.js";
 import { badge, button, card, describeError, field, notice, select } from "../../lib/ui.js";
 
-const RATES = [30, 300, 1000].map((rate) => [rate, `${format.count(rate)} per second`]);
+const RATES = [30, 300, 1000].map((rate) => [rate, `${format.count(rate)} commands/s`]);
 const MINUTES = 5;
 
-/** @param {AbortSignal} signal @returns {{element: HTMLElement, running: () => boolean}} */
+/** @param {AbortSignal} signal @returns {{controls: HTMLElement[], element: HTMLElement, running: () => boolean}} */
 export function createLoad(signal) {
   /** @type {?AbortController} */
   let run = null;
@@ -23,7 +23,7 @@ export function createLoad(signal) {
     ? `One client per member sends SET and GET for up to ${MINUTES} minutes, or until you leave this view. ` +
       "Its keys, raftkv:load:* in database 0, expire by themselves."
     : "The load needs the permission to run SET and GET.";
-  const controls = h("div.row", toggle, field("Commands", rates, { inline: true }));
+  const controls = [field("Load", rates, { inline: true }), toggle];
 
   async function start() {
     run = new AbortController();
@@ -59,6 +59,6 @@ export function createLoad(signal) {
     clients.hidden = false;
   }
 
-  const body = h("div.stack", controls, problem, clients, h("p.muted", about));
-  return { element: card({ title: "Load", actions: state }, body), running: () => run !== null };
+  const body = h("div.stack", problem, clients, h("p.muted", about));
+  return { controls, element: card({ title: "Load", actions: state }, body), running: () => run !== null };
 }
