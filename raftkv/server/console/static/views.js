@@ -7,5 +7,6 @@
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "commands", title: "Commands", key: "p" },
+  { id: "diagnostics", title: "Diagnostics", key: "i" },
   { id: "faults", title: "Faults", key: "f", allowed: (session) => session.faults && session.may("FAULT ADD") },
 ];

@@ -3,6 +3,7 @@
 from raftkv.server.http_api.routes import (
     cluster,
     commands,
+    diagnostics,
     faults,
     history,
     identity,
@@ -15,6 +16,7 @@ __all__ = [
     "ROUTES",
     "cluster",
     "commands",
+    "diagnostics",
     "faults",
     "history",
     "identity",
