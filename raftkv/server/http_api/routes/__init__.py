@@ -5,7 +5,10 @@ from raftkv.server.http_api.routes import (
     commands,
     diagnostics,
     editing,
+    faults,
+    history,
     identity,
+    load,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -16,6 +19,9 @@ __all__ = [
     "commands",
     "diagnostics",
     "editing",
+    "faults",
+    "history",
     "identity",
+    "load",
     "values",
 ]
