@@ -4,7 +4,7 @@
  */
 
 import { fill, h } from "../../../lib/dom.js";
-import { count, plural } from "../../../lib/format.js";
+import { count, plural, size } from "../../../lib/format.js";
 import { button, emptyState } from "../../../lib/ui.js";
 import { collectionView } from "../collection.js";
 import { KEY_GONE } from "../editor.js";
@@ -46,7 +46,8 @@ async function editAt(value, steps) {
 function view(value) {
   const { key } = value;
   const edit = button("Edit", { icon: "edit", onclick: () => value.attempt(async () => value.edit(await editAt(value, []))) });
-  const viewer = createViewer(!value.readOnly && edit);
+  const clipped = h("span.muted");
+  const viewer = createViewer(clipped, !value.readOnly && edit);
   const gone = emptyState({ title: KEY_GONE });
   const [trail, body] = [h("nav.row.value-trail", { "aria-label": "Path", hidden: true }), h("div")];
   let steps = [];
@@ -70,7 +71,9 @@ function view(value) {
     const [type] = [reply].flat();
     if (!exists) return show(gone);
     if (memory <= WHOLE_MEMORY_MAX || (type !== "object" && type !== "array" && at.length === 0)) {
-      viewer.update(await value.open(["JSON.GET", key]));
+      const text = await value.open(["JSON.GET", key]);
+      clipped.textContent = isClipped(text) ? `Start of ${size(text.length)}` : "";
+      viewer.update(text);
       return show(viewer.element);
     }
     if (type !== "object" && type !== "array") return void go(at.slice(0, -1));
