@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+from itertools import combinations
 
 from playwright.sync_api import expect
 
@@ -104,3 +106,55 @@ def test_frozen_members_are_marked_stale(console):
     page.get_by_role("link", name=f"Console of n{frozen + 1}").click()
     expect(page).to_have_url(re.compile(re.escape(f"{console.webs[frozen].url}/console")))
     expect(page.get_by_label("Password")).to_be_visible()
+
+
+def enlarged(web, names):
+    """Return a real document, changed to a cluster with these members, whose first is the leader."""
+    found = web("GET /cluster").ok
+    model = found["members"][0]
+    state = model["state"] | {"role": "follower", "leader": names[0]}
+    members = [model | {"id": name, "state": dict(state)} for name in names]
+    members[0]["state"]["role"] = "leader"
+    links = [{"a": a, "b": b, "state": "up"} for a, b in combinations(names, 2)]
+    sizes = {"voters": len(names), "quorum": len(names) // 2 + 1}
+    return found | sizes | {"leader": names[0], "health": "healthy", "members": members, "links": links}
+
+
+def test_markup_in_alarms_and_errors_stays_text(console):
+    markup = "<img src=x onerror=alert(1)>"
+    found = enlarged(console.webs[0], ["n1", "n2", "n3", "n4", "raftkv-eu-west-5"]) | {"health": "degraded"}
+    found["members"][1]["state"]["alarms"] = [f"NOSPACE: {markup}"]
+    found["members"][2]["error"] = markup
+    body = f"data: {json.dumps(found)}\n\n"
+    console.page.route("**/cluster/events*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
+    page = console.open()
+    expect(row(page, 1)).to_contain_text(markup)
+    expect(row(page, 2)).to_contain_text(markup)
+    expect(node(page, 1).locator(".alarm")).to_be_visible()
+    expect(page.locator("main img")).to_have_count(0)
+    console.screenshot("cluster-five")
+
+
+def test_the_diagram_is_operated_by_keyboard_and_follows_the_membership(console):
+    page = console.open("commands")
+    expect(page.get_by_label("Command", exact=True)).to_be_focused()
+    three, four = (enlarged(console.webs[0], [f"n{at + 1}" for at in range(size)]) for size in (3, 4))
+    page.evaluate(
+        """async (cluster) => {
+            const { createDiagram } = await import("/console/views/cluster/diagram.js");
+            window.chosen = [];
+            const note = (...ids) => chosen.push(ids);
+            window.diagram = createDiagram({ onNode: note, onLink: note });
+            document.querySelector("main").replaceChildren(diagram.element);
+            diagram.update(cluster, false);
+        }""",
+        three,
+    )
+    page.get_by_role("button", name="Link n2\N{EN DASH}n3").focus()
+    page.evaluate("(cluster) => diagram.update(cluster, false)", three | {"commit_index": three["commit_index"] + 1})
+    for key in ("Enter", "Tab", "Space"):
+        page.keyboard.press(key)
+    assert page.evaluate("chosen") == [["n2", "n3"], ["n1"]]
+    expect(page.locator("[data-link][data-traffic=entries]")).to_have_count(2)
+    page.evaluate("(cluster) => diagram.update(cluster, false)", four)
+    expect(page.locator("[data-link][data-traffic=heartbeat]")).to_have_count(3)

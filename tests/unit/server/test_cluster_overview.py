@@ -1,9 +1,11 @@
 """How the members' reports, which may disagree, combine into the document of GET /cluster."""
 
+from collections import defaultdict
+
 import pytest
 
 from raftkv.server.http_api.cluster.overview import combine
-from raftkv.server.http_api.cluster.reports import MemberState, Peer, Report, browser_address
+from raftkv.server.http_api.cluster.reports import MemberState, Peer, Report, browser_address, parse_state
 
 NAMES = ("n1", "n2", "n3")
 
@@ -57,6 +59,12 @@ def test_a_learner_does_not_make_a_majority():
 
 def test_an_alarm_degrades_the_cluster():
     assert overview(report("leader"), report(alarms=["NOSPACE: full"]), report()).health == "degraded"
+
+
+def test_a_member_reports_only_its_own_alarms():
+    status = defaultdict(bytes, {b"node": b"n1", b"role": b"follower", b"halted": b"bad \xff"})
+    status[b"alarms"] = [b"n1 NOSPACE: full", b"n10 NOSPACE: also full"]
+    assert parse_state(status).alarms == ["NOSPACE: full", "halted: bad \\xff"]
 
 
 def test_a_member_that_the_serving_node_does_not_know_is_listed():

@@ -20,16 +20,20 @@ export function createLogs() {
       const first = last - CELLS + 1;
       const axis = h("div.log-axis", h("span", count(first)), h("span", `index ${count(last)}`));
       element.classList.toggle("stale", stale);
-      fill(rows, members.map((member) => row(member, first)), axis);
+      fill(rows, members.map((member) => [h("span.truncate", member.id), row(member, first)]), axis);
     },
   };
 }
 
 /** @param {import("./feed.js").Member} member @param {number} first */
 function row({ id, state, error }, first) {
-  const kind = (index) => (!state || index > state.last_index ? "missing" : index > state.commit_index ? "appended" : "committed");
+  if (!state) return h("div.log-note", "Unknown");
+  if (first > 1 && state.last_index < first) {
+    return h("div.log-note", `${error ? "Last seen at" : "Behind, at"} index ${count(state.last_index)}`);
+  }
+  const kind = (index) => (index > state.last_index ? "missing" : index > state.commit_index ? "appended" : "committed");
   const cells = Array.from({ length: CELLS }, (_, at) => h("i.entry", { class: kind(first + at) }));
-  const label = state ? `${id} has ${count(state.last_index)} entries, ${count(state.commit_index)} committed` : `${id}: unknown`;
+  const label = `${id} has ${count(state.last_index)} entries, ${count(state.commit_index)} committed`;
   const attributes = { class: error && "stale", role: "img", "aria-label": label, style: { "--member": nodeColor(id) } };
-  return [h("span.truncate", id), h("div.log-cells", attributes, cells)];
+  return h("div.log-cells", attributes, cells);
 }

@@ -46,7 +46,7 @@ function figure(title, part, lines) {
 function status({ error, age_ms, state }) {
   const seconds = (value) => (value < 1 ? "under 1 s" : duration(1000 * Math.floor(value)));
   if (error) {
-    return h("div.member-status", state ? `Stale for ${seconds(age_ms / 1000)}` : "No reply", h("small.truncate", { title: error }, error));
+    return h("div.member-status", state ? `Stale for ${seconds(age_ms / 1000)}` : "No reply", h("small", error));
   }
   const alarms = state.alarms.map((alarm) => h("div.member-alarm", alarm));
   return h("div.member-status", alarms.length ? alarms : "No alarms", h("small", `up ${seconds(state.uptime_s)}`));
