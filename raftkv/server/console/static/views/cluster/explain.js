@@ -8,7 +8,7 @@ const LIST = new Intl.ListFormat("en-GB");
 export const ROLES = {
   leader: { label: "Leader", tone: "accent" },
   follower: { label: "Follower", tone: "neutral" },
-  learner: { label: "Learner", tone: "neutral" },
+  learner: { label: "Non-voter", tone: "neutral" }, // also a node that was removed
   candidate: { label: "Candidate", tone: "warn" },
   minority: { label: "Leader, no quorum", tone: "warn" },
   leaderless: { label: "Follower, no leader", tone: "warn" },
