@@ -3,7 +3,12 @@
 from raftkv.server.http_api.routes import (
     cluster,
     commands,
+    diagnostics,
+    editing,
+    faults,
+    history,
     identity,
+    load,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -12,6 +17,11 @@ __all__ = [
     "ROUTES",
     "cluster",
     "commands",
+    "diagnostics",
+    "editing",
+    "faults",
+    "history",
     "identity",
+    "load",
     "values",
 ]
