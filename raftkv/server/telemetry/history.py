@@ -31,7 +31,7 @@ class HistorySample(NamedTuple):
     errors: int
     """Error replies to any command."""
     latency: tuple[int, ...]
-    """The number of commands in each bucket of LATENCY_BOUNDS_S, without blocking commands."""
+    """The number of commands in each bucket of LATENCY_BOUNDS_S, with EXEC but without blocking commands."""
 
 
 class HistoryEvent(NamedTuple):
@@ -97,6 +97,8 @@ class History:
         reads = writes = 0
         histograms = [[0] * (len(LATENCY_BOUNDS_S) + 1)]
         for stat in self._metrics.commands:
+            if stat.name == "exec":  # the commands of a transaction are timed only until they are queued
+                histograms.append(stat.latency.counts)
             if stat.command.scope != "data":
                 continue
             if "readonly" in stat.command.flags:

@@ -48,6 +48,14 @@ def test_a_sample_holds_one_second_of_data_commands(node):
     assert node.samples(5_001_000) == [(5_002_000, 1, 0, 0, 1)]
 
 
+def test_a_transaction_shows_the_latency_of_its_exec(node):
+    node.run(b"SET", 2, seconds=0)
+    node.run(b"EXEC", 1, seconds=9)
+    node.advance()
+    ((_, reads, writes, _, latency),) = node.history.since(0)[0]
+    assert (reads, writes, latency[0], latency[-1]) == (0, 2, 2, 1)
+
+
 def test_history_is_bounded_and_expires(node):
     for _ in range(HISTORY_S + 50):
         node.run(b"GET", 1)
