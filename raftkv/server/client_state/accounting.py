@@ -107,7 +107,8 @@ class Accounting:
         if micros >= self._slowlog.threshold_us >= 0:
             for client, request in islice(_by_client(requests), MAX_SLOWLOG_RECORDS):
                 argv = unwrap_script(request.commands[0])
-                self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
+                console = client.name == CONSOLE_CLIENT_NAME
+                self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
 
     def _sample(self, request: PendingRequest) -> None:
         """Offer commands to the key sampler, parsing only the pipelines that contain a sampled command."""
@@ -211,7 +212,7 @@ class Accounting:
             return
         micros = int(seconds * 1e6)
         if micros >= self._slowlog.threshold_us >= 0 and "skip_slowlog" not in command.flags:
-            self._slowlog.record(argv, micros, client.address, client.name, self._wall_s)
+            self._slowlog.record(argv, micros, client.address, client.name, self._wall_s, console=console)
 
     def count_rejected(self, argv: Argv, command: Command | None) -> None:
         """Count a command that was rejected before it ran. ``command`` is None if the lookup of ``argv`` failed.

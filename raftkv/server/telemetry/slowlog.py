@@ -10,6 +10,8 @@ import re
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from heapq import merge
+from itertools import islice
 from typing import Final
 
 from raftkv.commands.registry import Argv
@@ -18,6 +20,8 @@ ARGUMENTS_MAX: Final = 32
 """Maximum arguments stored per command. If there are more, the last one states how many were omitted."""
 ARGUMENT_BYTES_MAX: Final = 128
 """Maximum bytes stored per argument. A longer one is truncated, with a note of how many bytes were omitted."""
+CONSOLE_ENTRIES_MAX: Final = 16
+"""Maximum entries of the web console, so that its polling and its test load cannot push out all others."""
 
 _REDACTED: Final = b"(redacted)"
 _WRAPPERS: Final[dict[tuple[bytes, ...], int]] = {(b"acl", b"dryrun"): 3, (b"raft.session", b"run"): 5}
@@ -55,10 +59,11 @@ class Slowlog:
     A threshold of 0 logs every command, a negative one none. Older entries are dropped when it is full.
     """
 
-    __slots__ = ("_entries", "_next_id", "threshold_us")
+    __slots__ = ("_console", "_entries", "_next_id", "threshold_us")
 
     def __init__(self, max_len: int, threshold_us: int) -> None:
         self._entries: deque[SlowEntry] = deque(maxlen=max(0, max_len))
+        self._console: deque[SlowEntry] = deque(maxlen=CONSOLE_ENTRIES_MAX)
         self._next_id = 0
         self.threshold_us = threshold_us
 
@@ -71,24 +76,25 @@ class Slowlog:
     def max_len(self, value: int) -> None:
         self._entries = deque(self._entries, maxlen=max(0, value))
 
-    def record(self, argv: Argv, micros: int, address: str, name: str, wall_s: int) -> None:
+    def record(self, argv: Argv, micros: int, address: str, name: str, wall_s: int, *, console: bool = False) -> None:
         """Record the command if it was slow enough. ``argv`` is copied, never kept."""
         if not 0 <= self.threshold_us <= micros:
             return
         entry = SlowEntry(self._next_id, wall_s, micros, shortened(redacted(argv)), address, name)
         self._next_id += 1
-        self._entries.append(entry)
+        (self._console if console else self._entries).append(entry)
 
     def get(self, count: int = -1) -> list[SlowEntry]:
         """The newest ``count`` entries, newest first; all of them when ``count`` is negative."""
-        newest_first = list(reversed(self._entries))
-        return newest_first if count < 0 else newest_first[:count]
+        newest_first = merge(reversed(self._entries), reversed(self._console), key=lambda entry: -entry.id)
+        return list(islice(newest_first, self.max_len if count < 0 else min(count, self.max_len)))
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return min(self.max_len, len(self._entries) + len(self._console))
 
     def reset(self) -> None:
         self._entries.clear()
+        self._console.clear()
 
 
 def redacted(argv: Sequence[bytes]) -> Sequence[bytes]:

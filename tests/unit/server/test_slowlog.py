@@ -89,3 +89,16 @@ def test_secrets_are_redacted(argv: list[bytes], kept: list[bytes]) -> None:
     log = Slowlog(max_len=1, threshold_us=0)
     log.record(argv, 1, "", "", 0)
     assert b"secret" not in log.get()[0].argv
+
+
+def test_the_console_cannot_push_out_other_entries():
+    log = Slowlog(20, 0)
+    log.record([b"KEYS", b"*"], 1, "", "app", 0)
+    for _ in range(100):
+        log.record([b"GET", b"polled"], 1, "", "", 0, console=True)
+    assert [entry.id for entry in log.get()] == [*range(100, 84, -1), 0]
+    for _ in range(10):
+        log.record([b"KEYS", b"*"], 1, "", "app", 0)
+    assert (len(log), [entry.id for entry in log.get()]) == (20, [*range(110, 90, -1)])
+    log.reset()
+    assert (len(log), log.get()) == (0, [])
