@@ -4,7 +4,11 @@ from raftkv.server.http_api.routes import (
     cluster,
     commands,
     diagnostics,
+    editing,
+    faults,
+    history,
     identity,
+    load,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -14,6 +18,10 @@ __all__ = [
     "cluster",
     "commands",
     "diagnostics",
+    "editing",
+    "faults",
+    "history",
     "identity",
+    "load",
     "values",
 ]
