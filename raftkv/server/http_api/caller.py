@@ -56,6 +56,11 @@ class Caller:
         rights = self._login.client.rights
         return rights is None or rights.may_run(command)
 
+    def allows(self, argv: Argv) -> bool:
+        """Return whether the user may run exactly this command, without recording a denial."""
+        rights = self._login.client.rights
+        return rights is None or rights.refusal(lookup(argv), argv) is None
+
     def require(self, *commands: Argv) -> None:
         """Raise ProblemError unless the user may run the commands. A stream ends once that is no longer so."""
         self._required += commands

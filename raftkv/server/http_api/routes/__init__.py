@@ -1,6 +1,7 @@
 """The API routes, one module per feature. Importing a module declares its routes."""
 
 from raftkv.server.http_api.routes import (
+    browse,
     commands,
     identity,
     values,
@@ -9,6 +10,7 @@ from raftkv.server.http_api.routing import ROUTES
 
 __all__ = [
     "ROUTES",
+    "browse",
     "commands",
     "identity",
     "values",

@@ -15,10 +15,11 @@ const SILENCE_MS = 16_000;
  * @param {object} options
  * @param {AbortSignal} options.signal
  * @param {Record<string, any> | (() => Record<string, any>)} [options.query] a function is called for each connection
+ * @param {any} [options.body] makes the request a POST
  * @param {(event: any) => void} options.onEvent
  * @param {(state: StreamState, error?: ApiError) => void} [options.onState]
  */
-export async function stream(path, { signal, query, onEvent, onState = () => {} }) {
+export async function stream(path, { signal, query, body, onEvent, onState = () => {} }) {
   let delay = RETRY_MIN_MS;
   onState("connecting");
   while (await visible(signal)) {
@@ -29,8 +30,8 @@ export async function stream(path, { signal, query, onEvent, onState = () => {} 
     let silence = setTimeout(stop, SILENCE_MS);
     let failure;
     try {
-      const options = { query: typeof query === "function" ? query() : query, signal: attempt.signal };
-      const response = await send("GET", path, options);
+      const options = { query: typeof query === "function" ? query() : query, body, signal: attempt.signal };
+      const response = await send(body === undefined ? "GET" : "POST", path, options);
       onState("live");
       for await (const { name, data } of messages(response)) {
         if (attempt.signal.aborted) break;
