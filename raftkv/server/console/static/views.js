@@ -5,5 +5,6 @@
  * @type {{id: string, title: string, key: string, allowed?: (session: import("./lib/session.js").session) => boolean}[]}
  */
 export const VIEWS = [
+  { id: "data", title: "Data", key: "d" },
   { id: "commands", title: "Commands", key: "p" },
 ];
