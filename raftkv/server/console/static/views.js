@@ -5,6 +5,7 @@
  * @type {{id: string, title: string, key: string, allowed?: (session: import("./lib/session.js").session) => boolean}[]}
  */
 export const VIEWS = [
+  { id: "cluster", title: "Cluster", key: "c" },
   { id: "data", title: "Data", key: "d" },
   { id: "commands", title: "Commands", key: "p" },
 ];

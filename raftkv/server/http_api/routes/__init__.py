@@ -2,6 +2,7 @@
 
 from raftkv.server.http_api.routes import (
     browse,
+    cluster,
     commands,
     identity,
     values,
@@ -11,6 +12,7 @@ from raftkv.server.http_api.routing import ROUTES
 __all__ = [
     "ROUTES",
     "browse",
+    "cluster",
     "commands",
     "identity",
     "values",
