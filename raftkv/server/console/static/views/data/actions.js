@@ -1,12 +1,12 @@
 /** The dialogs that create, rename and delete a key, and change its time to live. */
 
-import { command, plain } from "../../lib/api.js";
+import { command } from "../../lib/api.js";
 import { escapeBytes, unescapeBytes } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { confirm, dialog, toast } from "../../lib/overlays.js";
 import { describeError, field, notice, select } from "../../lib/ui.js";
 import { VALUE_TYPES, newValueForm } from "../values/index.js";
-import { transact } from "../values/requests.js";
+import { checked, transact } from "../values/requests.js";
 import { keyName } from "./keys.js";
 
 /** @typedef {import("../../lib/session.js").Database} Database */
@@ -93,7 +93,7 @@ export async function copyName(key) {
 async function ifAbsent(database, key, commands) {
   const { applied, replies } = await transact(database.number, { expect: [{ command: ["EXISTS", key], reply: 0 }], commands });
   if (!applied) throw new Error("A key with this name already exists. Nothing was changed.");
-  replies.forEach(plain);
+  checked(replies);
 }
 
 /** Show a dialog until `submit` succeeds, keeping what was typed. Resolve to its result, or to null on Cancel. */

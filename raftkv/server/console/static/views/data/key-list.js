@@ -28,6 +28,7 @@ export class KeyList {
   #isOutdated = false;
   #selected = null;
   #typing = 0;
+  #followed = "";
   /** @type {Map<string, Row>} */
   #rows = new Map();
 
@@ -99,6 +100,11 @@ export class KeyList {
 
   /** Return the keys that `update` wants to hear of. */
   followed() {
+    this.#followed = JSON.stringify(this.#names());
+    return this.#names();
+  }
+
+  #names() {
     return this.#page.keys.filter((info) => !info.truncated).map((info) => info.key);
   }
 
@@ -108,7 +114,8 @@ export class KeyList {
     if (count == null) return;
     this.#isOutdated ||= this.#count !== null && count !== this.#count;
     this.#count = count;
-    const isWanted = this.#isOutdated || this.#error?.status >= 500 || keys.some((info) => info.type === "none");
+    const isRemoved = (info) => info.type === "none" && this.#rows.has(escapeBytes(info.key));
+    const isWanted = this.#isOutdated || this.#error?.status >= 500 || keys.some(isRemoved);
     if (isWanted && count <= RELOADED_KEYS_MAX && !this.#search) this.reload();
     else this.#renderFooter();
   }
@@ -156,7 +163,8 @@ export class KeyList {
   #finish() {
     this.#search = null;
     this.#render();
-    this.#options.onKeys();
+    // A new stream begins with an update, which may start another search.
+    if (JSON.stringify(this.#names()) !== this.#followed) this.#options.onKeys();
   }
 
   #render() {
