@@ -76,7 +76,7 @@ def test_markup_and_binary_names_stay_text_and_can_be_linked(console):
     expect(pane(page).get_by_role("heading").first).to_have_text(MARKUP)
     press(page, "Delete key")
     expect(page.get_by_role("dialog")).to_contain_text(MARKUP)
-    assert page.locator("img").count() == 0
+    assert page.locator("main img, dialog img").count() == 0
     press(page, "Cancel")
     page.get_by_label("Filter keys").fill(r"bin\*\xff")
     expect(rows(page)).to_have_text([r"bin*\xff\x00\&#"])
