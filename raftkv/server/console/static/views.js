@@ -8,4 +8,5 @@ export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "data", title: "Data", key: "d" },
   { id: "commands", title: "Commands", key: "p" },
+  { id: "diagnostics", title: "Diagnostics", key: "i" },
 ];

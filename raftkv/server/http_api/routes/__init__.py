@@ -4,6 +4,8 @@ from raftkv.server.http_api.routes import (
     browse,
     cluster,
     commands,
+    diagnostics,
+    editing,
     identity,
     values,
 )
@@ -14,6 +16,8 @@ __all__ = [
     "browse",
     "cluster",
     "commands",
+    "diagnostics",
+    "editing",
     "identity",
     "values",
 ]
