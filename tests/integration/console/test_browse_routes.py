@@ -87,6 +87,7 @@ def test_a_change_on_another_node_is_reported(served, db):
     with following(web, db, key="k", keys=["listed"]) as wait:
         first = wait()
         assert (first["key"]["type"], first["keys"][0]["type"], first["counts"][db]) == ("string", "none", 1)
+        assert None not in first["counts"]
         assert other(f"POST /kv/k?db={db}", {"value": "bb"}).ok
         wait(lambda event: event.get("changed"))
 

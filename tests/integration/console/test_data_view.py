@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.integration.console.conftest import PASSWORD
@@ -174,3 +175,33 @@ def test_a_restricted_user(console):
     expect(pane(page)).to_contain_text("visible")
     expect(pane(page)).to_contain_text("read-only")
     expect(pane(page).get_by_role("button", name=re.compile("Edit|Rename|Delete"))).to_have_count(0)
+
+
+def test_an_isolated_node_marks_its_data_as_stale(console):
+    cluster = console.cluster
+    at = cluster.follower()
+    ask(cluster, "SET", "k", "before")
+    page = console.open("data?key=k", at=at)
+    expect(pane(page)).to_contain_text("before")
+    ask(cluster, "FAULT", "CUT", "*", at=at)
+    ask(cluster, "SET", "k", "after", at=cluster.leader())
+    expect(page.get_by_text("may be out of date")).to_be_visible()
+    console.screenshot("data-stale")
+    ask(cluster, "FAULT", "HEAL", at=at)
+    expect(pane(page)).to_contain_text("after")
+    expect(page.get_by_text("may be out of date")).to_be_hidden()
+
+
+@pytest.mark.soak
+def test_a_million_keys(console):
+    with console.cluster.connect(0, timeout_s=60) as connection:
+        for first in range(0, 1_000_000, 10_000):
+            connection.request("MSET", *(word for n in range(first, first + 10_000) for word in (f"user:{n}", "v")))
+    page = console.open("data")
+    expect(page.locator("[data-db='0']")).to_contain_text("1,000,000 keys")
+    expect(rows(page)).to_have_count(50)
+    assert page.locator("main *").count() < 1000
+    page.get_by_label("Filter keys").fill("user:999999")
+    expect(page.get_by_text("% searched")).to_be_visible()
+    expect(page.get_by_text("1 key", exact=True)).to_be_visible()
+    expect(rows(page)).to_have_text(["user:999999"])

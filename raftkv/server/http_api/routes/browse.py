@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import closing
 from typing import Annotated, Final
 
 from msgspec import Meta, Struct, field
@@ -149,18 +150,16 @@ def _number(caller: Caller, db: str) -> int | None:
 
 async def _counts(caller: Caller) -> list[int | None]:
     """Return the number of keys in each database on this node, which needs no leader."""
-    counts: list[int | None] = [None] * DATABASES
-    selects = {number: [b"SELECT", b"%d" % number] for number in range(DATABASES)}
-    # A new connection is in database 0, also for a user who may not run SELECT.
-    numbers = [number for number, select in selects.items() if not number or caller.allows(select)]
     if not caller.allows([b"DBSIZE"]):
-        return counts
-    connection = await caller.connect(timeout_s=READ_TIMEOUT_S)
-    try:
-        commands = [argv for number in numbers for argv in (selects[number], [b"DBSIZE"])]
-        replies = await connection.pipeline([b"READ", b"LOCAL"], *commands[1:])
-    finally:
-        connection.close()
-    for number, reply in zip(numbers, replies[1::2], strict=True):
-        counts[number] = reply if isinstance(reply, int) else None
-    return counts
+        return [None] * DATABASES
+    eventual = caller.eventual_databases()
+    selects = {number: [b"SELECT", b"%d" % number] for number in range(1, DATABASES)}
+    with closing(await caller.connect(timeout_s=READ_TIMEOUT_S)) as connection:
+        # A new connection is in database 0, also for a user who may not run SELECT.
+        _, first = await connection.pipeline([b"READ", b"LOCAL"], [b"DBSIZE"])
+        sizes = {0: first}
+        for is_eventual in (False, True):  # one pipeline cannot leave an eventual database for a linearizable one
+            numbers = [n for n, select in selects.items() if (n in eventual) == is_eventual and caller.allows(select)]
+            replies = await connection.pipeline(*(argv for n in numbers for argv in (selects[n], [b"DBSIZE"])))
+            sizes.update(zip(numbers, replies[1::2], strict=True))
+    return [size if isinstance(size := sizes.get(number), int) else None for number in range(DATABASES)]

@@ -1,9 +1,11 @@
 /** Collects one page of keys. Each request does bounded work, so a rare match takes many. */
 
 import { request } from "../../lib/api.js";
-import { concat, toBytes, toText, unescapeBytes } from "../../lib/bytes.js";
+import { concat, escapeBytes, toBytes, toText, unescapeBytes } from "../../lib/bytes.js";
 
 export const PAGE_SIZE = 50;
+const NAMES = new Intl.Collator("en", { numeric: true });
+const byName = (a, b) => NAMES.compare(escapeBytes(a.key), escapeBytes(b.key));
 
 /** @typedef {{keys: import("./keys.js").KeyInfo[], cursor: ?object, progress: number}} Page */
 
@@ -35,7 +37,7 @@ export async function* extend({ db, match, type }, page, signal) {
     const body = { match: toPattern(match ?? ""), type, count: PAGE_SIZE - page.keys.length, cursor: page.cursor };
     const found = await request("POST", "/keys/search", { query: { db }, body, signal });
     signal.throwIfAborted();
-    page = { ...found, keys: [...page.keys, ...found.keys] };
+    page = { ...found, keys: [...page.keys, ...found.keys].sort(byName) };
     yield page;
   } while (page.cursor !== null && page.keys.length < PAGE_SIZE);
 }
