@@ -6,6 +6,7 @@
  */
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
+  { id: "data", title: "Data", key: "d" },
   { id: "commands", title: "Commands", key: "p" },
   { id: "diagnostics", title: "Diagnostics", key: "i" },
   { id: "faults", title: "Faults", key: "f", allowed: (session) => session.faults && session.may("FAULT ADD") },
