@@ -32,6 +32,10 @@ parameters = { "path.key" = "a-number" }
 include-path = "/json/{key}"
 checks.positive_data_acceptance.enabled = false  # the schema cannot express JSONPath syntax
 
+[[operations]]
+include-path-regex = "^/(preview|transaction)$"
+checks.positive_data_acceptance.enabled = false  # the schema cannot express the syntax of commands
+
 [checks]
 use_after_free.enabled = false  # a key that was deleted can be written again
 ensure_resource_availability.enabled = false  # and one that was written may expire
