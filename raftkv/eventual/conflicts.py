@@ -6,8 +6,12 @@ The log is local to one node, bounded, and not part of the replicated state.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple, TypeAlias
 
+from xxhash import xxh3_64_hexdigest
+
+from raftkv.eventual.contents import LIST
 from raftkv.eventual.operations import Payload
 from raftkv.eventual.timestamps import Timestamp
 
@@ -33,6 +37,13 @@ class Conflict(NamedTuple):
     value: Payload
     lost: Timestamp
     won: Timestamp
+    kind: int | None = None
+    """The type of the value that the write belonged to. None for an internal error."""
+
+    @property
+    def id(self) -> bytes:
+        """Identifies the discarded write within its key. It is the same on every node that recorded the conflict."""
+        return xxh3_64_hexdigest(self.lost + self.reason.encode() + self.element).encode()
 
 
 class ConflictLog:
@@ -63,10 +74,8 @@ class ConflictLog:
         found = self._popped.pop(position, None)
         if found is not None:
             value, ours = found
-            self.record(Conflict(database, key, b"", "popped twice", value, min(ours, stamp), max(ours, stamp)))
+            self.record(Conflict(database, key, b"", "popped twice", value, min(ours, stamp), max(ours, stamp), LIST))
 
-    def find(self, database: int, key: bytes | None = None) -> list[Conflict]:
-        """Return the conflicts of one database, or of one key in it."""
-        return [
-            conflict for conflict in self._conflicts if conflict.database == database and key in (None, conflict.key)
-        ]
+    def find(self, database: int, key: bytes | None = None) -> Iterator[Conflict]:
+        """Return the conflicts of one database, or of one key in it, newest first."""
+        return (found for found in reversed(self._conflicts) if found.database == database and key in (None, found.key))

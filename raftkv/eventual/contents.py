@@ -469,9 +469,14 @@ class CrdtList(deque[bytes], CrdtValue):
             reach *= 8
         return bisect_left(places, position)
 
+    def locate(self, position: bytes) -> int | None:
+        """Return the list index of the element with a position identifier, or None if there is no such element."""
+        at = self._index_of(position)
+        return at if at < len(self) and self.places[at] == position else None
+
     def shown(self, element: bytes) -> Payload | None:
-        at = self._index_of(element)
-        return self[at] if at < len(self) and self.places[at] == element else None
+        at = self.locate(element)
+        return None if at is None else self[at]
 
     def _show(self, element: bytes, value: Payload) -> None:
         at = self._index_of(element)

@@ -429,7 +429,7 @@ class Store:
                     won = max(cell.writes)
                     for stamp, value in cell.writes.items():
                         if value != cell.writes[won]:
-                            found = Conflict(database, key, change.element, "older write", value, stamp, won)
+                            found = Conflict(database, key, change.element, "older write", value, stamp, won, part.kind)
                             self.conflicts.record(found)
         if len(entry.contents) > 1:
             shown = entry.shown
@@ -437,7 +437,7 @@ class Store:
                 if content is not shown and content.alive:
                     value = content.value if content.kind == TEXT else b""
                     self.conflicts.record(
-                        Conflict(database, key, b"", "other type", value, content.newest, shown.newest)
+                        Conflict(database, key, b"", "other type", value, content.newest, shown.newest, content.kind)
                     )
 
     # ------------------------------------------------------------ states

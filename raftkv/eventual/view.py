@@ -174,6 +174,10 @@ class EventualDatabase(Database):
             entries[key] = mark
         self.digests[shard] ^= change ^ _stored_digest(mark)
 
+    def key_digest(self, shard: int, key: bytes) -> int:
+        """Return a key's share of its shard's digest, which changes with every write to the key."""
+        return _stored_digest(self.entries[shard].get(key))
+
     def drop_uncounted(self, shard: int) -> None:
         """Drop the CRDT metadata of a shard's keys after :meth:`clear` has flushed the database.
 

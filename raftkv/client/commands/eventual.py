@@ -33,6 +33,14 @@ class EventualCommands(Caller[T]):
         """Return the writes that the serving node has discarded in conflicts, oldest first."""
         return self._call("CRDT.CONFLICTS", *optional(key))
 
+    def crdt_digest(self, key: Word) -> T:
+        """Return a hash of the writes that make up a key on the serving node."""
+        return self._call("CRDT.DIGEST", key)
+
+    def crdt_restore(self, key: Word, conflict_id: Word, digest: Word) -> bool:
+        """Write the losing value of a conflict again. Fails if the key no longer has ``digest``."""
+        return self._call("CRDT.RESTORE", key, conflict_id, digest, shape=bool)
+
     def crdt_info(self, key: Word) -> Any:
         """Return the CRDT state of a key."""
         return self._call("CRDT.INFO", key)

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
 from raftkv.commands.traits import always
 from raftkv.errors import CommandError
-from raftkv.protocol.replies import Reply
+from raftkv.protocol.replies import OK, Reply
+from raftkv.server.client_state import completed
 from raftkv.server.commands.common import read_timeout_ms, while_blocked
 from raftkv.server.context import ServerContext
 
 if TYPE_CHECKING:
+    from raftkv.eventual.conflicts import Conflict
+    from raftkv.eventual.store import Store
     from raftkv.server.eventual import EventualDatabases
 
 _SINCE = "raftkv 0.1.0"
@@ -139,6 +144,23 @@ def info(context: ServerContext, argv: Argv) -> Reply:
 
 
 @command(
+    "CRDT.DIGEST",
+    arity=2,
+    flags="readonly fast",
+    keys=(1, 1, 1),
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    syntax="key",
+    summary="Return a hash of the writes that make up a key on this node. Nodes that have converged return the same hash.",
+)
+def digest(context: ServerContext, argv: Argv) -> Reply:
+    from raftkv.eventual.restoring import key_digest
+
+    return key_digest(_databases(context, selected=True).store, context.client.db, argv[1])
+
+
+@command(
     "CRDT.CONFLICTS",
     arity=-1,
     flags="readonly",
@@ -146,26 +168,80 @@ def info(context: ServerContext, argv: Argv) -> Reply:
     group="eventual",
     since=_SINCE,
     scope="server",
-    syntax="[key]",
+    syntax="[key] [COUNT count] [MAXLEN bytes]",
     complexity="O(N) for N conflicts retained",
-    summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times.",
+    summary="List the conflicts this node resolved, newest last: the losing value, the reason and both write times. "
+    "COUNT returns only the newest, and MAXLEN shortens elements and values.",
 )
 def conflicts(context: ServerContext, argv: Argv) -> Reply:
+    key = None if len(argv) % 2 else argv[1]  # options come in pairs, so a key may be called COUNT
+    options = argv[1 if key is None else 2 :]
+    limits: dict[bytes, int | None] = {b"COUNT": None, b"MAXLEN": None}
+    for name, number in zip(options[::2], options[1::2], strict=True):
+        if name.upper() not in limits:
+            raise CommandError("syntax error")
+        limits[name.upper()] = parse_int(number, "COUNT and MAXLEN must be integers of at least 0", low=0)
+    store = _databases(context, selected=True).store
+    newest = [*islice(store.conflicts.find(context.client.db, key), limits[b"COUNT"])]
+    return [_describe(store, conflict, limits[b"MAXLEN"]) for conflict in reversed(newest)]
+
+
+def _describe(store: Store, conflict: Conflict, bytes_max: int | None) -> Reply:
+    from raftkv.eventual.contents import NAMES
+    from raftkv.eventual.restoring import state_of
     from raftkv.eventual.timestamps import ms_of, replica_of
 
-    if len(argv) > 2:
-        raise CommandError("syntax error")
-    store = _databases(context, selected=True).store
-    return [
-        {
-            b"key": conflict.key,
-            b"element": conflict.element,
-            b"reason": conflict.reason.encode(),
-            b"value": conflict.value,
-            b"lost_ms": ms_of(conflict.lost),
-            b"lost_by": replica_of(conflict.lost).hex().encode(),
-            b"won_ms": ms_of(conflict.won),
-            b"won_by": replica_of(conflict.won).hex().encode(),
-        }
-        for conflict in store.conflicts.find(context.client.db, *argv[1:])
-    ]
+    value, lost_by, won_by = conflict.value, replica_of(conflict.lost), replica_of(conflict.won)
+    return {
+        b"key": conflict.key,
+        b"element": conflict.element[:bytes_max],
+        b"reason": conflict.reason.encode(),
+        b"value": value[:bytes_max] if isinstance(value, bytes) else value,
+        b"lost_ms": ms_of(conflict.lost),
+        b"lost_by": lost_by.hex().encode(),
+        b"won_ms": ms_of(conflict.won),
+        b"won_by": won_by.hex().encode(),
+        b"id": conflict.id,
+        b"type": None if conflict.kind is None else NAMES[conflict.kind].encode(),
+        b"state": state_of(store, conflict).encode(),
+        b"element_length": len(conflict.element),
+        b"value_length": len(value) if isinstance(value, bytes) else None,
+        b"lost_here": int(lost_by == store.clock.replica),
+        b"won_here": int(won_by == store.clock.replica),
+    }
+
+
+@command(
+    "CRDT.RESTORE",
+    arity=4,
+    flags="write denyoom noscript no_multi",
+    keys=(1, 1, 1),
+    group="eventual",
+    since=_SINCE,
+    scope="server",
+    syntax="key id digest",
+    complexity="O(N) for N conflicts retained",
+    summary="Write the losing value of a conflict again, unless the key has changed since CRDT.DIGEST returned the digest.",
+)
+def restore(context: ServerContext, argv: Argv) -> Awaitable[Reply]:
+    from raftkv.eventual.restoring import key_digest, restoring_command
+
+    databases, database = _databases(context, selected=True), context.client.db
+    _, key, conflict_id, expected = argv
+    store = databases.store
+
+    def check() -> None:
+        if key_digest(store, database, key) != expected:
+            raise CommandError("the key has changed since its digest was read; nothing was done", code="CONFLICT")
+
+    conflict = next((found for found in store.conflicts.find(database, key) if found.id == conflict_id), None)
+    if conflict is None:
+        raise CommandError("this node has no such conflict for the key: use an id from its CRDT.CONFLICTS")
+    check()  # the command may contain a list index, which is valid only for this digest
+    write = restoring_command(store, conflict)
+
+    async def written() -> Reply:
+        await completed(lambda done: databases.submit_if(database, write, check, done))
+        return OK
+
+    return written()

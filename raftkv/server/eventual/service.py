@@ -16,7 +16,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, TypeVar
 
 from persistence.errors import LogFailedError
-from raftkv.commands.registry import Context, Publish
+from raftkv.commands.registry import Argv, Context, Publish
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import (
@@ -81,6 +81,12 @@ def _batch_key(one: tuple[PendingRequest, bool]) -> tuple[int, bool, PendingRequ
     """Return the key by which adjacent requests are batched. A transaction always gets a batch of its own."""
     request, writes = one
     return request.database, writes, None if request.group is None else request
+
+
+class _ConditionalGroup(PendingGroup):
+    """A write that runs only if ``check`` raises no RaftKVError immediately before it."""
+
+    check: Callable[[], None]
 
 
 class EventualDatabases:
@@ -333,6 +339,14 @@ class EventualDatabases:
             self._requests.append((request, True))
             self._schedule()
 
+    def submit_if(
+        self, database: int, argv: Argv, check: Callable[[], None], done: Callable[[Any, RaftKVError | None], None]
+    ) -> None:
+        """Queue a write that runs in one step with ``check``, and fails with the RaftKVError that ``check`` raises."""
+        request = _ConditionalGroup(Group(PLAIN, database, 1, encode_commands([argv]), ()), [argv], 2, done)
+        request.check = check
+        self.submit(request)
+
     def add(self, request: PendingRequest) -> None:
         """Queue a read-only request."""
         if isinstance(request, SharedBatch):
@@ -497,6 +511,8 @@ class EventualDatabases:
         """
         assert request.group is not None
         try:
+            if isinstance(request, _ConditionalGroup):
+                request.check()
             reply = self._reply_to(request.group)
         except RaftKVError as error:
             request.fail(error)

@@ -197,7 +197,7 @@ def test_every_data_command_of_a_method_has_a_kind():
     sent_at_most_once = b"""
         ACL BGREWRITEAOF BGSAVE CLIENT CONFIG CRDT.CONFLICTS CRDT.INFO CRDT.STATUS CRDT.TOKEN CRDT.WAIT LASTSAVE LATENCY
         MIGRATE PUBLISH PUBSUB RAFT.ADD RAFT.PROMOTE RAFT.REMOVE RAFT.SNAPSHOT RAFT.TRANSFER SAVE SLOWLOG SPUBLISH WAIT
-        WAITAOF
+        WAITAOF CRDT.DIGEST CRDT.RESTORE
     """
     assert names - kinds.READS - kinds.WRITES == set(sent_at_most_once.split())
 
