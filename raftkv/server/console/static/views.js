@@ -6,5 +6,6 @@
  */
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
+  { id: "eventual", title: "Eventual", key: "e" },
   { id: "commands", title: "Commands", key: "p" },
 ];

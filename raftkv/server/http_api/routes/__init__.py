@@ -3,6 +3,7 @@
 from raftkv.server.http_api.routes import (
     cluster,
     commands,
+    eventual,
     identity,
     values,
 )
@@ -12,6 +13,7 @@ __all__ = [
     "ROUTES",
     "cluster",
     "commands",
+    "eventual",
     "identity",
     "values",
 ]
