@@ -8,4 +8,5 @@ export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
   { id: "eventual", title: "Eventual", key: "e" },
   { id: "commands", title: "Commands", key: "p" },
+  { id: "diagnostics", title: "Diagnostics", key: "i" },
 ];

@@ -3,6 +3,7 @@
 from raftkv.server.http_api.routes import (
     cluster,
     commands,
+    diagnostics,
     eventual,
     identity,
     values,
@@ -13,6 +14,7 @@ __all__ = [
     "ROUTES",
     "cluster",
     "commands",
+    "diagnostics",
     "eventual",
     "identity",
     "values",
