@@ -192,9 +192,9 @@ class KeyComparer:
         except ProblemError as error:
             preview.error = error
             return
+        if preview.type == "set":
+            values = [b"" if present else None for present in values]
         for name, value in zip(names, values, strict=True):
-            if preview.type == "set":
-                value = b"" if value else None  # noqa: PLW2901
             if value is not None:
                 preview.elements[name] = value if isinstance(value, bytes) else score_text(value)
 

@@ -126,7 +126,9 @@ def test_acl_hides_parts_and_bad_input_is_refused(served):
     theirs = survey(web, "theirs", authorization=tenant)
     assert (theirs["denied"], theirs["comparison"], theirs["conflicts"]) == (["comparison", "conflicts"], None, [])
     run(web, ["ACL", "DELUSER", "tenant"])
-    for query in ("db=0", "db=nope", "db=1&key=%25&base64=true", "db=1&conflicts=key"):
+    for query in ("db=0", "db=nope"):
+        assert web(f"GET /eventual?{query}").refused == (404, "DISABLED")
+    for query in ("db=1&key=%25&base64=true", "db=1&conflicts=key"):
         assert web(f"GET /eventual?{query}").refused == (400, "INVALID")
 
 

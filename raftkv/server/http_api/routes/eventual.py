@@ -136,7 +136,7 @@ def _eventual_database(caller: Caller, db: str) -> str:
     eventual = [*map(str, caller.eventual_databases())]
     if number not in eventual:
         remedy = f"choose one of {', '.join(eventual)} with ?db=" if eventual else "see the setting eventual"
-        raise ProblemError("INVALID", f"database {db!r} is not eventual; {remedy}")
+        raise ProblemError("DISABLED", f"database {db!r} is not eventual; {remedy}")
     return number
 
 
