@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
-from raftkv.commands.traits import always
+from raftkv.commands.traits import Growth, always
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import completed
@@ -215,6 +215,7 @@ def _describe(store: Store, conflict: Conflict, bytes_max: int | None) -> Reply:
     "CRDT.RESTORE",
     arity=4,
     flags="write denyoom noscript no_multi",
+    growth=Growth.AMPLIFYING,
     keys=(1, 1, 1),
     group="eventual",
     since=_SINCE,

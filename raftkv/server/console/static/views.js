@@ -9,4 +9,5 @@ export const VIEWS = [
   { id: "eventual", title: "Eventual", key: "e" },
   { id: "commands", title: "Commands", key: "p" },
   { id: "diagnostics", title: "Diagnostics", key: "i" },
+  { id: "faults", title: "Faults", key: "f", allowed: (session) => session.faults && session.may("FAULT ADD") },
 ];

@@ -4,8 +4,12 @@ from raftkv.server.http_api.routes import (
     cluster,
     commands,
     diagnostics,
+    editing,
     eventual,
+    faults,
+    history,
     identity,
+    load,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -15,7 +19,11 @@ __all__ = [
     "cluster",
     "commands",
     "diagnostics",
+    "editing",
     "eventual",
+    "faults",
+    "history",
     "identity",
+    "load",
     "values",
 ]
