@@ -6,6 +6,7 @@
  */
 export const VIEWS = [
   { id: "cluster", title: "Cluster", key: "c" },
+  { id: "data", title: "Data", key: "d" },
   { id: "eventual", title: "Eventual", key: "e" },
   { id: "commands", title: "Commands", key: "p" },
   { id: "diagnostics", title: "Diagnostics", key: "i" },
