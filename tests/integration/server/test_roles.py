@@ -35,6 +35,7 @@ LEAST_ROLE = {
         client|tracking client|trackinginfo cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info
         cluster|keyslot cluster|links cluster|myid cluster|nodes cluster|shards cluster|slots command command|count
         command|docs command|getkeys command|getkeysandflags command|help command|info command|list config|help
+        crdt.digest
         crdt.conflicts crdt.info crdt.status crdt.token crdt.wait dbsize discard dump echo evalsha_ro eval_ro exec
         exists expiretime fcall_ro function|dump function|help function|kill function|list function|stats geodist
         geohash geopos georadiusbymember_ro georadius_ro geosearch get getbit getrange hexists hget hgetall hkeys hlen
@@ -56,6 +57,7 @@ LEAST_ROLE = {
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
     "readwrite": """
+        crdt.restore
         delete
         append bitfield bitop blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cdecr cincr cincrby copy
         decr decrby del eval evalsha expire expireat fcall geoadd georadius georadiusbymember geosearchstore getdel
