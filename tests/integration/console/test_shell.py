@@ -96,3 +96,46 @@ def test_a_stream_reconnects_until_it_is_refused(console):
         return seen;
     }""")
     assert seen == ["connecting", "live", "a\u2028", 2, "reconnecting", "live", 3, "failed"]
+
+
+def test_another_views_styles_do_not_change_the_cluster_view(console):
+    page = console.open("cluster")
+    cell = page.locator(".log-cells > *").first
+    expect(cell).to_have_css("padding-left", "0px")
+    page.get_by_role("link", name="Commands").click()
+    expect(page.get_by_label("Command", exact=True)).to_be_visible()
+    page.go_back()
+    expect(cell).to_have_css("padding-left", "0px")
+
+
+def test_a_narrow_window_shows_the_whole_navigation(console):
+    console.page.set_viewport_size({"width": 380, "height": 700})
+    expect(console.open("commands").get_by_role("link", name="Faults")).to_be_in_viewport(ratio=0.99)
+
+
+def test_links_between_data_and_eventual_keep_the_key(console):
+    key = "a/b?c#d%20&e+ é"
+    console.webs[0]("POST /commands?db=1", {"commands": [["SET", key, "linked"]]})
+    page = console.open("data?db=carts")
+    page.get_by_role("link", name=key).click()
+    page.get_by_role("link", name="Compare nodes").click()
+    expect(page.locator("td[data-node]")).to_have_text(["linked"] * 3)
+    page.get_by_role("link", name="Open in Data").click()
+    expect(page.get_by_label("Open key")).to_contain_text("linked")
+
+
+def test_a_link_to_an_unknown_database_opens_no_key(console):
+    ask(console.cluster, "SET", "k", "in database 0")
+    page = console.open("data?db=missing&key=k")
+    expect(page.get_by_text('There is no database "missing"')).to_be_visible()
+    expect(page.get_by_text("Select a key")).to_be_visible()
+
+
+def test_a_key_opened_without_a_quorum_appears_after_healing(console):
+    place = console.cluster.follower()
+    ask(console.cluster, "SET", "k", "patient")
+    ask(console.cluster, "FAULT", "CUT", "*", at=place)
+    pane = console.open("data?key=k", at=place).get_by_label("Open key")
+    expect(pane).to_contain_text("Waiting for the cluster")
+    ask(console.cluster, "FAULT", "HEAL", at=place)
+    expect(pane).to_contain_text("patient")

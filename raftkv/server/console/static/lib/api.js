@@ -60,10 +60,12 @@ export async function request(method, path, options = {}) {
   return orOffline((await send(method, path, options)).json(), method, options.signal);
 }
 
+/** Return a command as the API takes it. @param {Command} argv */
+export const toWords = (argv) => argv.map((word) => (typeof word === "number" ? String(word) : toText(word)));
+
 /** Run commands and return their typed replies, including errors. @param {Command[]} list @param {Where} where */
 export async function commands(list, { node, db, consistency, atomic = false, signal } = {}) {
-  const words = list.map((argv) => argv.map((word) => (typeof word === "number" ? String(word) : toText(word))));
-  const options = { query: { node, db, consistency }, body: { commands: words, atomic }, signal };
+  const options = { query: { node, db, consistency }, body: { commands: list.map(toWords), atomic }, signal };
   return /** @type {Reply[]} */ ((await request("POST", "/commands", options)).replies);
 }
 

@@ -31,7 +31,7 @@ export function toBase64(value) {
 
 /** Percent-encode every byte that is not a letter or digit, for a key in a path. @param {Bytes} value */
 export function toPath(value) {
-  const encode = (byte) => (/\w/.test(String.fromCharCode(byte)) ? String.fromCharCode(byte) : `%${hex(byte)}`);
+  const encode = (byte) => (/\w/.test(String.fromCharCode(byte)) ? String.fromCharCode(byte) : `%${hexByte(byte)}`);
   return Array.from(toBytes(value), encode).join("");
 }
 
@@ -88,7 +88,7 @@ function* pieces(bytes, limit = Infinity) {
     const start = at;
     at += character === null ? 1 : size;
     if (character !== null && !INVISIBLE.test(character)) yield [character, false];
-    else yield [ESCAPES[character] ?? Array.from(bytes.subarray(start, at), (byte) => `\\x${hex(byte)}`).join(""), true];
+    else yield [ESCAPES[character] ?? Array.from(bytes.subarray(start, at), (byte) => `\\x${hexByte(byte)}`).join(""), true];
   }
 }
 
@@ -100,4 +100,5 @@ function decode(bytes) {
   }
 }
 
-const hex = (byte) => byte.toString(16).padStart(2, "0");
+/** Two hex digits. @param {number} byte */
+export const hexByte = (byte) => byte.toString(16).padStart(2, "0");

@@ -16,6 +16,9 @@ export const session = {
   /** Whether the user may run all these commands, such as "SLOWLOG GET", with at least some keys. */
   may: (/** @type {string[]} */ ...names) => names.every((name) => session.commands.includes(name)),
 
+  /** Return the database with this number or name, if there is one. @param {?string} wanted */
+  database: (wanted) => session.databases.find(({ number, name }) => wanted === String(number) || (name && wanted === name)),
+
   /** Fetch the fields again. Throws ApiError. */
   async refresh() {
     Object.assign(session, await request("GET", "/whoami", { signal: AbortSignal.timeout(10_000) }));

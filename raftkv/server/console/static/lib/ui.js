@@ -75,6 +75,9 @@ export function nodeSelect(value, onChange) {
 /** The CSS colour of a member, the same in every view. @param {string} id */
 export const nodeColor = (id) => `var(--series-${(Math.max(0, session.members.indexOf(id)) % 5) + 1})`;
 
+/** A member's name, with its color. @param {string} id */
+export const member = (id) => h("span.member", h("span.dot", { style: { "--tone": nodeColor(id) } }), id);
+
 /** @param {Child} text @param {Tone} tone */
 export function badge(text, tone = "neutral", { dot = false } = {}) {
   return h("span.badge", { "data-tone": tone }, dot && h("span.dot"), text);
@@ -155,16 +158,17 @@ export function emptyState({ title, text, actions, icon: name = "empty", tone = 
   return h("div.state", { "data-tone": tone }, parts);
 }
 
+/** @param {Child} text says which permission is missing @param {Child} [actions] */
+export function deniedState(text, actions) {
+  return emptyState({ title: "You do not have permission to see this", text, actions, icon: "alert", tone: "warn" });
+}
+
 /** @param {Error} error @param {() => any} [retry] */
 export function errorState(error, retry) {
-  const denied = error.code === "NOPERM";
-  return emptyState({
-    title: denied ? "You do not have permission to see this" : "This could not be loaded",
-    text: describeError(error),
-    actions: retry && button("Try again", { icon: "refresh", onclick: retry }),
-    icon: "alert",
-    tone: denied ? "warn" : "danger",
-  });
+  const text = describeError(error);
+  const actions = retry && button("Try again", { icon: "refresh", onclick: retry });
+  if (error.code === "NOPERM") return deniedState(text, actions);
+  return emptyState({ title: "This could not be loaded", text, actions, icon: "alert", tone: "danger" });
 }
 
 export const loadingState = (text = "Loading…") => h("div.state", { role: "status" }, h("span.spinner"), h("p", text));

@@ -77,7 +77,7 @@ export async function mount(root, context) {
     const name = words[0].toUpperCase();
     if (name === "HELP") return help(table, words.slice(1));
     if (name === "SELECT" && argv.length === 2 && !transaction) {
-      const found = session.databases.find((database) => [String(database.number), database.name].includes(words[1]));
+      const found = session.database(words[1]);
       if (!found) throw new Error("ERR there is no such database");
       db.value = found.number;
       return renderReply(OK);

@@ -3,6 +3,7 @@
 import { escapeBytes, toText, unescapeBytes } from "../lib/bytes.js";
 import { fill, h } from "../lib/dom.js";
 import { stream } from "../lib/live.js";
+import { toast } from "../lib/overlays.js";
 import { session } from "../lib/session.js";
 import { button, describeError, notice, streamBadge } from "../lib/ui.js";
 import { createKey } from "./data/actions.js";
@@ -49,9 +50,13 @@ export function mount(root, context) {
 
   function show() {
     const { params } = context;
-    const wanted = params.get("db");
-    const named = ({ number, name }) => wanted !== null && (String(number) === wanted || name === wanted);
-    database = session.databases.find(named) ?? session.databases[0];
+    database = params.has("db") ? session.database(params.get("db")) : session.databases[0];
+    if (!database) {
+      // A key of the same name in another database is not what the link meant.
+      toast(`There is no database "${params.get("db")}".`, "warn");
+      context.setParams({ db: null, key: null });
+      return show();
+    }
     const key = params.has("key") ? unescapeBytes(params.get("key")) : null;
     databases.select(database.number);
     pane.show(database, key);
@@ -92,6 +97,7 @@ export function mount(root, context) {
 
   function onEvent({ key, changed, keys, counts, stale }) {
     report(stale ? "reconnecting" : "live", stale && `What you see may be out of date: ${stale}`);
+    if (stale) pane.wait();
     if (counts) databases.update(counts);
     if (key) pane.update(key, changed);
     list.update(keys ?? (key ? [key] : []), counts?.[database.number]);

@@ -50,7 +50,7 @@ export function mount(root, context) {
 /** @param {List} list */
 function denied({ needs }) {
   const text = `It needs the command ${needs}, which the user ${session.user} may not run.`;
-  return ui.card({}, ui.emptyState({ title: "You do not have permission to see this", text, icon: "alert", tone: "warn" }));
+  return ui.card({}, ui.deniedState(text));
 }
 
 /**

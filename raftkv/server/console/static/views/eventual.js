@@ -4,6 +4,7 @@ import { commands, plain } from "../lib/api.js";
 import { escapeBytes, unescapeBytes } from "../lib/bytes.js";
 import { fill, h } from "../lib/dom.js";
 import { stream } from "../lib/live.js";
+import { href } from "../lib/router.js";
 import { session } from "../lib/session.js";
 import { button, databaseSelect, errorState, field, loadingState, streamBadge } from "../lib/ui.js";
 import { createBacklog } from "./eventual/backlog.js";
@@ -23,8 +24,8 @@ export async function mount(root, context) {
   await showSetup(root, context.signal, () => eventual().length > 0);
   if (context.signal.aborted) return;
 
-  const wanted = context.params.get("db");
-  const first = eventual().find(({ number, name }) => wanted === String(number) || wanted === name) ?? eventual()[0];
+  const wanted = session.database(context.params.get("db"));
+  const first = wanted?.mode === "eventual" ? wanted : eventual()[0];
   /** @type {import("./eventual/parts.js").Selection} */
   const selection = { db: String(first.number), key: unescapeBytes(context.params.get("key") ?? FIRST_KEY), only: false };
   let watching = new AbortController();
@@ -35,7 +36,8 @@ export async function mount(root, context) {
   // Leaving the field selects the key too, so that the write form never uses a key other than the one shown.
   input.addEventListener("change", () => choose({ key: unescapeBytes(input.value) }));
   const onsubmit = (event) => event.preventDefault();
-  const picker = h("form.row", { onsubmit }, field("Key", input, { inline: true }), suggestions, button("Compare", { type: "submit" }));
+  const edit = h("a", "Open in Data");
+  const picker = h("form.row", { onsubmit }, field("Key", input, { inline: true }), suggestions, button("Compare", { type: "submit" }), edit);
 
   const comparison = createComparison(picker, createWriter(selection));
   const backlog = createBacklog();
@@ -53,6 +55,7 @@ export async function mount(root, context) {
     Object.assign(selection, changes);
     input.value = escapeBytes(selection.key);
     context.setParams({ db: selection.db, key: input.value });
+    edit.href = href("data", { db: selection.db, key: input.value });
     panels.classList.add("stale");
     watching.abort();
     watching = new AbortController();

@@ -10,7 +10,7 @@ const KINDS = { committed: "Committed", appended: "Not yet committed", missing: 
 /** @returns {{element: HTMLElement, update: (cluster: import("./feed.js").Cluster, stale: boolean) => void}} */
 export function createLogs() {
   const rows = h("div.log-rows");
-  const legend = Object.entries(KINDS).map(([kind, text]) => h("span", h("i.entry", { class: kind }), text));
+  const legend = Object.entries(KINDS).map(([kind, text]) => h("span", h("i.log-entry", { class: kind }), text));
   const note = h("p.muted", "Every member applies the same committed entries in the same order, and so holds the same data.");
   const element = h("figure.logs", note, rows, h("figcaption.legend", legend));
   return {
@@ -32,7 +32,7 @@ function row({ id, state, error }, first) {
     return h("div.log-note", `${error ? "Last seen at" : "Behind, at"} index ${count(state.last_index)}`);
   }
   const kind = (index) => (index > state.last_index ? "missing" : index > state.commit_index ? "appended" : "committed");
-  const cells = Array.from({ length: CELLS }, (_, at) => h("i.entry", { class: kind(first + at) }));
+  const cells = Array.from({ length: CELLS }, (_, at) => h("i.log-entry", { class: kind(first + at) }));
   const label = `${id} has ${count(state.last_index)} entries, ${count(state.commit_index)} committed`;
   const attributes = { class: error && "stale", role: "img", "aria-label": label, style: { "--member": nodeColor(id) } };
   return h("div.log-cells", attributes, cells);

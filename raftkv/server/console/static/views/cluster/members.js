@@ -2,7 +2,7 @@
 
 import { h } from "../../lib/dom.js";
 import { count, duration, size } from "../../lib/format.js";
-import { badge, nodeColor, table } from "../../lib/ui.js";
+import { badge, member, table } from "../../lib/ui.js";
 import { ROLES, roleOf } from "./explain.js";
 
 /** @returns {{element: HTMLElement, update: (cluster: import("./feed.js").Cluster, stale: boolean) => void}} */
@@ -10,7 +10,7 @@ export function createMembers() {
   const element = table({
     label: "Members",
     columns: [
-      { title: "Member", cell: ({ id }) => h("span.member-name", h("span.dot", { style: { "--tone": nodeColor(id) } }), id) },
+      { title: "Member", cell: ({ id }) => member(id) },
       { title: "Role", cell: ({ role }) => badge(ROLES[role].label, ROLES[role].tone) },
       figure("Term", "state", (state) => [count(state.term)]),
       figure("Commit", "state", (state) => [count(state.commit_index)]),

@@ -3,6 +3,7 @@
 import { escapeBytes } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { size } from "../../lib/format.js";
+import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
 import { badge, button, emptyState, errorState, loadingState } from "../../lib/ui.js";
 import { mountValue } from "../values/index.js";
@@ -67,6 +68,12 @@ export class KeyPane {
     return this.#isRefused ? null : this.#key;
   }
 
+  /** Show that a key that is still loading has to wait for the cluster. */
+  wait() {
+    if (this.followed() === null || this.#bodyShape !== null) return;
+    fill(this.#body, emptyState({ title: "Waiting for the cluster", text: "The value appears once this node can read it." }));
+  }
+
   /** Show that the key cannot be followed. Return false if the key cannot be the cause. @param {Error} error */
   refuse(error) {
     if (this.followed() === null) return false;
@@ -99,7 +106,9 @@ export class KeyPane {
     const exists = type !== "none";
     const fact = (name, value) => h("span", h("span.muted", `${name} `), value);
     const readOnly = !writable && badge("read-only");
-    fill(this.#facts, typeBadge(type), exists && [fact("TTL", this.#ttl), fact("Size", this.#size), readOnly]);
+    const address = href("eventual", { db: database.number, key: escapeBytes(key) });
+    const compare = database.mode === "eventual" && h("a", { href: address }, "Compare nodes");
+    fill(this.#facts, typeBadge(type), exists && [fact("TTL", this.#ttl), fact("Size", this.#size), readOnly], compare);
     const action = (needed, label, icon, onclick) =>
       exists && writable && session.may(needed) && button(label, { small: true, icon, onclick });
     fill(

@@ -7,7 +7,7 @@ import { count, duration, size, time } from "../../lib/format.js";
 import { confirm, dialog, toast } from "../../lib/overlays.js";
 import { href } from "../../lib/router.js";
 import { session } from "../../lib/session.js";
-import { badge, button, databaseLabel, describeError, facts, nodeColor } from "../../lib/ui.js";
+import { badge, button, databaseLabel, describeError, facts, member } from "../../lib/ui.js";
 
 /**
  * @typedef {object} List
@@ -38,7 +38,7 @@ const seconds = (number) => (number ? duration(number * 1000) : "0 s");
 const memberColumn = {
   title: "Member",
   value: (row) => row.node,
-  cell: (row) => h("span.member", h("span.dot", { style: { "--tone": nodeColor(row.node) } }), row.node),
+  cell: (row) => member(row.node),
 };
 const addressColumn = { title: "Address", value: (row) => row.address, cell: (row) => h("span.mono.word", row.address) };
 

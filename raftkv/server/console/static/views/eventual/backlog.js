@@ -5,15 +5,15 @@ import { h } from "../../lib/dom.js";
 import { duration, plural } from "../../lib/format.js";
 import { confirm } from "../../lib/overlays.js";
 import { session } from "../../lib/session.js";
-import { badge, button, card, field, nodeSelect } from "../../lib/ui.js";
-import { denied, member, renderer } from "./parts.js";
+import { badge, button, card, deniedState, field, member, nodeSelect } from "../../lib/ui.js";
+import { renderer } from "./parts.js";
 
 /** Idle members confirm their progress only now and then, so a smaller lag means nothing. */
 const LAG_SHOWN_MS = 3000;
 
 export function createBacklog() {
   const body = h("div");
-  const show = renderer(body, (members) => (members ? matrix(members) : denied("It needs the command CRDT.STATUS.")));
+  const show = renderer(body, (members) => (members ? matrix(members) : deniedState("It needs the command CRDT.STATUS.")));
   const faults = session.faults && session.may("FAULT CUT", "FAULT HEAL") && session.members.length > 1;
   const hint = faults
     ? "To cause a conflict, isolate a node, write different values on both sides, and heal."

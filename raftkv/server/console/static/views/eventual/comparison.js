@@ -2,8 +2,8 @@
 
 import { h } from "../../lib/dom.js";
 import { duration, plural, size } from "../../lib/format.js";
-import { badge, card } from "../../lib/ui.js";
-import { denied, member, renderer, showSnippet } from "./parts.js";
+import { badge, card, deniedState, member } from "../../lib/ui.js";
+import { renderer, showSnippet } from "./parts.js";
 
 const NOUNS = { hash: "field", set: "member", zset: "member", list: "element" };
 
@@ -12,7 +12,7 @@ export function createComparison(picker, writer) {
   const [verdict, body] = [h("span", { role: "status" }), h("div")];
   const showVerdict = renderer(verdict, (found) => found && badge(...found, { dot: true }));
   const showBody = renderer(body, (comparison) =>
-    comparison ? [comparisonTable(comparison), footnote(comparison)] : denied("Your ACL rules do not allow reading this key."),
+    comparison ? [comparisonTable(comparison), footnote(comparison)] : deniedState("Your ACL rules do not allow reading this key."),
   );
   return {
     element: card({ title: ["Value on each node ", verdict], actions: picker, flush: true }, body, writer),

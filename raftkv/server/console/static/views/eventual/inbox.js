@@ -6,9 +6,9 @@ import { h } from "../../lib/dom.js";
 import { time } from "../../lib/format.js";
 import { confirm, toast } from "../../lib/overlays.js";
 import { session } from "../../lib/session.js";
-import { badge, button, card, emptyState, facts, notice, table } from "../../lib/ui.js";
+import { badge, button, card, deniedState, emptyState, facts, member, notice, table } from "../../lib/ui.js";
 import { comparisonTable } from "./comparison.js";
-import { denied, keyQuery, member, renderer, showSnippet } from "./parts.js";
+import { keyQuery, renderer, showSnippet } from "./parts.js";
 
 const KEY_BYTES_SHOWN = 120;
 const REASONS = {
@@ -29,7 +29,7 @@ export function createInbox(selection, choose) {
     { title: "Action", cell: (conflict) => action(conflict, selection) },
   ];
   const show = renderer(body, (inbox) => {
-    if (!inbox) return denied("The inbox needs the command CRDT.CONFLICTS and read access to all keys.");
+    if (!inbox) return deniedState("The inbox needs the command CRDT.CONFLICTS and read access to all keys.");
     const text = "When two nodes write the same string or field concurrently, the later write wins and the other appears here.";
     const notes = [
       inbox.more && `Only the newest ${inbox.rows.length} conflicts are shown.`,

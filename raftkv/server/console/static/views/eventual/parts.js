@@ -3,7 +3,6 @@
 import { showBytes, toBase64 } from "../../lib/bytes.js";
 import { fill, h } from "../../lib/dom.js";
 import { size } from "../../lib/format.js";
-import { emptyState, nodeColor } from "../../lib/ui.js";
 
 /** `only` limits the inbox to the key. @typedef {{db: string, key: import("../../lib/bytes.js").Bytes, only: boolean}} Selection */
 /** @typedef {{text: import("../../lib/bytes.js").Text, length: number, truncated: boolean}} Snippet */
@@ -11,16 +10,10 @@ import { emptyState, nodeColor } from "../../lib/ui.js";
 /** @param {import("../../lib/bytes.js").Bytes} key */
 export const keyQuery = (key) => ({ key: toBase64(key), base64: true });
 
-/** @param {string} id */
-export const member = (id) => h("span.member", h("span.dot", { style: { "--tone": nodeColor(id) } }), id);
-
 /** @param {Snippet} snippet */
 export function showSnippet({ text, length, truncated }) {
   return length === 0 ? h("span.muted", "(empty)") : [showBytes(text), truncated && h("span.muted", `… (${size(length)})`)];
 }
-
-/** @param {string} text */
-export const denied = (text) => emptyState({ title: "You do not have permission to see this", text, icon: "alert", tone: "warn" });
 
 /**
  * Return a function that fills `element` with `render(data)`. It skips unchanged data, so that text stays selected, and

@@ -5,7 +5,7 @@ import { fill, h } from "../../lib/dom.js";
 import * as format from "../../lib/format.js";
 import { messages } from "../../lib/live.js";
 import { session } from "../../lib/session.js";
-import { badge, button, card, describeError, field, notice, select } from "../../lib/ui.js";
+import { badge, button, card, describeError, field, member, notice, select } from "../../lib/ui.js";
 
 const RATES = [30, 300, 1000].map((rate) => [rate, `${format.count(rate)} commands/s`]);
 const MINUTES = 5;
@@ -50,7 +50,7 @@ export function createLoad(signal) {
       h(
         "li",
         { "data-client": node },
-        h("b", node),
+        member(node),
         h("span.spacer.muted", `${format.count(succeeded)} succeeded, ${format.count(failed)} failed`),
         error && h("span", { title: error }, badge(error.split(" ")[0], "danger")),
       ),

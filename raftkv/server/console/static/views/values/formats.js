@@ -1,14 +1,11 @@
 /** The notations in which bytes are shown and typed. Each one that accepts a value reproduces it exactly. */
 
-import { escapeBytes, toBytes, toText, unescapeBytes } from "../../lib/bytes.js";
+import { escapeBytes, hexByte, toBytes, toText, unescapeBytes } from "../../lib/bytes.js";
 
 /** Characters that are invisible, reorder their neighbours, or would be changed by a text area. */
 const HIDDEN = /[\0-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060-\u2069\ufeff]/;
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s"{}[\],:]+/g;
 const INDENT_MAX = 40;
-
-/** @param {number} byte */
-const hexByte = (byte) => byte.toString(16).padStart(2, "0");
 
 /** @param {Uint8Array} bytes @returns {string | null} null if the bytes are not UTF-8 */
 export function utf8(bytes) {

@@ -1,7 +1,7 @@
 /** The client of POST /preview and POST /transaction, whose replies have their long strings clipped. */
 
-import { plain, request } from "../../lib/api.js";
-import { toBytes, toText } from "../../lib/bytes.js";
+import { plain, request, toWords } from "../../lib/api.js";
+import { toBytes } from "../../lib/bytes.js";
 
 /**
  * @typedef {import("../../lib/api.js").Command} Command
@@ -13,8 +13,6 @@ import { toBytes, toText } from "../../lib/bytes.js";
 export const CELL_BYTES = 256;
 /** The largest string that is opened whole. */
 export const WHOLE_BYTES = 1024 * 1024;
-
-const words = (command) => command.map((word) => (typeof word === "number" ? String(word) : toText(word)));
 
 /** @param {Preview} reply */
 export const isClipped = (reply) => reply?.sha256 !== undefined;
@@ -36,7 +34,7 @@ export function checked(replies) {
 
 /** @param {Command[]} commands @returns {Promise<{replies: Preview[], eventual: boolean}>} */
 export function preview(db, commands, { clip = CELL_BYTES, signal = undefined } = {}) {
-  return request("POST", "/preview", { query: { db }, body: { commands: commands.map(words), clip_bytes: clip }, signal });
+  return request("POST", "/preview", { query: { db }, body: { commands: commands.map(toWords), clip_bytes: clip }, signal });
 }
 
 /**
@@ -45,8 +43,8 @@ export function preview(db, commands, { clip = CELL_BYTES, signal = undefined } 
  */
 export function transact(db, { expect = [], commands }) {
   const body = {
-    expect: expect.map(({ command, reply }) => ({ command: words(command), reply })),
-    commands: commands.map(words),
+    expect: expect.map(({ command, reply }) => ({ command: toWords(command), reply })),
+    commands: commands.map(toWords),
     clip_bytes: WHOLE_BYTES,
   };
   return request("POST", "/transaction", { query: { db }, body });

@@ -55,7 +55,7 @@ function view(value) {
 
   const go = (to) => {
     steps = to;
-    const crumb = (name, at) => h("button.value-link.mono", { type: "button", onclick: () => go(to.slice(0, at)) }, name);
+    const crumb = (name, at) => h("button.link.mono", { type: "button", onclick: () => go(to.slice(0, at)) }, name);
     fill(trail, ["$", ...to.map((step) => pathOf([step]))].map(crumb));
     if (level) value.element.focus({ preventScroll: true });
     return level && value.reload();
@@ -103,7 +103,7 @@ function children(value, steps, type, go) {
   function showChild(row) {
     if (row.type !== "object" && row.type !== "array") return row.content === undefined ? unread(row.size) : cell(row.content);
     const summary = row.type === "array" ? `[ ${plural(row.size, "element")} ]` : `{ ${plural(row.size, "member")} }`;
-    return h("button.value-link", { type: "button", onclick: () => go([...steps, row.step]) }, summary);
+    return h("button.link", { type: "button", onclick: () => go([...steps, row.step]) }, summary);
   }
 
   return {

@@ -112,7 +112,7 @@ function groups(value, open) {
     noun: ["group"],
     empty: "The stream has no consumer groups.",
     columns: [
-      { title: "Group", cell: (row) => h("button.value-link", { type: "button", onclick: () => open(row) }, cell(row.name)) },
+      { title: "Group", cell: (row) => h("button.link", { type: "button", onclick: () => open(row) }, cell(row.name)) },
       number("Consumers", "consumers"),
       number("Pending", "pending"),
       number("Lag", "lag"),
