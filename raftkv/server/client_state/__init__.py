@@ -21,6 +21,7 @@ from raftkv.server.client_state.requests import (
     by_group,
     complete_group,
     encode_groups,
+    may_hold_errors,
 )
 from raftkv.server.client_state.resolved import SESSION_RUN, SESSION_RUN_WORDS, ResolvedCommand, resolve
 from raftkv.server.client_state.session_batch import SessionBatch
@@ -54,6 +55,7 @@ __all__ = [
     "completed",
     "describe_client",
     "encode_groups",
+    "may_hold_errors",
     "parse_consistency",
     "resolve",
 ]

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from raftkv import fast
 from raftkv.commands.registry import Argv
-from raftkv.errors import AbortedError, RaftKVError
+from raftkv.errors import AbortedError, ForwardedError, RaftKVError
 from raftkv.machine.batch import RUN, Group, encode_group, plain_head
 from raftkv.machine.results import EncodedReplies, PerRequestResults, RowReplies
 from raftkv.protocol.parser import parse_commands
@@ -88,6 +89,15 @@ class PendingRequest:
         """Deliver replies that the leader has encoded in this sender's protocol version."""
         raise NotImplementedError
 
+    def find_errors(self, replies: bytes) -> EncodedReplies:
+        """Pair the errors among replies that the leader has encoded with their commands, so that they can be counted."""
+        errors: list[tuple[Argv, RaftKVError]] = []
+        for at, reply in enumerate(fast.split_replies(replies, [1] * self.count) or ()):
+            if reply.startswith(b"-"):
+                code, _, message = reply[1:-2].decode(errors="replace").partition(" ")
+                errors.append((self.commands[at], ForwardedError(code, message, definite=True)))
+        return EncodedReplies(replies, len(replies), 0, errors)
+
     def complete_rows(self, replies: RowReplies) -> None:
         """Deliver the replies of each row. Called only if :attr:`rows` is set."""
         raise NotImplementedError
@@ -131,6 +141,11 @@ class PendingGroup(PendingRequest):
 
     def fail(self, error: RaftKVError) -> None:
         self._done(None, error)
+
+
+def may_hold_errors(replies: bytes) -> bool:
+    """Return False if no reply is an error. This is much cheaper than :meth:`PendingRequest.find_errors`."""
+    return b"-" in replies and (replies.startswith(b"-") or b"\n-" in replies)
 
 
 def by_group(requests: Iterable[PendingRequest]) -> list[list[PendingRequest]]:

@@ -17,7 +17,7 @@ from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
-from raftkv.server.client_state.requests import PendingRequest
+from raftkv.server.client_state.requests import PendingRequest, may_hold_errors
 from raftkv.server.telemetry import Metrics, containment
 
 _ONLY_BYTES: Final = frozenset({bytes})
@@ -85,6 +85,9 @@ class SharedBatch(PendingRequest):
         parts = fast.split_replies(replies, self.sizes)
         if parts is None:
             self.fail(UnknownOutcomeError("the leader's response cannot be read; the command may be applied"))
+        elif may_hold_errors(replies):
+            rows = zip(self.split(), parts, strict=True)
+            self.complete_rows([row.find_errors(part) if may_hold_errors(part) else part for row, part in rows])
         else:
             self.complete_rows(parts)
 
@@ -147,10 +150,11 @@ class _Row(PendingRequest):
             self.complete_encoded(result)
 
     def complete_encoded(self, result: EncodedReplies) -> None:
-        self.complete_raw(self._socket_state.owner.check_replies(result))
+        replies = self._socket_state.owner.check_replies(result)
+        send_replies([self._socket_state], [replies], len(replies), self._batch.metrics)
 
     def complete_raw(self, replies: bytes) -> None:
-        send_replies([self._socket_state], [replies], len(replies), self._batch.metrics)
+        self.complete_encoded(self.find_errors(replies))
 
     def fail(self, error: RaftKVError) -> None:
         self.complete([error] * self.count)

@@ -24,7 +24,7 @@ from raftkv.machine.results import EncodedReplies, encode_replies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
+from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand, may_hold_errors
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
 from raftkv.server.connections.state import (
@@ -163,9 +163,7 @@ class ReplySequencer(ReplyWriter):
     def _select_raft_paths(self) -> None:
         client = self.client
         # What is read between WATCH and EXEC must not be older than the watch.
-        consistency = LINEARIZABLE if client.watches else client.consistency
-        if consistency is not self.reader.consistency:
-            self.reader = self.node.readers.of(consistency)
+        self.reader = self.node.readers.of(LINEARIZABLE if client.watches else client.consistency)
         self.writer = self.node.forwarder
 
     # ------------------------------------------------------------ pending requests
@@ -397,7 +395,7 @@ class PendingPipeline(PendingRequest):
         return self._connection._requests[0] is self
 
     def complete_encoded(self, result: EncodedReplies) -> None:
-        self.complete_raw(self._connection.check_replies(result))
+        self._deliver(self._connection.check_replies(result))
 
     def complete(self, replies: Sequence[Reply]) -> None:
         try:
@@ -406,6 +404,11 @@ class PendingPipeline(PendingRequest):
             self._connection.abandon("reply", error)
 
     def complete_raw(self, replies: bytes) -> None:
+        self._deliver(
+            self._connection.check_replies(self.find_errors(replies)) if may_hold_errors(replies) else replies
+        )
+
+    def _deliver(self, replies: bytes) -> None:
         self.reply = replies
         try:
             self._connection.completed(self)

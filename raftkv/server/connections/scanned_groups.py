@@ -67,7 +67,7 @@ class PendingScannedGroup(PendingPipeline):
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             connection.abandon("reply", error)
         else:
-            self.complete_raw(reply)
+            self._deliver(reply)
 
     def _transaction_replies(self, value: Reply, proto: int) -> bytes:
         if exceeds((value,), self._connection.max_reply_bytes):

@@ -52,7 +52,7 @@ class PendingSessionRequest(PendingPipeline):
             connection.node.account.record_command(self._resolved, self._started, value, connection.client)
             if isinstance(value, RaftKVError):
                 connection.node.metrics.error(value.code)
-            self.complete_raw(encode(value, connection.client.proto))
+            self._deliver(encode(value, connection.client.proto))
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             connection.abandon("reply", error)
 
