@@ -29,7 +29,7 @@ LEAST_ROLE = {
         auth hello quit reset
     """,
     "readonly": """
-        analyze anomalies health hotkeys raft.metrics stats suggest-ttl
+        analyze anomalies health hotkeys metrics.history raft.metrics stats suggest-ttl
         acl|cat acl|genpass acl|help acl|whoami asking bitcount bitfield_ro bitpos cget client|caching client|getname
         client|getredir client|help client|id client|info client|no-touch client|reply client|setinfo client|setname
         client|tracking client|trackinginfo cluster|countkeysinslot cluster|getkeysinslot cluster|help cluster|info
@@ -73,7 +73,7 @@ LEAST_ROLE = {
         raft.once
     """,
     "admin": """
-        clear
+        clear fault|add fault|list fault|remove
         acl|deluser acl|dryrun acl|getuser acl|list acl|load acl|log acl|save acl|setuser acl|users bgrewriteaof bgsave
         client|kill client|list client|no-evict client|pause client|unblock client|unpause cluster|replicas
         cluster|slaves compact config|get config|resetstat config|rewrite config|set debug fault|cut fault|heal flushall
