@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Final
 
 from raftkv.commands.registry import Argv, Command, lookup
@@ -43,6 +46,18 @@ class Caller:
     def eventual_databases(self) -> tuple[int, ...]:
         """Return the numbers of the eventual databases."""
         return self._node.machine.eventual
+
+    def is_eventual(self, db: str) -> bool:
+        """Return whether a database, given by name or number, is eventual."""
+        return str(self.settings.databases.get(db, db)) in map(str, self.eventual_databases())
+
+    def check_member(self, node_id: str) -> None:
+        """Raise ProblemError unless there is such a member."""
+        if node_id not in self.members():
+            raise self._no_member(node_id)
+
+    def _no_member(self, node_id: str) -> ProblemError:
+        return ProblemError("NONODE", f"{node_id!r} is not a member; the members are {', '.join(self.members())}")
 
     # ------------------------------------------------------------ permissions
     @property
@@ -117,6 +132,17 @@ class Caller:
             connection = self._shared[key] = await self.connect(*key)
         return connection
 
+    @asynccontextmanager
+    async def reading(self, node_id: str, db: str = "0", *, within_s: float) -> AsyncIterator[NodeConnection]:
+        """Yield the :meth:`shared` connection to a member, for reads. Raises UNREACHABLE if connecting and the block
+        together take too long, so that a frozen member does not delay a report on the others.
+        """
+        try:
+            async with asyncio.timeout(within_s):
+                yield await self.shared(node_id, db)
+        except TimeoutError:
+            raise ProblemError("UNREACHABLE", f"{node_id} did not reply within {within_s:g} s") from None
+
     def close(self) -> None:
         """Close all connections."""
         for connection in self._opened:
@@ -128,10 +154,10 @@ class Caller:
         )
 
     async def _open_remote(self, node_id: str) -> NodeConnection:
-        members = self.members()
-        target = self._node.tunnel_target(node_id) if node_id in members else None
+        self.check_member(node_id)
+        target = self._node.tunnel_target(node_id)
         if target is None:
-            raise ProblemError("NONODE", f"{node_id!r} is not a member; the members are {', '.join(members)}")
+            raise self._no_member(node_id)
         try:
             return RemoteConnection(*await connect_as(self._node.tunnels, target, self._login.client))
         except RaftKVError as error:

@@ -60,10 +60,7 @@ class NodeConnection(ABC):
 
     async def execute(self, *commands: Argv, writes: bool = False) -> Any:
         """Run commands and return the last reply, or raise the first error reply."""
-        replies = await self._exchange(commands, writes=writes)
-        for reply in replies:
-            if isinstance(reply, RaftKVError):
-                raise to_problem(reply)
+        replies = checked(await self._exchange(commands, writes=writes))
         if len(replies) < len(commands):
             raise _interrupted(writes=writes)
         return replies[-1]
@@ -150,6 +147,14 @@ class ReplyBytes:
         if len(self.data) + len(data) > self._limit:
             raise too_large(f"the replies are above {self._limit} bytes", writes=writes)
         self.data += data
+
+
+def checked(replies: list[Any]) -> list[Any]:
+    """Return the replies, or raise the first error among them as a ProblemError."""
+    for reply in replies:
+        if isinstance(reply, RaftKVError):
+            raise to_problem(reply)
+    return replies
 
 
 def too_large(cause: str, *, writes: bool) -> ProblemError:

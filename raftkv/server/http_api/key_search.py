@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Sequence
-from typing import Annotated, Any, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
 from raftkv.commands.registry import lookup
-from raftkv.errors import RaftKVError
 from raftkv.server.http_api.caller import Caller
-from raftkv.server.http_api.connection import NodeConnection
-from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.http_api.connection import NodeConnection, checked
+from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.schemas import Text, to_text
 from raftkv.store.slots import SLOTS, key_slot
 
@@ -95,8 +94,8 @@ async def describe(caller: Caller, connection: NodeConnection, keys: Sequence[by
     # A denied command is not sent, because it would fill the ACL log.
     allowed = [*map(caller.allows, wanted)]
     commands = [argv for argv, is_allowed in zip(wanted, allowed, strict=True) if is_allowed]
-    received = iter(await connection.pipeline(*commands) if commands else ())
-    replies = [_checked(next(received)) if is_allowed else None for is_allowed in allowed]
+    received = iter(checked(await connection.pipeline(*commands)) if commands else ())
+    replies = [next(received) if is_allowed else None for is_allowed in allowed]
     return [_key_info(caller, key, *replies[3 * at : 3 * at + 3]) for at, key in enumerate(keys)]
 
 
@@ -104,12 +103,6 @@ def require_type(caller: Caller) -> None:
     """Raise ProblemError unless the user may run TYPE, without which no key can be described."""
     if not caller.may_run(lookup([b"TYPE", b""])):
         raise ProblemError("NOPERM", f"the user {caller.user!r} may not run TYPE, which describing keys requires")
-
-
-def _checked(reply: Any) -> Any:
-    if isinstance(reply, RaftKVError):
-        raise to_problem(reply)
-    return reply
 
 
 def _key_info(caller: Caller, key: bytes, kind: bytes | None, ttl_ms: int | None, memory: int | None) -> KeyInfo:

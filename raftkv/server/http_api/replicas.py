@@ -15,10 +15,9 @@ from typing import Annotated, Any, Final
 from msgspec import Meta, Struct
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import RaftKVError
 from raftkv.server.http_api.caller import Caller
-from raftkv.server.http_api.connection import ReplyBytes
-from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.http_api.connection import ReplyBytes, checked
+from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.schemas import Binary, Text
 
 ELEMENTS_MAX: Final = 50
@@ -97,16 +96,8 @@ def score_text(score: float) -> bytes:
 
 async def read_member(caller: Caller, node: str, db: str, *commands: Argv) -> list[Any]:
     """Run read-only commands on a member, within a time and size limit. Raises ProblemError, also for an error reply."""
-    try:
-        async with asyncio.timeout(MEMBER_TIMEOUT_S):
-            connection = await caller.shared(node, db)
-            replies = await connection.pipeline(*commands, raw=ReplyBytes(REPLY_BYTES_MAX))
-    except TimeoutError:
-        raise ProblemError("UNREACHABLE", f"{node} did not reply within {MEMBER_TIMEOUT_S:g} s") from None
-    for reply in replies:
-        if isinstance(reply, RaftKVError):
-            raise to_problem(reply)
-    return replies
+    async with caller.reading(node, db, within_s=MEMBER_TIMEOUT_S) as connection:
+        return checked(await connection.pipeline(*commands, raw=ReplyBytes(REPLY_BYTES_MAX)))
 
 
 class KeyComparer:

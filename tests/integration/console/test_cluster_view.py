@@ -94,7 +94,7 @@ def test_frozen_members_are_marked_stale(console):
     page = console.open(at=serving)
     expect(headline(page)).to_have_text("Healthy")
     cluster.pause(frozen)
-    expect(row(page, frozen)).to_contain_text("no reply within 2 s")
+    expect(row(page, frozen)).to_contain_text("did not reply within 2 s")
     expect(headline(page)).to_have_text("Degraded")
     cluster.resume(frozen)
     expect(headline(page)).to_have_text("Healthy")

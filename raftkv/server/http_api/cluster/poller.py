@@ -7,8 +7,6 @@ import time
 from dataclasses import replace
 from typing import Final
 
-from raftkv.commands.registry import Argv, lookup
-from raftkv.errors import RaftKVError
 from raftkv.server import console
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.cluster.overview import Cluster, combine
@@ -19,8 +17,8 @@ from raftkv.server.http_api.cluster.reports import (
     parse_resources,
     parse_state,
 )
-from raftkv.server.http_api.connection import NodeConnection
-from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.http_api.connection import NodeConnection, checked
+from raftkv.server.http_api.problems import ProblemError
 
 NEEDS: Final = ("RAFT.STATUS", "RAFT.MEMBERS")
 TIMEOUT_S: Final = 2.0
@@ -87,10 +85,8 @@ class _MemberPoller:
 
     async def _poll(self) -> None:
         try:
-            async with asyncio.timeout(TIMEOUT_S):
-                await self._refresh(await self._caller.shared(self._name))
-        except TimeoutError:
-            self.report.error = f"no reply within {TIMEOUT_S:g} s"
+            async with self._caller.reading(self._name, within_s=TIMEOUT_S) as connection:
+                await self._refresh(connection)
         except ProblemError as error:
             self.report.error = error.document().detail
 
@@ -98,20 +94,13 @@ class _MemberPoller:
         report = self.report
         if connection is not self._connection:  # the member may have restarted with other settings
             self._connection, self._resources_due = connection, 0.0
-            report.console_url = await self._console_url(connection) if self._may_run(_CONFIG) else None
+            report.console_url = await self._console_url(connection) if self._caller.allows(_CONFIG) else None
         if time.monotonic() >= self._resources_due:
             self._resources_due = time.monotonic() + RESOURCES_INTERVAL_S
-            report.resources = parse_resources(await connection.execute(_INFO)) if self._may_run(_INFO) else None
-        status, members = await connection.pipeline([b"RAFT.STATUS"], [b"RAFT.MEMBERS"])
-        for reply in (status, members):
-            if isinstance(reply, RaftKVError):
-                raise to_problem(reply)
+            report.resources = parse_resources(await connection.execute(_INFO)) if self._caller.allows(_INFO) else None
+        status, members = checked(await connection.pipeline([b"RAFT.STATUS"], [b"RAFT.MEMBERS"]))
         report.state, report.configuration = parse_state(status), parse_configuration(members)
         report.error, report.received_at = None, time.monotonic()
-
-    def _may_run(self, argv: Argv) -> bool:
-        """Check beforehand, because each denied command would add to the ACL log."""
-        return self._caller.may_run(lookup(argv))
 
     async def _console_url(self, connection: NodeConnection) -> str | None:
         config = {name.decode(): value.decode() for name, value in (await connection.execute(_CONFIG)).items()}

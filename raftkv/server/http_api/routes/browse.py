@@ -29,6 +29,8 @@ LIST_S: Final = 3.0
 QUIET_ENTRIES_PER_S: Final = 20
 """The fastest growth of the log at which a stream uses RAFT.WATCH."""
 READ_TIMEOUT_S: Final = 3.0
+_READ_INDEX: Final = [b"RAFT.TOKEN"]
+_READ_LOCAL: Final = [b"READ", b"LOCAL"]
 
 
 class Cursor(Strict):
@@ -99,7 +101,7 @@ async def follow_keys(caller: Caller, query: QueryParams, body: Followed) -> Asy
     follower = KeyFollower(caller, query.db, opened[0]) if opened else None
     now = asyncio.get_running_loop().time
     log = _LogProgress()
-    is_eventual = _number(caller, query.db) in caller.eventual_databases()
+    is_eventual = caller.is_eventual(query.db)
     list_due, listed_index = now(), None
     while True:
         began = now()
@@ -111,13 +113,15 @@ async def follow_keys(caller: Caller, query: QueryParams, body: Followed) -> Asy
             if is_due:
                 list_due = began + LIST_S
                 update.counts = await _counts(caller)
-            if not is_eventual:
+            # Without the log index, every round must assume that something has changed.
+            has_index = not is_eventual and caller.allows(_READ_INDEX)
+            if has_index:
                 await log.read(connection, began)
             if follower is not None:
-                info, changed = await follower.check(connection, may_watch=not is_eventual and log.is_quiet)
+                info, changed = await follower.check(connection, may_watch=has_index and log.is_quiet)
                 if changed or is_due:
                     update.key, update.changed = info, changed
-            if is_due and (is_eventual or log.index != listed_index):
+            if is_due and (not has_index or log.index != listed_index):
                 update.keys, listed_index = await key_search.describe(caller, connection, listed), log.index
         except ProblemError as error:
             if error.status < 500:
@@ -138,28 +142,21 @@ class _LogProgress:
         self._read_at = 0.0
 
     async def read(self, connection: NodeConnection, now: float) -> None:
-        index = await connection.execute([b"RAFT.TOKEN"])
+        index = await connection.execute(_READ_INDEX)
         self.is_quiet = self.index is not None and index - self.index <= QUIET_ENTRIES_PER_S * (now - self._read_at)
         self.index, self._read_at = index, now
-
-
-def _number(caller: Caller, db: str) -> int | None:
-    """Return the number of a database that is given by name or number."""
-    return caller.settings.databases.get(db, int(db) if db.isascii() and db.isdigit() and len(db) < 3 else None)
 
 
 async def _counts(caller: Caller) -> list[int | None]:
     """Return the number of keys in each database on this node, which needs no leader."""
     if not caller.allows([b"DBSIZE"]):
         return [None] * DATABASES
-    eventual = caller.eventual_databases()
     selects = {number: [b"SELECT", b"%d" % number] for number in range(1, DATABASES)}
     with closing(await caller.connect(timeout_s=READ_TIMEOUT_S)) as connection:
+        if caller.allows(_READ_LOCAL):
+            await connection.execute(_READ_LOCAL)
         # A new connection is in database 0, also for a user who may not run SELECT.
-        _, first = await connection.pipeline([b"READ", b"LOCAL"], [b"DBSIZE"])
-        sizes = {0: first}
-        for is_eventual in (False, True):  # one pipeline cannot leave an eventual database for a linearizable one
-            numbers = [n for n, select in selects.items() if (n in eventual) == is_eventual and caller.allows(select)]
-            replies = await connection.pipeline(*(argv for n in numbers for argv in (selects[n], [b"DBSIZE"])))
-            sizes.update(zip(numbers, replies[1::2], strict=True))
+        numbers = [number for number, select in selects.items() if caller.allows(select)]
+        replies = await connection.pipeline([b"DBSIZE"], *(argv for n in numbers for argv in (selects[n], [b"DBSIZE"])))
+    sizes = dict(zip([0, *numbers], replies[::2], strict=True))
     return [size if isinstance(size := sizes.get(number), int) else None for number in range(DATABASES)]

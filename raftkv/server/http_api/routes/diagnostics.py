@@ -198,14 +198,12 @@ async def _collect(
 
     async def rows_of(node: str) -> list[T]:
         try:
-            async with asyncio.timeout(MEMBER_TIMEOUT_S):
-                return await read(node, await caller.shared(node))
-        except TimeoutError:
-            missing[node] = f"it did not reply within {MEMBER_TIMEOUT_S:g} s"
+            async with caller.reading(node, within_s=MEMBER_TIMEOUT_S) as connection:
+                return await read(node, connection)
         except ProblemError as error:
             if only and error.code == "NONODE":
                 raise
-            missing[node] = error.message
+            missing[node] = error.document().detail
         return []
 
     parts = await asyncio.gather(*map(rows_of, [only] if only else caller.members()))

@@ -132,12 +132,11 @@ async def restore_conflict(caller: Caller, query: QueryParams, body: Restore) ->
 
 
 def _eventual_database(caller: Caller, db: str) -> str:
-    number = str(caller.settings.databases.get(db, db))
-    eventual = [*map(str, caller.eventual_databases())]
-    if number not in eventual:
+    if not caller.is_eventual(db):
+        eventual = [*map(str, caller.eventual_databases())]
         remedy = f"choose one of {', '.join(eventual)} with ?db=" if eventual else "see the setting eventual"
         raise ProblemError("DISABLED", f"database {db!r} is not eventual; {remedy}")
-    return number
+    return db
 
 
 def _selected_key(query: EventualSelection) -> bytes | None:

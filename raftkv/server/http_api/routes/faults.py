@@ -101,10 +101,9 @@ async def heal_cuts(caller: Caller, query: Links) -> Outcome:
 
 
 def _check_members(caller: Caller, node: str | None, peer: str | None) -> None:
-    members = caller.members()
     for name in (node, peer):
-        if name is not None and name not in members:
-            raise ProblemError("NONODE", f"{name!r} is not a member; the members are {', '.join(members)}")
+        if name is not None:
+            caller.check_member(name)
     if peer is not None and node in {None, peer}:
         raise ProblemError("INVALID", "a link has two ends: node and peer must name different members")
 

@@ -83,10 +83,8 @@ async def follow_history(caller: Caller, query: HistoryRange) -> AsyncIterator[C
 
 async def _read(caller: Caller, member: str, from_ms: int) -> MemberHistory:
     try:
-        async with asyncio.timeout(MEMBER_TIMEOUT_S):
-            reply = await (await caller.shared(member)).execute([b"METRICS.HISTORY", b"%d" % from_ms])
-    except TimeoutError:
-        return MemberHistory(member, f"{member} did not reply within {MEMBER_TIMEOUT_S:g} s")
+        async with caller.reading(member, within_s=MEMBER_TIMEOUT_S) as connection:
+            reply = await connection.execute([b"METRICS.HISTORY", b"%d" % from_ms])
     except ProblemError as error:
         return MemberHistory(member, error.document().detail)
     return MemberHistory(
