@@ -65,6 +65,14 @@ class ApiClient(NamedTuple):
             connection.request(*line.split(" "), json.dumps(body).encode() if isinstance(body, dict) else body, sent)
             return Response.of(connection.getresponse())
 
+    def first_line(self, line, body=None, authorization=None):
+        """Return the status, and the document or the first event of a stream."""
+        headers = {"Authorization": authorization or f"Bearer {self.password}"}
+        with self.connect() as connection:
+            connection.request(*line.split(" "), None if body is None else json.dumps(body), headers)
+            with connection.getresponse() as response:
+                return response.status, response.readline().removeprefix(b"data: ")
+
     def send(self, data):
         """Send raw bytes, for requests that no HTTP library would produce."""
         with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as connection:

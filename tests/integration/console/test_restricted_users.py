@@ -43,14 +43,6 @@ def login(served, request):
     ask(cluster, "ACL", "DELUSER", "limited")
 
 
-def first_line(web, line, body, login):
-    """Return the status, and the document or the first event."""
-    with web.connect() as connection:
-        connection.request(*line.split(" "), None if body is None else json.dumps(body), {"Authorization": login})
-        with connection.getresponse() as response:
-            return response.status, response.readline().removeprefix(b"data: ")
-
-
 def test_no_route_shows_or_changes_more_than_the_rules_allow(served, login):
     cluster, webs = served
     ask(cluster, "MSET", "app:a", "1", "app:b", "2", "other", "secret", "secret:key", "3")
@@ -61,11 +53,11 @@ def test_no_route_shows_or_changes_more_than_the_rules_allow(served, login):
     with cluster.connect(0) as named:
         named.request("CLIENT", "SETNAME", "secret-client")
         for line, body in REQUESTS:
-            status, text = first_line(webs[0], line, body, login)
+            status, text = webs[0].first_line(line, body, login)
             assert status in {200, 403}, (line, text)
             assert b"secret" not in text, line
     for line, body in CHANGES:
-        assert first_line(webs[0], line, body, login)[0] == 403, line
+        assert webs[0].first_line(line, body, login)[0] == 403, line
     wait_until(
         lambda: b"user=limited" not in b"".join(ask(cluster, "CLIENT", "LIST", at=at) for at in range(3)),
         "no connection",
@@ -77,7 +69,7 @@ def test_following_a_key_needs_only_read_commands(served, login, db):
     cluster, (web, *_) = served
     web(f"POST /commands?db={db}", {"commands": [["SET", "app:a", "1"]]})
     ask(cluster, "ACL", "LOG", "RESET")
-    status, text = first_line(web, f"POST /keys/events?db={db}", {"key": "app:a", "keys": ["app:a"]}, login)
+    status, text = web.first_line(f"POST /keys/events?db={db}", {"key": "app:a", "keys": ["app:a"]}, login)
     assert status == 200, text
     event = json.loads(text)
     assert (event["key"]["type"], event["key"]["writable"], event["counts"][db]) == ("string", False, 1)

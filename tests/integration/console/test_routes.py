@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -91,3 +92,11 @@ def test_members_that_are_unknown_cut_off_or_down(served):
     assert run(web, "FAULT HEAL", query=query).ok["replies"] == [{"status": "OK"}]
     cluster.kill(place)
     assert run(web, "PING", query=query).refused == (503, "UNREACHABLE")
+
+
+@pytest.mark.parametrize("name", ["hotkeys", "slowlog"])
+def test_a_list_outlives_the_member_that_it_shows(served, name):
+    cluster, (web, *_) = served
+    cluster.kill(2)
+    status, event = web.first_line(f"GET /diagnostics/{name}?node=n3")
+    assert (status, list(json.loads(event).get("missing", ()))) == (200, ["n3"])

@@ -28,6 +28,7 @@ HOT_KEYS_INTERVAL_S: Final = 5.0
 MEMBER_TIMEOUT_S: Final = 3.0
 """For how long a member that does not reply may delay the others' rows."""
 RECORD_CHARACTERS_MAX: Final = 2000
+_MEMBER_DOWN: Final = frozenset({"UNREACHABLE", "TIMEOUT", "CLOSED"})
 _CLIENT_LINE: Final = re.compile(
     r"^id=(\d+) addr=(\S*) \S+ \S+ name=(\S*) age=(\d+) idle=(\d+) flags=(\S+) db=(\d+) .*? tot-mem=(\d+) \S+ "
     r"cmd=(.*?) user=(.*?) redir=\S+ \S+ lib-name=(\S*) lib-ver=(\S*)",
@@ -176,17 +177,16 @@ async def hot_keys(caller: Caller, query: HotKeysParams) -> AsyncIterator[HotKey
     """Stream a database's most accessed keys of the last five minutes."""
     command = [b"HOTKEYS", b"%d" % query.count, *([b"LOCAL"] if query.node else [])]
     while True:
-        report = await (await caller.shared(query.node, query.db)).execute(command)
-        yield HotKeys(
-            rows=[
-                HotKey(to_text(row[b"key"]), row[b"reads"], row[b"writes"], row[b"uses_at_least"], row[b"uses_at_most"])
-                for row in report[b"keys"]
-            ],
-            missing=dict.fromkeys(map(_string, report[b"nodes_missing"]), "it did not reply, or has analytics off"),
-            interval_s=HOT_KEYS_INTERVAL_S,
-            window_s=report[b"window_s"],
-            observed=_string(report[b"observed"]),
-        )
+        try:
+            report = await (await caller.shared(query.node, query.db)).execute(command)
+        except ProblemError as error:
+            if error.code not in _MEMBER_DOWN:
+                raise
+            yield HotKeys(
+                [], {query.node or caller.node_id: error.document().detail}, HOT_KEYS_INTERVAL_S, 0, "nothing"
+            )
+        else:
+            yield _hot_keys(report)
         await asyncio.sleep(HOT_KEYS_INTERVAL_S)
 
 
@@ -233,6 +233,19 @@ def parse_clients(node: str, lines: str) -> list[ConnectedClient]:
             _CLIENT_LINE.findall(lines)
         )
     ]
+
+
+def _hot_keys(report: dict[bytes, Any]) -> HotKeys:
+    return HotKeys(
+        rows=[
+            HotKey(to_text(row[b"key"]), row[b"reads"], row[b"writes"], row[b"uses_at_least"], row[b"uses_at_most"])
+            for row in report[b"keys"]
+        ],
+        missing=dict.fromkeys(map(_string, report[b"nodes_missing"]), "it did not reply, or has analytics off"),
+        interval_s=HOT_KEYS_INTERVAL_S,
+        window_s=report[b"window_s"],
+        observed=_string(report[b"observed"]),
+    )
 
 
 def _slow_command(node: str, entry: list[Any]) -> SlowCommand:
