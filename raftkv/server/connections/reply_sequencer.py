@@ -163,7 +163,10 @@ class ReplySequencer(ReplyWriter):
     def _select_raft_paths(self) -> None:
         client = self.client
         # What is read between WATCH and EXEC must not be older than the watch.
-        self.reader = self.node.readers.of(LINEARIZABLE if client.watches else client.consistency)
+        consistency = LINEARIZABLE if client.watches else client.consistency
+        # The eventual databases also read at the level LOCAL, so the level alone does not identify the path.
+        if consistency is not self.reader.consistency or self.reader is self.node.eventual:
+            self.reader = self.node.readers.of(consistency)
         self.writer = self.node.forwarder
 
     # ------------------------------------------------------------ pending requests
