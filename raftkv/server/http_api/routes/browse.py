@@ -29,8 +29,6 @@ LIST_S: Final = 3.0
 QUIET_ENTRIES_PER_S: Final = 20
 """The fastest growth of the log at which a stream uses RAFT.WATCH."""
 READ_TIMEOUT_S: Final = 3.0
-_READ_INDEX: Final = [b"RAFT.TOKEN"]
-_READ_LOCAL: Final = [b"READ", b"LOCAL"]
 
 
 class Cursor(Strict):
@@ -113,15 +111,13 @@ async def follow_keys(caller: Caller, query: QueryParams, body: Followed) -> Asy
             if is_due:
                 list_due = began + LIST_S
                 update.counts = await _counts(caller)
-            # Without the log index, every round must assume that something has changed.
-            has_index = not is_eventual and caller.allows(_READ_INDEX)
-            if has_index:
+            if not is_eventual:
                 await log.read(connection, began)
             if follower is not None:
-                info, changed = await follower.check(connection, may_watch=has_index and log.is_quiet)
+                info, changed = await follower.check(connection, may_watch=not is_eventual and log.is_quiet)
                 if changed or is_due:
                     update.key, update.changed = info, changed
-            if is_due and (not has_index or log.index != listed_index):
+            if is_due and (is_eventual or log.index != listed_index):
                 update.keys, listed_index = await key_search.describe(caller, connection, listed), log.index
         except ProblemError as error:
             if error.status < 500:
@@ -142,7 +138,7 @@ class _LogProgress:
         self._read_at = 0.0
 
     async def read(self, connection: NodeConnection, now: float) -> None:
-        index = await connection.execute(_READ_INDEX)
+        index = await connection.execute([b"RAFT.TOKEN"])
         self.is_quiet = self.index is not None and index - self.index <= QUIET_ENTRIES_PER_S * (now - self._read_at)
         self.index, self._read_at = index, now
 
@@ -153,8 +149,7 @@ async def _counts(caller: Caller) -> list[int | None]:
         return [None] * DATABASES
     selects = {number: [b"SELECT", b"%d" % number] for number in range(1, DATABASES)}
     with closing(await caller.connect(timeout_s=READ_TIMEOUT_S)) as connection:
-        if caller.allows(_READ_LOCAL):
-            await connection.execute(_READ_LOCAL)
+        await connection.execute([b"READ", b"LOCAL"])
         # A new connection is in database 0, also for a user who may not run SELECT.
         numbers = [number for number, select in selects.items() if caller.allows(select)]
         replies = await connection.pipeline([b"DBSIZE"], *(argv for n in numbers for argv in (selects[n], [b"DBSIZE"])))
