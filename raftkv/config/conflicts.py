@@ -104,7 +104,8 @@ def _tls_conflicts(settings: SettingsSchema) -> Iterator[tuple[tuple[str, ...], 
 
 
 def _listening(settings: SettingsSchema) -> list[str]:
-    return [name for name in ("listen", "peer_listen", "http_listen", "api_listen") if getattr(settings, name)]
+    names = ("listen", "peer_listen", "http_listen", "proxy_listen", "api_listen")
+    return [name for name in names if getattr(settings, name)]
 
 
 def _is_in_use(path: Path, data: Path) -> bool:

@@ -140,6 +140,11 @@ class SettingsSchema:
         "Address for /health, /ready and /metrics.",
         derived="the loopback address with listen's port + 1000",
     )
+    proxy_listen: str = _setting(
+        "",
+        Address(optional=True),
+        "Address for clients without cluster support, which see all shards as one Redis. The proxy is off if unset.",
+    )
     advertise: str = _setting(
         "",
         Address(optional=True),
