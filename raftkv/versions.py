@@ -22,5 +22,7 @@ V5: Final = 5
 """Exactly-once blocking pops when a client retries on another node, and a complete step limit for table traversals."""
 V6: Final = 6
 """Scripts are charged for commands, ``cjson`` and ``cmsgpack`` by the size of their input and output."""
-LATEST: Final = V6
+V7: Final = 7
+"""Sharding."""
+LATEST: Final = V7
 """The highest version that this build supports."""

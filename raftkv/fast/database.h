@@ -18,6 +18,8 @@ enum {
     STRING_BYTES_MAX = 512 * 1024 * 1024,
 };
 
+enum { SLOT_OWNED, SLOT_FROZEN }; /* as in raftkv/store/slots.py */
+
 #define NOW_MS_MAX (1LL << 62) /* leaves ample room for adding a TTL */
 
 typedef enum { FAILED = -1, FALLBACK = 0, DONE = 1 } Outcome;
@@ -30,6 +32,7 @@ typedef struct {
     PyObject *changed_keys;      /* list that collects the changed keys; NULL if not needed */
     PyObject *awaited;   /* dict of keys with blocked clients, whose writes fall back; NULL if none */
     Ledger *ledger;      /* NULL: memory is not limited */
+    const char *slot_states; /* SLOTS bytes; NULL: the cluster is not sharded */
     long long now_ms;
     Py_ssize_t size_change;
     PyObject *set_type, *zset_type;

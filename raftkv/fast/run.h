@@ -18,6 +18,7 @@ enum {
     PART_EVENTUAL,
     PART_AWAITED,
     PART_LEDGER,
+    PART_SLOT_STATES,
     PARTS,
 };
 
@@ -27,7 +28,7 @@ static PyTypeObject *expiry_index_type = &ExpiryIndexType, *ledger_type = &Ledge
 /* Initialize `run` from the parts of a database. Return false, with an exception set, if they are something else. */
 static int read_parts(Run *run, int proto, PyObject *const *parts)
 {
-    PyObject *changed = parts[PART_CHANGED];
+    PyObject *changed = parts[PART_CHANGED], *states = parts[PART_SLOT_STATES];
     int beyond = 0;
     if (!PyList_CheckExact(parts[PART_SLOTS]) || !PyDict_CheckExact(parts[PART_DEADLINES]) ||
         !Py_IS_TYPE(parts[PART_ORDER], expiry_index_type)) {
@@ -50,6 +51,9 @@ static int read_parts(Run *run, int proto, PyObject *const *parts)
     run->eventual = parts[PART_EVENTUAL] == Py_True;
     run->awaited = PyDict_CheckExact(parts[PART_AWAITED]) ? parts[PART_AWAITED] : NULL;
     run->ledger = Py_IS_TYPE(parts[PART_LEDGER], ledger_type) ? (Ledger *)parts[PART_LEDGER] : NULL;
+    run->slot_states = NULL;
+    if (PyByteArray_CheckExact(states) && PyByteArray_GET_SIZE(states) == SLOTS)
+        run->slot_states = PyByteArray_AS_STRING(states);
     replies_init(&run->replies, proto, PyLong_AsSsize_t(parts[PART_ROOM]));
     return !PyErr_Occurred();
 }
@@ -74,11 +78,26 @@ static int has_blocked_clients(const Run *run, const Command *command, const Cal
     return found;
 }
 
+/* Return whether a shard serves the command: raftkv/machine/shards/guard.py would not refuse it. */
+static int is_served(const Run *run, const Command *command, const Call *call)
+{
+    int state = run->slot_states[call->slot];
+    int step = command->run == mset ? 2 : command->run == mget || command->run == del || command->run == exists;
+    if (state != SLOT_OWNED && (state != SLOT_FROZEN || run->changed))
+        return 0;
+    for (int i = 1 + step; step && i < call->count; i += step)
+        if (slot_of(&call->argv[i]) != call->slot)
+            return 0;
+    return 1;
+}
+
 /* Run a command whose slot is set, and append its reply. */
 static inline Outcome run_command(Run *run, const Command *command, Call *call)
 {
     Py_ssize_t size = run->replies.size, misses = run->misses;
     Outcome outcome = FALLBACK;
+    if (run->slot_states && !is_served(run, command, call))
+        return FALLBACK;
     call->key = bytes_of(&call->argv[1]);
     if (!call->key)
         return FAILED;

@@ -52,6 +52,8 @@ from raftkv.machine.results import Requester
 from raftkv.machine.runner import SCALAR_COMMANDS, Observer, Runner
 from raftkv.machine.script_clock import SCRIPT_CLOCK, ScriptClock
 from raftkv.machine.sessions import REPLIES_MAX, Session, Sessions
+from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.state import ShardState
 from raftkv.machine.snapshot import VERSION, SnapshotHeader, StagedSnapshot, encode_header
 from raftkv.machine.stepper import HOUSEKEEPING_COMMAND, Stepper
 from raftkv.machine.users import USERS, Users
@@ -130,6 +132,7 @@ class StateMachine:
         self._collect_replies = collect_replies
         self.components[RECEIPTS] = self.idempotency = IdempotencyCache(self._run_transaction)
         self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_groups)
+        self.components[SHARDS] = self.shards = ShardState(self)
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""
@@ -371,9 +374,7 @@ class StateMachine:
         if kind == OPEN:
             return self.sessions.open(self.index, ordinal, group.numbers[0], self.stamp_ms)
         if kind == WATCH:
-            for key in commands[0]:
-                self.watches.register(group.database, key, self.index, self.stamp_ms)
-            return self.index
+            return self._watch(context, commands[0])
         if kind == WAITING:
             return self.blocked.apply(context, commands, ordinal)
         if kind == DIGEST:
@@ -395,6 +396,16 @@ class StateMachine:
         msg = f"group of kind {kind} in entry {self.index}"
         raise InvariantError(msg)
 
+    def _watch(self, context: Context, keys: Argv) -> GroupResult:
+        if self.runner.guard is not None:
+            try:
+                self.runner.guard.check_keys(context, keys)
+            except CommandError as error:
+                return error
+        for key in keys:
+            self.watches.register(context.db_index, key, self.index, self.stamp_ms)
+        return self.index
+
     def _change_modes(self, wanted: Iterable[int]) -> GroupResult:
         try:
             self.eventual = make_eventual(self.keyspace, self.eventual, wanted)
@@ -407,6 +418,11 @@ class StateMachine:
         stepper = self.runner.stepper
         if stepper is not None and (skipped := stepper.admit(commands)) is not None:
             return skipped
+        if self.runner.guard is not None:
+            try:
+                self.runner.guard.check_transaction(context, commands, (watched.key for watched in group.watches))
+            except CommandError as error:
+                return error
         self.runner.growth.admit(context, commands)
         aborted = self.runner.transaction_refusal(commands)
         if aborted is not None:

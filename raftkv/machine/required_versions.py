@@ -18,8 +18,9 @@ from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK,
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.quarantine import QUARANTINE
+from raftkv.machine.shards.orders import SHARDS
 from raftkv.protocol.parser import parse_commands
-from raftkv.versions import V1, V2, V3, V4
+from raftkv.versions import V1, V2, V3, V4, V7
 
 GROUP_VERSIONS: Final = {
     **dict.fromkeys((PLAIN, TXN, OPEN, WATCH, TICK, DIGEST, ALARM), V1),
@@ -70,6 +71,8 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
 def _control_requirement(order: Argv) -> VersionRequirement:
     if order[0] == QUARANTINE:
         return NO_REQUIREMENT  # sent only after an abort record, which no earlier release can apply either
+    if order[0] == SHARDS:
+        return VersionRequirement(V7, "sharding")
     if order[0] not in V3_COMPONENTS:
         return VersionRequirement(V4, "this request")
     needs = [VersionRequirement(V3, V3_COMPONENTS[order[0]])]

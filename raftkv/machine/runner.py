@@ -26,6 +26,7 @@ from raftkv.machine.results import (
     encode_replies,
     new_replies,
 )
+from raftkv.machine.shards.guard import SlotGuard
 from raftkv.machine.stepper import Stepper
 from raftkv.machine.watches import ChangeListener
 from raftkv.protocol.encoder import encode_short
@@ -101,6 +102,8 @@ class Runner:
         """
         self.stepper: Stepper | None = None
         """Set while an entry is applied one command at a time."""
+        self.guard: SlotGuard | None = None
+        """Refuses commands for the slots of other shards. None if the cluster is not sharded."""
         self.on_reply_error: Callable[[Exception], None] | None = None
         self.failed: Argv | None = None
         """The outermost command that last raised anything but a CommandError."""
@@ -192,9 +195,11 @@ class Runner:
         return [*self._run(context, commands)]
 
     def _run(self, context: Context, commands: Sequence[Argv]) -> Iterator[Reply]:
-        direct = self._direct
+        direct, guard = self._direct, self.guard
         for argv in commands:
             try:
+                if guard is not None:
+                    guard.check(context, argv)
                 if (found := direct.get(argv[0])) is None:
                     reply = self._run_any(context, argv)
                 else:

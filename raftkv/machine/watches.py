@@ -15,6 +15,7 @@ from typing import Final, Protocol
 
 from raftkv.machine.batch import WatchedKey
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import key_slot
 
 WATCHES_MAX: Final = 65_536
 """The maximum number of watched keys. Watching another evicts the oldest registration."""
@@ -96,6 +97,12 @@ class Watches:
             watch.changed_index = self.index
         for listener in self.listeners:
             listener.changed(database, key)
+
+    def drop_slots(self, first: int, last: int) -> None:
+        """Remove the registrations of keys that move to another shard, so that their transactions fail."""
+        for db_key in [db_key for db_key in self.by_key if first <= key_slot(db_key[1]) <= last]:
+            del self.by_key[db_key]
+        self.update_hooks()
 
     def collect(self, now_ms: int) -> None:
         """Remove expired registrations."""

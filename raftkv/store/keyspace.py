@@ -205,6 +205,7 @@ class Database:
             self.eventual,
             self.awaited,
             self.ledger,
+            self._keyspace.slot_states,
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:
@@ -529,7 +530,7 @@ class Database:
 class Keyspace:
     """The sixteen databases, their shared clock, and the library of scripts and functions."""
 
-    __slots__ = ("databases", "library", "local", "now_ms", "observed_expiry_ms", "snapshot_version")
+    __slots__ = ("databases", "library", "local", "now_ms", "observed_expiry_ms", "slot_states", "snapshot_version")
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -539,6 +540,8 @@ class Keyspace:
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
         self.snapshot_version = 1
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
+        self.slot_states: bytearray | None = None
+        """The state of each slot (:mod:`raftkv.store.slots`), or None if the cluster is not sharded."""
         self.databases = [Database(self) for _ in range(DATABASES)]
         self.library = Library()
 

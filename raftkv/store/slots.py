@@ -9,6 +9,10 @@ from binascii import crc_hqx
 from typing import Final
 
 SLOTS: Final = 16384
+OWNED: Final = 0
+FROZEN: Final = 1
+FOREIGN: Final = 2
+"""The states of a slot on a shard. A frozen slot is about to move, and serves only reads that are not logged."""
 
 
 def key_slot(key: bytes) -> int:

@@ -1,0 +1,9 @@
+"""The replicated state of sharding: which hash slots this Raft group owns, and the moves that change that.
+
+state       the component, which applies orders
+orders      the control commands, one for each step of a move
+guard       refuses commands for slots that this shard does not serve
+transfer    packs, installs and drops the keys of a range of slots
+slot_map    the owner and epoch of each slot
+directory   the list of shards and the rebalancing plan
+"""

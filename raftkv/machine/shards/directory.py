@@ -1,0 +1,64 @@
+"""The directory: the shards of a cluster, their members, and the rebalancing plan.
+
+Shard 0 changes the directory by compare-and-set. Every other shard logs a copy, so that it can start and redirect its
+clients while shard 0 is down.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta, Struct
+
+from raftkv.store.slots import SLOTS
+
+SHARDS_MAX: Final = 1024
+"""Shard numbers are below this limit. They are never reused."""
+ShardNumber: TypeAlias = Annotated[int, Meta(ge=0, lt=SHARDS_MAX)]
+Slot: TypeAlias = Annotated[int, Meta(ge=0, lt=SLOTS)]
+Natural: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 62)]
+ShardPhase: TypeAlias = Literal["joining", "active", "draining", "retired"]
+
+
+class ShardMember(Struct, frozen=True):
+    """A node of a shard."""
+
+    node_id: str
+    peer_address: str
+    client_address: str
+
+
+class Shard(Struct, frozen=True):
+    """One Raft group."""
+
+    number: ShardNumber
+    cluster_id: str
+    members: tuple[ShardMember, ...] = ()
+    state: ShardPhase = "active"
+
+
+class Transfer(Struct, frozen=True):
+    """A step of a plan: the slots from ``first`` to ``last`` inclusive shall belong to the shard ``target``."""
+
+    first: Slot
+    last: Slot
+    target: ShardNumber
+
+
+class Directory(Struct, frozen=True):
+    """One revision of the directory."""
+
+    revision: Natural = 0
+    shards: tuple[Shard, ...] = ()
+    plan: tuple[Transfer, ...] = ()
+    """The rebalance in progress, if any. A shard that knows of a plan refuses flushes."""
+    force: bool = False
+    """Whether the plan may move slots that are large enough to pause their writes noticeably."""
+    running: bool = False
+    """Whether every shard knows of the plan, so that moves may begin."""
+    id: str = ""
+    """Identifies the sharded cluster, so that a group cannot become a shard of two."""
+
+    def shard(self, number: int) -> Shard | None:
+        """Return the shard with this number, if there is one."""
+        return next((shard for shard in self.shards if shard.number == number), None)

@@ -1,0 +1,306 @@
+"""The component that records which slots this shard owns, and applies the steps of a move.
+
+A shard's own log is the only authority on what it owns. The source stops owning a slot at ``Give``, and the target
+starts at ``Take``, which is sent only afterwards. So a slot never has two owners, and it has none only until ``Take``
+arrives. A source has one open move at a time, so an order with a newer id proves that the older moves are closed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal, NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from raftkv.commands.registry import Argv, Context
+from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.machine.runner import Runner
+from raftkv.machine.shards import orders
+from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
+from raftkv.machine.shards.guard import SlotGuard
+from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.machine.shards.transfer import check_part, drop_slots, install_part
+from raftkv.machine.watches import Watches
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
+
+
+class Move(msgspec.Struct, frozen=True, array_like=True):
+    """The open move of a source. The last three fields are set by ``Give``."""
+
+    id: Natural
+    first: Slot
+    last: Slot
+    target: ShardNumber
+    phase: Literal["frozen", "given", "aborted"] = "frozen"
+    epoch: Natural = 0
+    stamp_ms: Natural = 0
+    parts: Natural = 0
+
+
+class Incoming(msgspec.Struct, array_like=True):
+    """The newest move from one source, on its target."""
+
+    move: Natural
+    first: Slot = 0
+    last: Slot = 0
+    parts: list[bytes] = []
+    """The staged keys. Empty once the move was taken or discarded."""
+
+
+class Handover(NamedTuple):
+    """A change of ownership: this shard has given or taken a range of slots."""
+
+    given: bool
+    first: int
+    last: int
+    other: int
+    """The shard on the other side."""
+    epoch: int
+
+
+class _Packed(msgspec.Struct, array_like=True):
+    number: ShardNumber
+    directory: Directory
+    ranges: list[SlotRange]
+    last_move: Natural
+    outgoing: Move | None
+    incoming: dict[ShardNumber, Incoming]
+
+
+class Host(Protocol):
+    """The parts of the state machine that a move affects, besides the keyspace."""
+
+    runner: Runner
+    watches: Watches
+    eventual: tuple[int, ...]
+    stamp_ms: int
+
+
+class ShardState:
+    """Implements :class:`raftkv.machine.components.Component`. It is empty until the group becomes a shard."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self.number: int | None = None
+        """This shard's number, or None if the cluster is not sharded."""
+        self.directory = Directory()
+        self.map = SlotMap()
+        """Exact for the slots that it assigns to this shard. For the others, it holds hints."""
+        self.outgoing: Move | None = None
+        self.incoming: dict[int, Incoming] = {}
+        self._last_move = 0
+        self._states = bytearray()
+        self.listeners: list[Callable[[], None]] = []
+        """Called after every order and after a snapshot is loaded. They must not change replicated state."""
+        self.handover_listeners: list[Callable[[Handover], None]] = []
+        """Called at ``Give``, before the keys are dropped, and at ``Take``, after they are installed."""
+
+    @property
+    def rebalancing(self) -> bool:
+        """Whether keys may be on their way between shards."""
+        return bool(self.directory.plan or self.outgoing or any(item.parts for item in self.incoming.values()))
+
+    def is_moving(self, slot: int) -> bool:
+        """Return whether the slot is part of an open move from or to this shard."""
+        move = self.outgoing
+        if move is not None and move.phase != "aborted" and move.first <= slot <= move.last:
+            return True
+        return any(item.parts and item.first <= slot <= item.last for item in self.incoming.values())
+
+    # ------------------------------------------------------------ orders
+    def apply(self, context: Context, args: Argv) -> Reply:
+        order = orders.decode_order(args[0] if len(args) == 1 else b"")
+        if self.number is None and not isinstance(order, orders.Enlist):
+            raise CommandError("this cluster is not a shard")
+        result = context.index
+        match order:
+            case orders.Enlist():
+                self._enlist(context.keyspace, order)
+            case orders.SetDirectory():
+                result = result if self._set_directory(order.directory) else 0
+            case orders.Learn():
+                self.map.merge(order.ranges, keep=self.number)
+            case orders.Freeze():
+                result = self._freeze(context, order)
+            case orders.Stage():
+                self._stage(order)
+            case orders.Give():
+                self._give(context, order)
+            case orders.Take():
+                self._take(context, order)
+            case orders.Abort():
+                self._abort(order)
+            case orders.Discard():
+                self._discard(order)
+            case orders.Done():
+                self._done(order)
+        self._changed()
+        return result
+
+    def _enlist(self, keyspace: Keyspace, order: orders.Enlist) -> None:
+        if self.number is not None:
+            if (self.number, self.directory.id) != (order.number, order.directory.id):
+                raise CommandError(f"this group is already shard {self.number} of a sharded cluster")
+            return
+        if order.number and (self._host.eventual or any(database.size for database in keyspace.databases)):
+            raise CommandError(
+                "a new shard must have no keys and no eventual databases; start it with empty directories"
+            )
+        self.number, self.directory = order.number, order.directory
+        self._install_guard(keyspace)
+
+    def _set_directory(self, directory: Directory) -> bool:
+        if directory.id != self.directory.id:
+            raise CommandError("the directory belongs to another sharded cluster")
+        ahead = directory.revision - self.directory.revision
+        if ahead < 1 or (ahead > 1 and self.number == 0):
+            return False
+        self.directory = directory
+        return True
+
+    # ------------------------------------------------------------ the source of a move
+    def _freeze(self, context: Context, order: orders.Freeze) -> int:
+        if self.outgoing is not None:
+            raise CommandError(f"move {self.outgoing.id} is still open")
+        if order.target == self.number or self.directory.shard(order.target) is None:
+            raise CommandError(f"shard {order.target} cannot receive slots from shard {self.number}")
+        if not self._all_are(OWNED, order.first, order.last):
+            raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
+        # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
+        self._last_move = max(self._last_move + 1, context.now_ms)
+        self.outgoing = Move(self._last_move, order.first, order.last, order.target)
+        self._set_state(FROZEN, order.first, order.last)
+        return self._last_move
+
+    def _open_move(self, move: int) -> Move:
+        if self.outgoing is None or self.outgoing.id != move:
+            raise CommandError(f"move {move} is not open")
+        return self.outgoing
+
+    def _give(self, context: Context, order: orders.Give) -> None:
+        move = self._open_move(order.move)
+        if move.phase == "aborted":
+            raise CommandError(f"move {move.id} was aborted")
+        if move.phase == "given":
+            return
+        epoch = max(self.map.epochs[move.first : move.last + 1]) + 1
+        self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts)
+        self.map.assign(SlotRange(move.first, move.last, move.target, epoch))
+        self._set_state(FOREIGN, move.first, move.last)
+        self._hand_over(Handover(True, move.first, move.last, move.target, epoch))
+        self._host.watches.drop_slots(move.first, move.last)
+        drop_slots(context.keyspace, move.first, move.last)
+
+    def _abort(self, order: orders.Abort) -> None:
+        move = self._open_move(order.move)
+        if move.phase == "given":
+            raise CommandError(f"move {move.id} is committed and cannot be aborted")
+        self.outgoing = replace(move, phase="aborted")
+        if move.phase == "frozen":
+            self._set_state(OWNED, move.first, move.last)
+
+    def _done(self, order: orders.Done) -> None:
+        if self.outgoing is not None and self.outgoing.id == order.move:
+            if self.outgoing.phase == "frozen":
+                raise CommandError(f"move {order.move} is neither committed nor aborted")
+            self.outgoing = None
+
+    # ------------------------------------------------------------ the target of a move
+    def _stage(self, order: orders.Stage) -> None:
+        known = self.incoming.get(order.source)
+        if known is not None and (order.move < known.move or (order.move == known.move and not known.parts)):
+            raise CommandError(f"move {order.move} of shard {order.source} is closed")
+        if known is None or order.move != known.move:
+            known = Incoming(order.move, order.first, order.last)
+        if order.part < len(known.parts):
+            return
+        if order.part > len(known.parts):
+            raise CommandError(f"part {len(known.parts)} of move {order.move} must be staged first")
+        if not self._all_are(FOREIGN, known.first, known.last):
+            raise CommandError(f"shard {self.number} already owns some of the slots {known.first}-{known.last}")
+        runner = self._host.runner
+        if runner.refusal is not None:
+            raise CommandError(runner.refusal.message, code=runner.refusal.code)
+        if runner.full:
+            raise OutOfMemoryError
+        check_part(order.data, known.first, known.last)
+        known.parts.append(order.data)
+        self.incoming[order.source] = known
+
+    def _take(self, context: Context, order: orders.Take) -> None:
+        known = self.incoming.get(order.source)
+        if known is not None and (order.move < known.move or (order.move == known.move and not known.parts)):
+            return
+        expected = (order.move, order.first, order.last, order.parts)
+        if known is None or (known.move, known.first, known.last, len(known.parts)) != expected:
+            raise CommandError(f"the keys of move {order.move} of shard {order.source} are not staged here")
+        # The source may have reported keys as expired up to this time, and they must not return.
+        context.keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, order.stamp_ms)
+        for part in known.parts:
+            install_part(context.keyspace, part)
+        self.incoming[order.source] = Incoming(order.move)
+        assert self.number is not None
+        self.map.assign(SlotRange(order.first, order.last, self.number, order.epoch))
+        self._set_state(OWNED, order.first, order.last)
+        self._hand_over(Handover(False, order.first, order.last, order.source, order.epoch))
+
+    def _discard(self, order: orders.Discard) -> None:
+        known = self.incoming.get(order.source)
+        if known is None or known.move <= order.move:
+            self.incoming[order.source] = Incoming(order.move)  # also refuses a Stage that is still on its way
+
+    # ------------------------------------------------------------ slot states
+    def _all_are(self, state: int, first: int, last: int) -> bool:
+        return first <= last and self._states.count(state, first, last + 1) == last + 1 - first
+
+    def _set_state(self, state: int, first: int, last: int) -> None:
+        self._states[first : last + 1] = bytes([state]) * (last + 1 - first)
+
+    def _install_guard(self, keyspace: Keyspace) -> None:
+        keyspace.slot_states = self._states = bytearray([FOREIGN]) * SLOTS
+        for item in self.map.ranges():
+            if item.shard == self.number:
+                self._set_state(OWNED, item.first, item.last)
+        if self.outgoing is not None and self.outgoing.phase == "frozen":
+            self._set_state(FROZEN, self.outgoing.first, self.outgoing.last)
+        self._host.runner.guard = SlotGuard(self._states, lambda: self.rebalancing)
+
+    def _changed(self) -> None:
+        for listener in self.listeners:
+            listener()
+
+    def _hand_over(self, handover: Handover) -> None:
+        for listener in self.handover_listeners:
+            listener(handover)
+
+    # ------------------------------------------------------------ snapshots
+    @property
+    def checksum(self) -> int:
+        return 0 if self.number is None else xxh3_64_intdigest(self.packed())
+
+    def packed(self) -> bytes:
+        if self.number is None:
+            return b""
+        return msgspec.msgpack.encode(
+            _Packed(self.number, self.directory, self.map.ranges(), self._last_move, self.outgoing, self.incoming)
+        )
+
+    def restore(self, packed: bytes, keyspace: Keyspace) -> None:
+        if not packed and self.number is None:
+            return
+        try:
+            state = msgspec.msgpack.decode(packed, type=_Packed) if packed else _Packed(0, Directory(), [], 0, None, {})
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise InvariantError(f"the shard state of the snapshot is damaged: {error}") from error
+        self.number = state.number if packed else None
+        self.directory, self.map, self._last_move = state.directory, SlotMap(state.ranges), state.last_move
+        self.outgoing, self.incoming = state.outgoing, state.incoming
+        if packed:
+            self._install_guard(keyspace)
+        else:
+            keyspace.slot_states = self._host.runner.guard = None
+        self._changed()
