@@ -40,6 +40,7 @@ nav:
       - operations/security.md
       - operations/tls.md
       - operations/cluster.md
+      - operations/sharding.md
       - operations/upgrades.md
       - operations/backup.md
       - operations/monitoring.md

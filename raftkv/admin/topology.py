@@ -10,7 +10,7 @@ import secrets
 import socket
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -39,10 +39,12 @@ class Member:
     http_port: int
     directory: Path
     """The directory that holds ``data``, ``pid`` and ``log``."""
+    shard: int = 0
 
     @property
     def node_id(self) -> str:
-        return f"n{self.number}"
+        """The id, which is unique across the shards of a cluster."""
+        return f"s{self.shard}-n{self.number}" if self.shard else f"n{self.number}"
 
     @property
     def client(self) -> tuple[str, int]:
@@ -84,6 +86,18 @@ def fixed_layout(count: int, port: int, data: Path) -> list[Member]:
             index + 1, port + index, port + PEER_OFFSET + index, port + HTTP_OFFSET + index, data / f"node{index + 1}"
         )
         for index in range(count)
+    ]
+
+
+def in_shard(members: Sequence[Member], shard: int) -> list[Member]:
+    """Return ``members`` as the nodes of ``shard``, with the same ports. Shard 0 keeps the ids and directories of an
+    unsharded cluster; the others get a subdirectory each.
+    """
+    if shard == 0:
+        return list(members)
+    return [
+        replace(member, shard=shard, directory=member.directory.parent / f"shard{shard}" / member.directory.name)
+        for member in members
     ]
 
 

@@ -3,6 +3,7 @@ directory.
 
 ``cluster`` is a fresh three-node cluster, and ``make_cluster(nodes=5, fsync="no")`` starts a custom one.
 ``shared_cluster`` is reused by consecutive tests, and is healed and emptied before each test. Nodes are numbered from 0.
+``make_sharded(shards=3, nodes=1)`` starts a sharded cluster.
 Tests always wait for a condition, with a deadline. The nodes' logs are shown when a test fails.
 """
 
@@ -21,11 +22,12 @@ import pytest
 from chaos.cluster import Cluster, wait_until
 from chaos.load import Load
 from chaos.power import Power, build
+from chaos.shards import ShardedCluster
 from raftkv.admin.topology import Member
 from raftkv.versions import LATEST
 from tests.forks import FORKS, ForkServer
 from tests.integration.releases import Releases
-from tests.ports import free_layout
+from tests.ports import free_layout, free_ports
 
 # ------------------------------------------------------------------------ fixtures
 CLUSTERS: pytest.StashKey[list[Cluster]] = pytest.StashKey()
@@ -79,6 +81,38 @@ def make_cluster(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cal
             kill_cluster(cluster)
     for cluster in clusters:
         assert_no_internal_errors(cluster)
+
+
+@pytest.fixture
+def make_sharded(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Callable[..., ShardedCluster]]:
+    """Start sharded clusters that are killed after the test: ``make_sharded(shards=3, nodes=1, spares=0, fsync="no")``.
+
+    The slots are spread over the ``shards``. The ``spares`` are further shards that run but have not been added, so
+    ``make_sharded(1, spares=1)`` is an unsharded cluster that can grow. ``proxy=True`` opens the proxy ports.
+    """
+    made: list[ShardedCluster] = []
+    shown = request.node.stash.setdefault(CLUSTERS, [])
+    defaults = {} if request.node.get_closest_marker("soak") else SHORT_SEGMENTS
+
+    def make(shards: int = 2, nodes: int = 1, spares: int = 0, **settings: Any) -> ShardedCluster:
+        directory = tmp_path / f"sharded{len(made) + 1}"
+        sharded = ShardedCluster(directory, nodes, ports=free_ports, **defaults | settings)
+        made.append(sharded)
+        try:
+            sharded.start(shards, spares)
+        finally:
+            shown.extend(sharded.shards)
+        return sharded
+
+    try:
+        yield make
+    finally:
+        for sharded in made:
+            for shard in sharded.shards:
+                kill_cluster(shard)
+    for sharded in made:
+        for shard in sharded.shards:
+            assert_no_internal_errors(shard)
 
 
 def wait_for_version(cluster: Cluster) -> None:
