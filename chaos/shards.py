@@ -25,7 +25,7 @@ PLAN_WITHIN_S: Final = 120.0
 class ShardedCluster:
     """Shards of ``nodes`` local processes each. ``settings`` are server settings that apply to every node.
 
-    ``ports`` returns the given number of free ports. With ``proxy``, every node also opens a proxy port.
+    ``ports`` returns the given number of free ports, none twice. With ``proxy``, every node opens a proxy port.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class ShardedCluster:
         directory: Path,
         nodes: int = 1,
         *,
-        ports: Callable[[int], list[int]] = free_ports,
+        ports: Callable[[int], list[int]],
         proxy: bool = False,
         **settings: object,
     ) -> None:
@@ -69,13 +69,13 @@ class ShardedCluster:
         for index in range(1, shards):
             self.add(index)
 
-    def prepare(self) -> Cluster:
+    def prepare(self, spare_nodes: int = 0) -> Cluster:
         """Lay out one more shard without starting it, so that its arguments or patches can be set."""
-        ports = self._ports(4 * self._nodes)
-        members = free_layout(self._nodes, self._directory, among=ports)
-        shard = Cluster(in_shard(members, len(self.shards)), **self._settings)  # type: ignore[arg-type]  # no "spares"
+        nodes = self._nodes + spare_nodes
+        members = free_layout(nodes, self._directory, among=self._ports(3 * nodes))
+        shard = Cluster(in_shard(members, len(self.shards)), spare_nodes, **self._settings)
         self.shards.append(shard)
-        self.proxy_ports.append(ports[-self._nodes :] if self._proxy else [])
+        self.proxy_ports.append(self._ports(nodes) if self._proxy else [])
         for node, port in enumerate(self.proxy_ports[-1]):
             shard.extra_env[node] = {"RAFTKV_PROXY_LISTEN": f"{LOOPBACK}:{port}"}
         return shard
@@ -144,7 +144,7 @@ class ShardedCluster:
         plan = self.admin(*words)
         if wait and "DRYRUN" not in words:
             status = self.wait_idle()
-            assert not status["error"], f"the plan failed: {status['error']}"
+            assert not status["last_error"], f"the plan failed: {status['last_error']}"
         return plan
 
     def wait_idle(self, within_s: float = PLAN_WITHIN_S) -> Json:
@@ -156,7 +156,7 @@ class ShardedCluster:
                 last.update(self.status())
             except (OSError, RaftKVError):
                 return False
-            return not last["plan"] and not last["moves"]
+            return last["phase"] == "idle" and not last["moves"]
 
         try:
             wait_until(idle, "the plan is finished", within_s)
@@ -206,7 +206,7 @@ def slot_of(key: str | bytes) -> int:
 
 
 def _slots(shard: Json) -> set[int]:
-    return {slot for first, last in shard["slots"] for slot in range(first, last + 1)}
+    return {slot for first, last in shard["ranges"] for slot in range(first, last + 1)}
 
 
 def _wait_serving(shard: Cluster) -> None:
