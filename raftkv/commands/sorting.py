@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftkv.commands.args import STRING_BYTES_MAX, parse_float, parse_int, syntax_error
 from raftkv.commands.events import LIST, emits_or_deletes
 from raftkv.commands.registry import Argv, Context, command
+from raftkv.commands.slots import check_pattern
 from raftkv.commands.traits import ExecutedCommand, Growth, KeywordKeys
 from raftkv.errors import CommandError, WrongTypeError
 from raftkv.protocol.replies import Reply
@@ -176,6 +177,10 @@ def _elements(db: Database, value: Any, options: _Options) -> Sequence[bytes]:
 
 def _sorted(ctx: Context, argv: Argv, *, may_store: bool) -> Reply:
     options = _parse(argv[2:], may_store=may_store)
+    if ctx.keyspace.slot_states is not None:
+        check_pattern("BY", options.by or b"", argv[1])
+        for pattern in options.get:
+            check_pattern("GET", pattern, argv[1])
     value = ctx.db.get(argv[1])
     if value is not None and type_name(value) not in ("list", "set", "zset"):
         raise WrongTypeError

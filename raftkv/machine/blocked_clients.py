@@ -16,6 +16,10 @@ The log does not show which one the client is waiting for. So all attempts share
 and the element is put back only if none of them was delivered. Before cluster version 5, the attempt that was logged last
 replaced the other, which could deliver an element twice.
 
+When a slot is frozen for a move to another shard, its blocked commands get the reply WRONGSHARD and are sent again. An
+element can be put back only on the shard that popped it, so the move cannot commit until each origin has confirmed its
+deliveries, with LEAVE or a later ASK. Putting an element back aborts the move.
+
 In a log entry this is a group of kind WAITING. Its first command is one of these; ASK is followed by the blocking command:
 
 =====================================================  =================================================================
@@ -47,9 +51,11 @@ from raftkv.errors import CommandError, InvariantError
 from raftkv.machine.batch import SESSION_ID_BYTES, WAITING, Group, SessionRequest
 from raftkv.machine.runner import Runner
 from raftkv.machine.sessions import Sessions
+from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, Reply
 from raftkv.store.keyspace import DATABASES, Keyspace, type_name
+from raftkv.store.slots import key_slot
 from raftkv.versions import V5
 
 ASK: Final = b"ASK"
@@ -106,9 +112,13 @@ class BlockedCommand:
     reply_index: int = 0
     """The index of the entry that gave this attempt its reply."""
     undo: list[Argv] = field(default_factory=list)
-    """The commands that put back the elements that this command took."""
+    """The commands that put back the elements that this command took. The first argument of each is its only key."""
     retried: bool = False
     """Whether the client's node has retried the request, and so gets the reply by applying the log itself."""
+
+    def may_return_to(self, slots: range) -> bool:
+        """Return whether undoing the command would change a key in one of ``slots``."""
+        return any(key_slot(argv[1]) in slots for argv in self.undo)
 
     def packed(self) -> PackedCommand:
         """Serialize the command for a snapshot."""
@@ -366,8 +376,10 @@ class BlockedClients:
         refusal = self._runner.refusal if context.version > 2 else None  # or of disk (older versions do lose it)
         if refusal is not None:
             self._runner.set_refusal(None)
-        is_undone = bool(blocked.undo) or _is_nil_or_error(blocked.reply)
+        is_undone = bool(blocked.undo) or (_is_nil_or_error(blocked.reply) and not _is_redirect(blocked.reply))
         for argv in blocked.undo:
+            if self._runner.guard is not None:
+                self._runner.guard.thaw(key_slot(argv[1]))
             (reply,) = self._runner.run_atomically(context, (argv,))
             if not reply or isinstance(reply, CommandError):
                 is_undone = False
@@ -445,6 +457,24 @@ class BlockedClients:
     def next_expiry_ms(self) -> int | None:
         """A lower bound on the time of the next timeout, or None if no blocked command has one."""
         return self._deadlines[0][0] if self._timed else None
+
+    # ------------------------------------------------------------ moves between shards
+    def redirect(self, slots: range) -> None:
+        """End the waits for keys in ``slots`` with WRONGSHARD, oldest first."""
+        found: dict[tuple[int, int], tuple[int, BlockedCommand]] = {}
+        for db_key in sorted(db_key for db_key in self._queues if key_slot(db_key[1]) in slots):
+            found.update((since, (key_slot(db_key[1]), blocked)) for since, blocked in self._queues[db_key].items())
+        for since in sorted(found):
+            slot, blocked = found[since]
+            self._complete(blocked, SlotError(slot))
+
+    def unconfirmed(self, slots: range) -> list[bytes]:
+        """Return the origins that may still put an element back into one of ``slots``."""
+        return [
+            origin
+            for origin, clients in self.by_origin.items()
+            if any(command.undo and command.may_return_to(slots) for command in clients.values())
+        ]
 
     # ------------------------------------------------------------ bookkeeping
     def _toggle_checksum(self, blocked: BlockedCommand) -> None:
@@ -582,6 +612,18 @@ def _is_nil_or_error(reply: tuple[bytes, bytes] | None) -> bool:
     return reply is None or reply[1].startswith((b"_", b"-"))
 
 
+def _is_redirect(reply: tuple[bytes, bytes] | None) -> bool:
+    """Return whether the reply lets a client send its command anew. No copy of the old request may run after that."""
+    return reply is not None and reply[1].startswith(b"-%b " % SlotError.code.encode())
+
+
+def node_of(origin: bytes) -> str:
+    """Return the node id in ``origin``, a name of the form ``<node id>/<suffix>`` that identifies one run of a node's
+    process.
+    """
+    return origin.decode(errors="replace").rpartition("/")[0]
+
+
 def _run_of(args: Argv) -> SessionRequest | None:
     """Extract the client session fields from the arguments of a request to block, or return None if there are none.
 
@@ -688,6 +730,7 @@ def check_packed(rows: Iterable[PackedCommand]) -> None:
             command.database >= DATABASES
             or (command.reply is None and not command.argv)
             or (command.argv and not _blocks(command.argv))
+            or any(len(argv) < 2 for argv in command.undo)
         ):
             msg = f"snapshot is damaged: a client waits in database {command.database} for {command.argv[:2]!r}"
             raise InvariantError(msg)

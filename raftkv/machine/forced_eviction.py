@@ -3,21 +3,21 @@
 Every replica must choose the same keys, so the choice uses only replicated state. LRU and LFU statistics are local to
 each node; only the ordinary evictions, which the leader proposes, can use them. Under a ``volatile-`` policy this
 module picks the keys that expire soonest. Otherwise it picks the keys of consecutive hash slots, starting at a random
-slot.
+slot. Keys that are being copied to another shard are never evicted.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
-from itertools import chain
+from itertools import chain, filterfalse
 from random import Random
 
 from raftkv.commands.random_draws import draw
 from raftkv.commands.registry import Context
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import KEY_BYTES, total_bytes
-from raftkv.store.slots import SLOTS
+from raftkv.store.slots import SLOTS, key_slot
 
 
 def choose_victims(context: Context, wanted: int, *, expiring: bool) -> tuple[dict[int, list[bytes]], int]:
@@ -46,7 +46,7 @@ def in_common_order(
 def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, bytes]]:
     used = [(number, database) for number, database in enumerate(databases) if database.size]
     first = draw(rng, SLOTS)
-    for slot in chain(range(first, SLOTS), range(first)):
+    for slot in filterfalse(databases[0].frozen_slots.__contains__, chain(range(first, SLOTS), range(first))):
         for number, database in used:
             for key in database.bucket(slot):
                 yield number, key
@@ -55,6 +55,8 @@ def _by_slot(databases: list[Database], rng: Random) -> Iterator[tuple[int, byte
 def _by_deadline(databases: list[Database], limit: int) -> Iterator[tuple[int, bytes]]:
     def soonest(number: int) -> Iterator[tuple[int, int, bytes]]:
         database = databases[number]
-        return ((database.expiries[key], number, key) for key in database.soonest_keys(limit))
+        frozen = database.frozen_slots if database.expiries else range(0)
+        keys = database.soonest_keys(limit + sum(len(database.bucket(slot)) for slot in frozen))
+        return ((database.expiries[key], number, key) for key in keys if not (frozen and key_slot(key) in frozen))
 
     return ((number, key) for _, number, key in merge(*map(soonest, range(len(databases)))))

@@ -7,13 +7,15 @@ still within its window, new transactions are refused: evicting a result early w
 
 The window and the capacity are settings of the node that received the request. They are written to the log with the
 transaction, so that all replicas decide alike.
+
+A retry goes to the shard that owns the transaction's keys by then, so each result records their slot and moves with it.
 """
 
 from __future__ import annotations
 
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -22,6 +24,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, Context
+from raftkv.commands.slots import data_command, slot_keys
 from raftkv.errors import BusyError, CommandError, InvariantError, ProtocolError, UnknownOutcomeError
 from raftkv.machine.batch import TXN, Group
 from raftkv.machine.components import control_group
@@ -30,6 +33,8 @@ from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.protocol.sizes import exceeds
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import key_slot
+from raftkv.versions import V7
 
 RECEIPTS: Final = b"receipts"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
@@ -45,7 +50,10 @@ ERROR_BYTES_FREE: Final = 512
 the releases that replicas run.
 """
 DIGEST_BYTES: Final = 16
-_HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIQ")
+_HEAD: Final = struct.Struct(f"!{DIGEST_BYTES}sQQIII")
+_UNRECORDED: Final = 0
+_NO_SLOT: Final = 1
+_FIRST_SLOT: Final = 2
 
 
 class _Head(NamedTuple):
@@ -55,6 +63,8 @@ class _Head(NamedTuple):
     entry: int
     stamp_ms: int
     window_ms: int
+    place: int
+    """_FIRST_SLOT plus the slot of the keys, _NO_SLOT unless they have exactly one, or _UNRECORDED before version 7."""
     size: int
 
 
@@ -94,6 +104,9 @@ class IdempotencyCache:
         self.by_name: OrderedDict[bytes, bytes] = OrderedDict()
         self.size = 0
         self.checksum = 0
+        self._by_slot: dict[int, dict[bytes, None]] = {}
+        self.unmovable_until_ms = 0
+        """The time until which a result that has no recorded slot is guaranteed to be kept."""
 
     def apply(self, context: Context, args: Argv) -> Reply:
         """Run a transaction, unless its idempotency key was used before; in that case reuse the cached replies.
@@ -122,7 +135,9 @@ class IdempotencyCache:
         if isinstance(replies, CommandError):
             return replies  # refused as a whole: the next attempt may run
         encoded, size = _encoded(replies, proto)
-        self._store(name, _HEAD.pack(fingerprint, context.index, now_ms, window_ms, OVERHEAD_BYTES + size) + encoded)
+        place = _place_of(commands) if context.version >= V7 or context.keyspace.slot_states else _UNRECORDED
+        head = _HEAD.pack(fingerprint, context.index, now_ms, window_ms, place, OVERHEAD_BYTES + size)
+        self._store(name, head + encoded)
         return [context.index, 0, Raw(encoded)]
 
     def collect(self, now_ms: int) -> None:
@@ -131,6 +146,26 @@ class IdempotencyCache:
             if not self.by_name or self._oldest().stamp_ms + AGE_MS_MAX > now_ms:
                 return
             self._evict_oldest()
+
+    def records_in(self, slots: range) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the names and records of ``slots``. The cache may change between the items."""
+        for name in self._names_in(slots):
+            if (record := self.by_name.get(name)) is not None and _head(record).place - _FIRST_SLOT in slots:
+                yield name, record
+
+    def adopt(self, records: Iterable[tuple[bytes, bytes]], index: int) -> None:
+        """Add records from another shard, whose log indexes mean nothing here, as results of the entry ``index``."""
+        for name, record in records:
+            if name not in self.by_name:  # otherwise a retry is refused with REUSED, and does not run either
+                self._store(name, _HEAD.pack(*_head(record)._replace(entry=index)) + record[_HEAD.size :])
+
+    def drop_slots(self, slots: range) -> None:
+        """Remove the records that have moved to another shard."""
+        for name in self._names_in(slots):
+            self._remove(name)
+
+    def _names_in(self, slots: range) -> list[bytes]:
+        return [name for slot in slots for name in self._by_slot.get(slot, ())] if self._by_slot else []
 
     def _make_space(self, capacity: int, now_ms: int) -> None:
         while self.size >= capacity:
@@ -149,9 +184,22 @@ class IdempotencyCache:
     def _store(self, name: bytes, record: bytes) -> None:
         self.by_name[name] = record
         self._count(name, record, 1)
+        head = _head(record)
+        if head.place >= _FIRST_SLOT:
+            self._by_slot.setdefault(head.place - _FIRST_SLOT, {})[name] = None
+        elif head.place == _UNRECORDED:
+            self.unmovable_until_ms = max(self.unmovable_until_ms, head.stamp_ms + head.window_ms)
 
     def _evict_oldest(self) -> None:
-        self._count(*self.by_name.popitem(last=False), -1)
+        self._remove(next(iter(self.by_name)))
+
+    def _remove(self, name: bytes) -> None:
+        record = self.by_name.pop(name)
+        self._count(name, record, -1)
+        if (slot := _head(record).place - _FIRST_SLOT) >= 0:
+            del self._by_slot[slot][name]
+            if not self._by_slot[slot]:
+                del self._by_slot[slot]
 
     def _count(self, name: bytes, record: bytes, sign: int) -> None:
         self.size += sign * _HEAD.unpack_from(record)[-1]
@@ -162,7 +210,8 @@ class IdempotencyCache:
 
     def restore(self, packed: bytes, _keyspace: Keyspace) -> None:
         self.by_name.clear()
-        self.size = self.checksum = 0
+        self._by_slot.clear()
+        self.size = self.checksum = self.unmovable_until_ms = 0
         if not packed:
             return
         try:
@@ -170,6 +219,19 @@ class IdempotencyCache:
                 self._store(name, record)
         except (msgspec.DecodeError, struct.error) as error:
             raise InvariantError(f"the idempotency cache of the snapshot is damaged: {error}") from error
+
+
+def belongs_to(record: bytes, slots: range) -> bool:
+    """Return whether a record from another shard is well-formed and has one of ``slots``."""
+    if len(record) <= _HEAD.size:
+        return False
+    head = _head(record)
+    return head.place - _FIRST_SLOT in slots and head.window_ms <= AGE_MS_MAX
+
+
+def _place_of(commands: Sequence[Argv]) -> int:
+    slots = {key_slot(key) for argv in commands for key in slot_keys(data_command(argv), argv)}
+    return _FIRST_SLOT + slots.pop() if len(slots) == 1 else _NO_SLOT
 
 
 def _head(record: bytes) -> _Head:

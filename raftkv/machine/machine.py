@@ -372,11 +372,14 @@ class StateMachine:
         if kind == TXN:
             return self._run_transaction(context, group, commands)
         if kind == OPEN:
-            return self.sessions.open(self.index, ordinal, group.numbers[0], self.stamp_ms)
+            return self.sessions.open(self.index, ordinal, group.numbers[0], self.stamp_ms, self.shards.number or 0)
         if kind == WATCH:
             return self._watch(context, commands[0])
         if kind == WAITING:
-            return self.blocked.apply(context, commands, ordinal)
+            affected = self.blocked.apply(context, commands, ordinal)
+            if self.shards.outgoing is not None:
+                self.shards.deliveries_changed()
+            return affected
         if kind == DIGEST:
             self.verifier.compare(*group.numbers)
             return None

@@ -30,6 +30,7 @@ from raftkv.machine.forced_eviction import choose_victims
 from raftkv.machine.runner import Runner
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import key_slot
 
 MEMORY: Final = b"memory"
 NONE: Final = b"NONE"
@@ -118,6 +119,8 @@ class MemoryState:
             case [b"EVICT", revision, b"ANY" | b"EXPIRING" as which, *keys]:
                 if which == b"EXPIRING":
                     keys = list(filter(context.db.expiries.__contains__, keys))
+                if frozen := context.keyspace.frozen_slots:  # the keys may have been chosen before the move began
+                    keys = [key for key in keys if key_slot(key) not in frozen]
                 return self._evict(context, keys) if revision == b"%d" % self.revision else 0
             case [b"FULL", b"0" | b"1" as full]:
                 context.out_of_memory = full == b"1"

@@ -50,6 +50,23 @@ class EventualPlaceholder(Database):
         return bool(self.get(key))
 
 
+class RemoteDatabase(EventualPlaceholder):
+    """Stands in for an eventual database on a shard other than shard 0, where all of its keys are."""
+
+    __slots__ = ()
+
+    @staticmethod
+    def refusal() -> CommandError:
+        """Return the error for any access."""
+        return CommandError(
+            "this database is eventual, and eventual databases are not sharded; connect to a node of shard 0 or to a "
+            "proxy port"
+        )
+
+    def get(self, _key: bytes) -> Any:
+        raise self.refusal()
+
+
 def modes_group(databases: Iterable[int]) -> Group:
     """Build the log record that makes the given databases eventually consistent."""
     return Group(MODES, 0, 1, encode_command([EVENTUAL, *(b"%d" % number for number in databases)]))
@@ -70,9 +87,13 @@ def check(commands: Sequence[Argv]) -> list[int]:
 def make_eventual(keyspace: Keyspace, known: Collection[int], wanted: Iterable[int]) -> tuple[int, ...]:
     """Make the ``wanted`` databases eventually consistent, and return the numbers of all databases that now are.
 
-    Raise CommandError if a database that would change mode has keys.
+    Raise CommandError if a database that would change mode has keys, or may have some on another shard.
     """
     new = sorted(set(wanted) - set(known))
+    if new and keyspace.slot_states is not None:
+        raise CommandError(
+            f"database {new[0]} cannot become eventual in a sharded cluster: any shard may hold its keys"
+        )
     for number in new:
         if keyspace.databases[number].size:
             raise CommandError(f"database {number} holds keys: only an empty one can become eventual")

@@ -19,6 +19,8 @@ REPLIES_MAX: Final = 1024
 """The maximum number of unacknowledged replies per session. Further requests are refused."""
 COLLECT_PER_ENTRY: Final = 16
 """The maximum number of expired sessions that one entry removes."""
+_ORDINAL_BITS: Final = 22
+"""The last four bytes of an ID hold the shard number and, in this many bits, the position in the entry."""
 
 
 class SessionError(CommandError):
@@ -43,14 +45,16 @@ class Sessions:
     def __init__(self) -> None:
         self.by_id: dict[bytes, Session] = {}
 
-    def open(self, index: int, ordinal: int, ttl_ms: int, now_ms: int) -> bytes:
+    def open(self, index: int, ordinal: int, ttl_ms: int, now_ms: int, shard: int = 0) -> bytes:
         """Open a session and return its ID as 32 hex digits. The ID is unique because it contains the log position.
 
         The ID also contains the timestamp. After recovery from a loss of quorum, the positions of lost entries are
-        reused, and a client whose session was lost must not be given another client's session.
+        reused, and a client whose session was lost must not be given another client's session. The shard number
+        is there for the same reason: a request that is sent to the wrong shard must find no session.
         """
         stamp = now_ms % 2**32
-        identity = index.to_bytes(8, "big") + stamp.to_bytes(4, "big") + ordinal.to_bytes(SESSION_ID_BYTES - 12, "big")
+        place = shard << _ORDINAL_BITS | ordinal
+        identity = index.to_bytes(8, "big") + stamp.to_bytes(4, "big") + place.to_bytes(SESSION_ID_BYTES - 12, "big")
         while len(self.by_id) >= SESSIONS_MAX:
             del self.by_id[next(iter(self.by_id))]
         self.by_id[identity] = Session(ttl_ms, now_ms)

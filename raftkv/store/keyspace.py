@@ -437,6 +437,11 @@ class Database:
         """Return the underlying dict of one slot. Callers must not modify it."""
         return self._buckets[slot] if self._buckets else {}
 
+    @property
+    def frozen_slots(self) -> range:
+        """The slots whose keys must not be evicted, because they are being copied to another shard."""
+        return self._keyspace.frozen_slots
+
     def used_slots(self) -> Iterator[int]:
         """Return the numbers of the non-empty slots, in order."""
         return compress(range(SLOTS), self._buckets)
@@ -530,7 +535,17 @@ class Database:
 class Keyspace:
     """The sixteen databases, their shared clock, and the library of scripts and functions."""
 
-    __slots__ = ("databases", "library", "local", "now_ms", "observed_expiry_ms", "slot_states", "snapshot_version")
+    __slots__ = (
+        "databases",
+        "frozen_slots",
+        "library",
+        "local",
+        "now_ms",
+        "observed_expiry_ms",
+        "rebalancing",
+        "slot_states",
+        "snapshot_version",
+    )
 
     def __init__(self) -> None:
         self.now_ms = 0
@@ -542,6 +557,10 @@ class Keyspace:
         """The lowest snapshot version that can hold every value type that was ever used. It never goes down."""
         self.slot_states: bytearray | None = None
         """The state of each slot (:mod:`raftkv.store.slots`), or None if the cluster is not sharded."""
+        self.frozen_slots = range(0)
+        """The slots that are being copied to another shard. Only expiry may change their keys."""
+        self.rebalancing = False
+        """Whether keys may be on their way between shards."""
         self.databases = [Database(self) for _ in range(DATABASES)]
         self.library = Library()
 

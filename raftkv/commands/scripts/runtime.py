@@ -12,6 +12,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
+from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.documents.budget import metered
 from raftkv.errors import CommandError, OutOfMemoryError
@@ -71,6 +72,7 @@ class ScriptRuntime:
         self._ctx = Context(Keyspace())
         """The context of the running script."""
         self._read_only = False
+        self._slot = ScriptSlot()
         self._time_us = 0
         """The time that TIME returns to the running script, or 0 until the script first calls TIME."""
         self._local_time_us = 0
@@ -109,9 +111,20 @@ class ScriptRuntime:
             ctx.out_of_memory = False
         self._ctx, self._read_only, self._time_us = ctx, reads, 0
         try:
-            return self.engine.run(program, argv[3:], count)
+            if ctx.keyspace.slot_states is None:
+                return self.engine.run(program, argv[3:], count)
+            return self._run_in_one_slot(program, argv[3:], count, flags)
         finally:
             ctx.db_index, ctx.out_of_memory = database, full
+
+    def _run_in_one_slot(self, program: Program, args: Argv, count: int, flags: Collection[bytes] | None) -> Reply:
+        if flags is not None and b"no-cluster" in flags:
+            raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
+        self._slot.begin(args[:count])
+        try:
+            return without_redirect(self.engine.run(program, args, count))
+        except CommandError as error:
+            return without_redirect(error.with_traceback(None))
 
     def _open_database(self) -> tuple[Database, tuple[Any, ...]] | None:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
@@ -124,7 +137,8 @@ class ScriptRuntime:
         if ctx.monitor is not None and ctx.monitor.clients:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
-        return db, db._fast_path_args([], writes=db.size > 0 and not self._read_only)
+        parts = db._fast_path_args([], writes=db.size > 0 and not self._read_only)
+        return db, parts if ctx.keyspace.slot_states is None else (*parts[:-1], self._slot.states)
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError."""
@@ -133,6 +147,8 @@ class ScriptRuntime:
             ctx.caller.check(ctx, _declaration_for(argv, ctx.version), argv)
         if ctx.monitor is not None and ctx.monitor.clients and argv[0] != SEED:
             ctx.monitor.script_called(ctx.db_index, argv)
+        if ctx.keyspace.slot_states is not None:
+            self._slot.check(ctx.keyspace, argv)
         found = self._direct.get(argv[0])
         if found is None:
             special = _SPECIAL.get(argv[0].upper())

@@ -10,6 +10,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct
 
+from raftkv.store.keyspace import DATABASES
 from raftkv.store.slots import SLOTS
 
 SHARDS_MAX: Final = 1024
@@ -58,6 +59,8 @@ class Directory(Struct, frozen=True):
     """Whether every shard knows of the plan, so that moves may begin."""
     id: str = ""
     """Identifies the sharded cluster, so that a group cannot become a shard of two."""
+    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES)], ...] = ()
+    """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
 
     def shard(self, number: int) -> Shard | None:
         """Return the shard with this number, if there is one."""

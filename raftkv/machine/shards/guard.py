@@ -7,15 +7,13 @@ then. The fast path reads the same state bytes, and leaves every command that it
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
 
 from raftkv.access.scripts import unwrap_script
-from raftkv.commands.registry import Argv, Context, lookup
+from raftkv.commands.registry import Argv, Context
+from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, slot_keys
 from raftkv.errors import CommandError
-from raftkv.store.slots import FOREIGN, OWNED, key_slot
-
-_WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
-"""The commands that would miss, or be undone by, keys on their way between shards."""
+from raftkv.machine.modes import RemoteDatabase
+from raftkv.store.slots import key_slot
 
 
 class SlotError(CommandError):
@@ -33,52 +31,39 @@ class CrossSlotError(CommandError):
     code = "CROSSSLOT"
 
     def __init__(self) -> None:
-        super().__init__(
-            "Keys in request don't hash to the same slot; give them a common hash tag, as in {user:1}:name and "
-            "{user:1}:email"
-        )
+        super().__init__(f"Keys in request don't hash to the same slot; {HASH_TAG_ADVICE}")
 
 
 class SlotGuard:
-    """Checks the keys of commands against the state of their slot. Its methods raise CommandError."""
+    """Checks the keys of commands against the state of their slot. The checks raise CommandError."""
 
-    def __init__(self, states: bytearray, is_rebalancing: Callable[[], bool]) -> None:
-        self._states = states
-        self._is_rebalancing = is_rebalancing
+    def __init__(self, thaw: Callable[[int], None]) -> None:
+        self.thaw = thaw
+        """Aborts the move that has frozen the given slot, if any, for a write that can neither wait nor be refused."""
 
     def check(self, context: Context, argv: Argv) -> None:
-        """Check one command."""
-        self.check_keys(context, self._keys_of(argv))
+        """Check one command. A malformed one passes, and fails when it runs."""
+        self.check_keys(context, _checked_keys(context, argv))
 
     def check_transaction(self, context: Context, commands: Sequence[Argv], watched: Iterable[bytes]) -> None:
         """Check a transaction as a whole."""
-        keys = [*watched]
-        for argv in commands:
-            try:
-                keys += self._keys_of(argv)
-            except CommandError as error:
-                if error.code == "TRYAGAIN":
-                    raise
-                # A malformed command fails alone, when it is checked in its turn.
-        self.check_keys(context, keys)
+        self.check_keys(context, [*watched, *(key for argv in commands for key in _checked_keys(context, argv))])
 
     def check_keys(self, context: Context, keys: Sequence[bytes]) -> None:
         """Check that the keys share a slot, and that this shard serves it."""
         if not keys:
             return
+        if type(context.db) is RemoteDatabase:
+            raise RemoteDatabase.refusal()
         slot = key_slot(keys[0])
         if len(keys) > 1 and any(key_slot(key) != slot for key in keys):
             raise CrossSlotError
-        state = self._states[slot]
-        # A logged read is refused with the writes around it, or it would overtake those that the client sends again.
-        if state != OWNED and (state == FOREIGN or not context.keyspace.local):
+        if not is_served(context.keyspace, slot):
             raise SlotError(slot)
 
-    def _keys_of(self, argv: Argv) -> list[bytes]:
-        argv = unwrap_script(argv)
-        command = lookup(argv)
-        if (command.alias_of or command.name) in _WHOLE_DATABASES and self._is_rebalancing():
-            raise CommandError(
-                f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code="TRYAGAIN"
-            )
-        return command.keys_of(argv)
+
+def _checked_keys(context: Context, argv: Argv) -> list[bytes]:
+    argv = unwrap_script(argv)
+    command = data_command(argv)
+    check_flush(context.keyspace, command, "TRYAGAIN")
+    return slot_keys(command, argv)

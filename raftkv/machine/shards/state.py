@@ -8,7 +8,7 @@ arrives. A source has one open move at a time, so an order with a newer id prove
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -16,16 +16,21 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError, InvariantError, OutOfMemoryError
+from raftkv.machine.blocked_clients import BlockedClients, node_of
+from raftkv.machine.modes import RemoteDatabase
 from raftkv.machine.runner import Runner
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Natural, ShardNumber, Slot
 from raftkv.machine.shards.guard import SlotGuard
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.machine.shards.transfer import check_part, drop_slots, install_part
+from raftkv.machine.shards.transfer import SlotData, check_part, drop_slots, expire_slots, install_part
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, FROZEN, OWNED, SLOTS
+
+_EPOCH_MAX: Final = (1 << 62) - 1
+"""The highest epoch that a snapshot can hold."""
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
@@ -39,6 +44,11 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
     epoch: Natural = 0
     stamp_ms: Natural = 0
     parts: Natural = 0
+
+    @property
+    def slots(self) -> range:
+        """The slots that move."""
+        return range(self.first, self.last + 1)
 
 
 class Incoming(msgspec.Struct, array_like=True):
@@ -71,13 +81,15 @@ class _Packed(msgspec.Struct, array_like=True):
     incoming: dict[ShardNumber, Incoming]
 
 
-class Host(Protocol):
-    """The parts of the state machine that a move affects, besides the keyspace."""
+class Host(SlotData, Protocol):
+    """The parts of the state machine that a move affects."""
 
     runner: Runner
     watches: Watches
+    blocked: BlockedClients
     eventual: tuple[int, ...]
     stamp_ms: int
+    expired_keys: int
 
 
 class ShardState:
@@ -95,7 +107,9 @@ class ShardState:
         self._last_move = 0
         self._states = bytearray()
         self.listeners: list[Callable[[], None]] = []
-        """Called after every order and after a snapshot is loaded. They must not change replicated state."""
+        """Called after every order, after a snapshot is loaded, and when :meth:`unconfirmed` may have changed. They must
+        not change replicated state.
+        """
         self.handover_listeners: list[Callable[[Handover], None]] = []
         """Called at ``Give``, before the keys are dropped, and at ``Take``, after they are installed."""
 
@@ -110,6 +124,17 @@ class ShardState:
         if move is not None and move.phase != "aborted" and move.first <= slot <= move.last:
             return True
         return any(item.parts and item.first <= slot <= item.last for item in self.incoming.values())
+
+    def unconfirmed(self, first: int | None = None, last: int = 0) -> list[str]:
+        """Return the nodes that have yet to confirm that elements popped from these slots, by default the frozen ones,
+        reached their blocked clients. ``Give`` is refused until there are none.
+        """
+        slots = self._host.keyspace.frozen_slots if first is None else range(first, last + 1)
+        return sorted({node_of(origin) for origin in self._host.blocked.unconfirmed(slots)})
+
+    def deliveries_changed(self) -> None:
+        """Handle a change in the state of blocked clients during a move."""
+        self._changed()
 
     # ------------------------------------------------------------ orders
     def apply(self, context: Context, args: Argv) -> Reply:
@@ -150,7 +175,8 @@ class ShardState:
             raise CommandError(
                 "a new shard must have no keys and no eventual databases; start it with empty directories"
             )
-        self.number, self.directory = order.number, order.directory
+        eventual = order.directory.eventual if order.number else self._host.eventual
+        self.number, self.directory = order.number, replace(order.directory, eventual=eventual)
         self._install_guard(keyspace)
 
     def _set_directory(self, directory: Directory) -> bool:
@@ -159,7 +185,7 @@ class ShardState:
         ahead = directory.revision - self.directory.revision
         if ahead < 1 or (ahead > 1 and self.number == 0):
             return False
-        self.directory = directory
+        self.directory = replace(directory, eventual=self.directory.eventual)
         return True
 
     # ------------------------------------------------------------ the source of a move
@@ -170,10 +196,19 @@ class ShardState:
             raise CommandError(f"shard {order.target} cannot receive slots from shard {self.number}")
         if not self._all_are(OWNED, order.first, order.last):
             raise CommandError(f"shard {self.number} does not own the slots {order.first}-{order.last}")
+        if max(self.map.epochs[order.first : order.last + 1]) >= _EPOCH_MAX:
+            raise CommandError(f"the slots {order.first}-{order.last} have reached their last epoch")
+        if (wait_ms := self._host.idempotency.unmovable_until_ms - context.now_ms) > 0:
+            raise CommandError(
+                f"slots cannot move for {-(-wait_ms // 1000)} s, until the idempotency keys that were used before the "
+                "upgrade have left idempotency_window_s",
+                code="TRYAGAIN",
+            )
         # Unlike a log index, this id keeps rising after a restore or a forced recovery has shortened the log.
         self._last_move = max(self._last_move + 1, context.now_ms)
         self.outgoing = Move(self._last_move, order.first, order.last, order.target)
         self._set_state(FROZEN, order.first, order.last)
+        self._host.blocked.redirect(self.outgoing.slots)
         return self._last_move
 
     def _open_move(self, move: int) -> Move:
@@ -187,13 +222,27 @@ class ShardState:
             raise CommandError(f"move {move.id} was aborted")
         if move.phase == "given":
             return
+        self._check_deliveries(move)
+        self._host.expired_keys += expire_slots(context.keyspace, move.slots)
         epoch = max(self.map.epochs[move.first : move.last + 1]) + 1
         self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts)
         self.map.assign(SlotRange(move.first, move.last, move.target, epoch))
         self._set_state(FOREIGN, move.first, move.last)
         self._hand_over(Handover(True, move.first, move.last, move.target, epoch))
         self._host.watches.drop_slots(move.first, move.last)
-        drop_slots(context.keyspace, move.first, move.last)
+        drop_slots(self._host, move.slots)
+
+    def _check_deliveries(self, move: Move) -> None:
+        if nodes := self.unconfirmed(move.first, move.last):
+            raise CommandError(
+                f"move {move.id} waits for {', '.join(nodes)} to confirm replies to blocked clients", code="TRYAGAIN"
+            )
+
+    def _thaw(self, slot: int) -> None:
+        move = self.outgoing
+        if move is not None and move.phase == "frozen" and slot in move.slots:
+            self._abort(orders.Abort(move.id))
+            self._changed()
 
     def _abort(self, order: orders.Abort) -> None:
         move = self._open_move(order.move)
@@ -227,7 +276,7 @@ class ShardState:
             raise CommandError(runner.refusal.message, code=runner.refusal.code)
         if runner.full:
             raise OutOfMemoryError
-        check_part(order.data, known.first, known.last)
+        check_part(self._host.keyspace, order.data, range(known.first, known.last + 1))
         known.parts.append(order.data)
         self.incoming[order.source] = known
 
@@ -238,10 +287,12 @@ class ShardState:
         expected = (order.move, order.first, order.last, order.parts)
         if known is None or (known.move, known.first, known.last, len(known.parts)) != expected:
             raise CommandError(f"the keys of move {order.move} of shard {order.source} are not staged here")
+        if not self._all_are(FOREIGN, order.first, order.last):  # no source can have given them
+            raise CommandError(f"shard {self.number} already owns some of the slots {order.first}-{order.last}")
         # The source may have reported keys as expired up to this time, and they must not return.
         context.keyspace.now_ms = self._host.stamp_ms = max(self._host.stamp_ms, order.stamp_ms)
         for part in known.parts:
-            install_part(context.keyspace, part)
+            install_part(self._host, part, order.stamp_ms, context.index)
         self.incoming[order.source] = Incoming(order.move)
         assert self.number is not None
         self.map.assign(SlotRange(order.first, order.last, self.number, order.epoch))
@@ -267,9 +318,14 @@ class ShardState:
                 self._set_state(OWNED, item.first, item.last)
         if self.outgoing is not None and self.outgoing.phase == "frozen":
             self._set_state(FROZEN, self.outgoing.first, self.outgoing.last)
-        self._host.runner.guard = SlotGuard(self._states, lambda: self.rebalancing)
+        for number in self.directory.eventual if self.number else ():
+            keyspace.databases[number] = RemoteDatabase(keyspace)
+        self._host.runner.guard = SlotGuard(self._thaw)
 
     def _changed(self) -> None:
+        keyspace, move = self._host.keyspace, self.outgoing
+        keyspace.frozen_slots = move.slots if move is not None and move.phase == "frozen" else range(0)
+        keyspace.rebalancing = self.rebalancing
         for listener in self.listeners:
             listener()
 

@@ -1,6 +1,7 @@
 """Packs the keys of a range of slots for a move, installs them on the target, and drops them on the source.
 
-A key that moves has not changed, so neither side reports it to change listeners.
+A key that moves has not changed, so neither side reports it to change listeners. A key that expires during a move is
+reported once: by the source if its deadline is not after ``Give``, and otherwise by the target.
 """
 
 from __future__ import annotations
@@ -8,12 +9,14 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Protocol
 
 import msgspec
 from msgspec import Meta
 
 from raftkv.errors import CommandError, InvariantError
+from raftkv.machine.idempotency import IdempotencyCache, belongs_to
+from raftkv.machine.modes import EventualPlaceholder
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.slots import key_slot
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
@@ -35,18 +38,40 @@ class _Table(msgspec.Struct, array_like=True):
 
 class _Part(msgspec.Struct, array_like=True):
     tables: list[_Table] = []
+    records: dict[bytes, bytes] = {}
+    """Records of the idempotency cache, by name."""
 
 
-def pack_slots(keyspace: Keyspace, first: int, last: int) -> Iterator[bytes]:
-    """Yield the keys of frozen slots in at least one part. Entries may be applied between the parts."""
+class SlotData(Protocol):
+    """The parts of the state machine that hold data by slot."""
+
+    keyspace: Keyspace
+    idempotency: IdempotencyCache
+
+
+def pack_slots(machine: SlotData, first: int, last: int) -> Iterator[bytes]:
+    """Yield the data of frozen slots in at least one part. Entries may be applied between the parts.
+
+    Raises CommandError if the state is being replaced meanwhile, since parts with missing keys must not be staged.
+    """
+    keyspace = machine.keyspace
+    parts = _parts(machine, range(first, last + 1))
+    while keyspace is machine.keyspace and keyspace.slot_states is not None:
+        if (part := next(parts, None)) is None:
+            return
+        yield msgspec.msgpack.encode(part)
+    raise CommandError("this node's state was replaced while it packed the slots", code="TRYAGAIN")
+
+
+def _parts(machine: SlotData, slots: range) -> Iterator[_Part]:
     part, size, count = _Part(), 0, 0
-    for number, database in enumerate(keyspace.databases):
+    for number, database in enumerate(machine.keyspace.databases):
         table = None
-        for slot in range(first, last + 1) if database.size else ():
+        for slot in slots if database.size else ():
             bucket = database.bucket(slot)
             for key in [*bucket]:
                 if size >= PART_BYTES or count >= PART_KEYS:
-                    yield msgspec.msgpack.encode(part)
+                    yield part
                     part, table, size, count = _Part(), None, 0, 0
                 if (value := bucket.get(key)) is None:  # it has expired meanwhile
                     continue
@@ -59,22 +84,37 @@ def pack_slots(keyspace: Keyspace, first: int, last: int) -> Iterator[bytes]:
                 if key in database.expiries:
                     table.deadlines[key] = database.expiries[key]
                 size, count = size + len(key) + len(packed), count + 1
-    yield msgspec.msgpack.encode(part)
+    for name, record in machine.idempotency.records_in(slots):
+        if size >= PART_BYTES:
+            yield part
+            part, size = _Part(), 0
+        part.records[name] = record
+        size += len(record)
+    yield part
 
 
-def check_part(data: bytes, first: int, last: int) -> None:
-    """Raise CommandError unless :func:`install_part` would succeed, with keys of the given slots only."""
+def check_part(keyspace: Keyspace, data: bytes, slots: range) -> None:
+    """Raise CommandError unless :func:`install_part` would succeed, with data of the given slots only."""
     try:
-        for table in msgspec.msgpack.decode(data, type=_Part).tables:
-            if not all(first <= key_slot(key) <= last for key, _ in _items(table)):
-                raise CommandError("the staged keys do not belong to the slots of their move")
-    except (msgspec.DecodeError, struct.error, ValueError, IndexError, KeyError, InvariantError):
+        part = msgspec.msgpack.decode(data, type=_Part)
+        keys = [key for table in part.tables for key, _ in _items(table)]
+    except (msgspec.DecodeError, struct.error, ValueError, LookupError, RecursionError, InvariantError, CommandError):
         raise CommandError("the staged keys cannot be read") from None
+    if not (
+        all(key_slot(key) in slots for key in keys) and all(belongs_to(item, slots) for item in part.records.values())
+    ):
+        raise CommandError("the staged keys do not belong to the slots of their move")
+    if any(isinstance(keyspace.databases[table.database], EventualPlaceholder) for table in part.tables):
+        raise CommandError("the staged keys belong to an eventual database")
 
 
-def install_part(keyspace: Keyspace, data: bytes) -> None:
-    """Add the keys of a part that passed :func:`check_part`, except those that have expired."""
-    for table in msgspec.msgpack.decode(data, type=_Part).tables:
+def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> None:
+    """Add, in the entry ``index``, a part that passed :func:`check_part`, without the keys that had expired by
+    ``given_ms``.
+    """
+    keyspace, part = machine.keyspace, msgspec.msgpack.decode(data, type=_Part)
+    now_ms, keyspace.now_ms = keyspace.now_ms, given_ms
+    for table in part.tables:
         for number in set(table.types):
             keyspace.mark_used(BY_NUMBER[number])
         with _unobserved(keyspace.databases[table.database]) as database:
@@ -82,14 +122,30 @@ def install_part(keyspace: Keyspace, data: bytes) -> None:
                 database.set(key, value)
                 if key in table.deadlines:
                     database.set_expiry(key, table.deadlines[key])
+    keyspace.now_ms = now_ms
+    machine.idempotency.adopt(part.records.items(), index)
 
 
-def drop_slots(keyspace: Keyspace, first: int, last: int) -> None:
-    """Remove the keys of a range of slots."""
-    for database in keyspace.databases:
+def expire_slots(keyspace: Keyspace, slots: range) -> int:
+    """Remove the expired keys of ``slots`` as active expiry does, and return their number."""
+    removed = 0
+    for database in keyspace.overdue():
+        expiries, never = database.expiries, keyspace.now_ms + 1
+        removed += database.delete_all([key for key in _keys(database, slots) if expiries.get(key, never) < never])
+    return removed
+
+
+def drop_slots(machine: SlotData, slots: range) -> None:
+    """Remove the data of a range of slots."""
+    for database in machine.keyspace.databases:
         if database.size:
             with _unobserved(database):
-                database.delete_all([key for slot in range(first, last + 1) for key in database.bucket(slot)])
+                database.delete_all(_keys(database, slots))
+    machine.idempotency.drop_slots(slots)
+
+
+def _keys(database: Database, slots: range) -> list[bytes]:
+    return [key for slot in slots for key in database.bucket(slot)]
 
 
 def _items(table: _Table) -> Iterator[tuple[bytes, Any]]:

@@ -123,6 +123,18 @@ class BlockedClients:
         if slot is not None:
             self._release_slot(slot)
 
+    def confirm(self, number: int) -> None:
+        """Log now, instead of at the next sweep, whether the client of the slot ``number`` received its last reply.
+
+        Nothing is needed while the client has a command in flight: it awaits that reply, or has confirmed it.
+        """
+        slot = self._slots.get(number)
+        if slot is None:
+            if number not in self._releasing:  # a copy of a request was logged after its client had left
+                self._submit_release(number, 0)
+        elif slot.request is None:
+            self.release(slot.client)
+
     def unblock(self, client: int, done: Applied, *, error: bool = False) -> None:
         """Unblock a client now. ``done`` receives 1 if the client was blocked, and otherwise 0."""
         slot = self._clients.get(client)

@@ -21,7 +21,7 @@ import msgspec
 
 from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.machine.batch import Group
-from raftkv.machine.blocked_clients import BlockedCommand, origin_exited_group, origin_unreachable_group
+from raftkv.machine.blocked_clients import BlockedCommand, node_of, origin_exited_group, origin_unreachable_group
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
 from raftkv.server.blocking.blocked_clients import BlockedClients, EncodedReply
@@ -147,6 +147,7 @@ class ReplyDispatcher:
         """Replies that have not been sent successfully, by origin."""
         self._cleaning_up: set[bytes] = set()
         """Origins with a cleanup entry in flight. They are sent no replies, because the elements may be put back."""
+        machine.shards.listeners.append(self._on_shards_changed)
 
     # ------------------------------------------------------------ during apply
     def on_reply(self, blocked: BlockedCommand) -> None:
@@ -172,6 +173,10 @@ class ReplyDispatcher:
         self._from_log = [reply for reply in self._from_log if reply.index <= applied]
         self._must_resubmit = True
         self._schedule()
+
+    def _on_shards_changed(self) -> None:
+        if self._machine.keyspace.frozen_slots and self._clients.origin in self._machine.blocked.by_origin:
+            self._schedule()
 
     def _check_leader(self) -> bool:
         """Return whether this node is the leader. On the first call in a new term as leader, also discard the unsent
@@ -199,6 +204,14 @@ class ReplyDispatcher:
         if self._must_resubmit:
             self._must_resubmit = False
             self._clients.resubmit_all()
+        self._confirm_deliveries()
+
+    def _confirm_deliveries(self) -> None:
+        """Log the outcome of this node's replies from frozen slots, which cannot move before that."""
+        if frozen := self._machine.keyspace.frozen_slots:
+            for blocked in [*self._machine.blocked.by_origin.get(self._clients.origin, {}).values()]:
+                if blocked.may_return_to(frozen):
+                    self._clients.confirm(blocked.client)
 
     def _send_replies(self, waits: Iterable[BlockedCommand]) -> None:
         by_origin: dict[bytes, list[BlockedReply]] = {}
@@ -254,6 +267,7 @@ class ReplyDispatcher:
             self._known_since[message.origin] = max(self._known_since.get(message.origin, 0), message.before)
         if message.origin == self._clients.origin:  # otherwise it is for an earlier incarnation
             self._deliver(message.replies)
+            self._confirm_deliveries()
 
     def resend_deliveries(self, node: str) -> None:
         """Tell ``node``, which has just reconnected, which replies to blocking commands are known to have been
@@ -288,6 +302,7 @@ class ReplyDispatcher:
         """
         for origin in list(self._delivered):
             self._prune_delivered(origin)
+        self._confirm_deliveries()
         origins = self._machine.blocked.by_origin
         if not origins or not self._check_leader():
             return
@@ -340,13 +355,6 @@ class ReplyDispatcher:
         """
         wait = self._machine.blocked.by_origin.get(origin, {}).get(client)
         return wait is not None and wait.sequence == sequence and wait.reply is not None
-
-
-def node_of(origin: bytes) -> str:
-    """Return the node id in ``origin``, a name of the form ``<node id>/<suffix>`` that identifies one run of a node's
-    process.
-    """
-    return origin.decode().rpartition("/")[0]
 
 
 def _reply_of(wait: BlockedCommand) -> BlockedReply:

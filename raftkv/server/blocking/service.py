@@ -10,11 +10,12 @@ from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import Group, encode_group
+from raftkv.machine.blocked_clients import node_of
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import GROUP_VERSIONS
 from raftkv.replicator import Applied
 from raftkv.server.blocking.blocked_clients import BlockedClients
-from raftkv.server.blocking.reply_dispatcher import BLOCKING_MARK, OriginState, ReplyDispatcher, node_of
+from raftkv.server.blocking.reply_dispatcher import BLOCKING_MARK, OriginState, ReplyDispatcher
 from raftkv.server.client_state import PendingGroup, PendingRequest
 from raftkv.server.runtime import Component, GroupEvents
 from raftkv.server.writes import LeaderTime, Ticker

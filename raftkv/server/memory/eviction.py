@@ -13,6 +13,7 @@ from random import Random
 from typing import Final, TypeAlias, TypeVar
 
 from raftkv.store.memory import DEADLINE_BYTES
+from raftkv.store.slots import key_slot
 from raftkv.store.usage import MemoryUsage
 
 T = TypeVar("T")
@@ -112,8 +113,14 @@ class EvictionSelector:
 
         The result includes the sample's top ``most`` keys under the eviction policy, and may include more.
         """
-        database, ledger = usage.database, usage.ledger
         count = int(share * self._candidates(usage) + self._rng.random())
+        frozen = usage.database.frozen_slots
+        if not frozen:
+            return self._sample(usage, count, most)
+        return [row for row in self._sample(usage, count, count) if key_slot(row[2]) not in frozen]
+
+    def _sample(self, usage: MemoryUsage, count: int, most: int) -> list[Row]:
+        database, ledger = usage.database, usage.ledger
         if self._order == "ttl":
             keys = database.sample_expiring(count, self._rng)
             return [(-database.expiries[key], ledger.row(key)[0], key) for key in keys if key not in usage.evicting]

@@ -11,9 +11,11 @@ from raftkv.errors import NoLeaderError, ProtocolError, UnknownOutcomeError
 from raftkv.machine.batch import PLAIN, Group, SessionRequest, commands_in, encode_group, header
 from raftkv.machine.blocked_clients import block_group
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards import orders
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.blocking import BLOCKING_MARK, BlockedClients, BlockedRequest, BlockingService, ReplyDispatcher
 from raftkv.server.blocking.reply_dispatcher import MAX_REPLY_BYTES, Message
+from tests.unit.machine.shard_machines import DIRECTORY, SLOT
 
 REPLY = (b"*2\r\n$1\r\nq\r\n$1\r\na\r\n",) * 2
 NO_LEADER = NoLeaderError("no leader")
@@ -429,3 +431,30 @@ def test_a_long_timeout_is_kept_and_leaves_no_timer_behind(node: Node) -> None:
     assert (len(node.timers), node.ticks) == (1, 0)
     node.run(1)
     assert node.ticks == 1
+
+
+@pytest.mark.parametrize("delivered_first", [True, False])
+def test_a_delivery_from_a_frozen_slot_is_confirmed_at_once(leader: Leader, delivered_first: bool) -> None:
+    leader.node.wait(1)
+    leader.node.settle()
+    leader.apply(
+        orders.order_group(orders.Enlist(0, DIRECTORY)), block_group(b"n1/a", 1, 1, 0, 0, [b"BLPOP", b"a", b"0"])
+    )
+    push = Group(PLAIN, 0, 1, encode_commands([[b"RPUSH", b"a", b"x"]]))
+    freeze = orders.order_group(orders.Freeze(SLOT, SLOT, 1))
+    if delivered_first:
+        leader.apply(push)
+        assert not leader.node.directives
+        leader.apply(freeze)
+    else:
+        leader.apply(push, freeze)
+    leader.dispatcher.step()
+    assert [text for text, _ in leader.node.directives] == ["LEAVE n1/a 1 1"]
+
+
+def test_a_reply_that_no_client_awaits_is_put_back_when_its_slot_is_frozen(node: Node) -> None:
+    node.wait(1)
+    node.settle()
+    node.clients.confirm(1)
+    node.clients.confirm(7)
+    assert [text for text, _ in node.directives] == ["LEAVE n1/a 7 0"]

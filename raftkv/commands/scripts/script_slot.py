@@ -1,0 +1,63 @@
+"""Confines a script to one hash slot on a sharded cluster: that of its declared keys, or else the first that it touches.
+
+A script may already have written when it touches another slot. So it gets an ordinary error, and never one that makes
+a node or client run the script again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv
+from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, slot_keys
+from raftkv.errors import CommandError
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import Reply
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import FOREIGN, OWNED, SLOTS, key_slot
+
+_REDIRECTS: Final = (b"-WRONGSHARD", b"-MOVED ", b"-ASK ")
+
+
+class ScriptSlot:
+    """The slot of the running script."""
+
+    def __init__(self) -> None:
+        self._slot: int | None = None
+        self.states = bytearray([FOREIGN]) * SLOTS
+        """Slot states in which only that slot is served, so that the fast path leaves all others to :meth:`check`."""
+
+    def begin(self, keys: list[bytes]) -> None:
+        """Start a script whose declared ``keys`` the shard has accepted."""
+        if self._slot is not None:
+            self.states[self._slot], self._slot = FOREIGN, None
+        if keys:
+            self._choose(key_slot(keys[0]))
+
+    def check(self, keyspace: Keyspace, argv: Argv) -> None:
+        """Raise CommandError unless the script may call ``argv``."""
+        command = data_command(argv)
+        check_flush(keyspace, command, CommandError.code)
+        slots = [key_slot(key) for key in slot_keys(command, argv)]
+        if not slots:
+            return
+        wanted = slots[0] if self._slot is None else self._slot
+        if slots.count(wanted) != len(slots):
+            raise CommandError(f"Script attempted to access keys that do not hash to the same slot; {HASH_TAG_ADVICE}")
+        if self._slot is None:
+            if not is_served(keyspace, wanted):
+                raise CommandError(
+                    "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
+                    "the script is sent to its shard"
+                )
+            self._choose(wanted)
+
+    def _choose(self, slot: int) -> None:
+        self._slot, self.states[slot] = slot, OWNED
+
+
+def without_redirect(reply: Reply) -> Reply:
+    """Return a script's reply, but as an ordinary error if it looks like a redirect."""
+    if isinstance(reply, CommandError) and (line := encode(reply, 2)).startswith(_REDIRECTS):
+        return CommandError(line[1:-2].decode(errors="replace"))
+    return reply

@@ -1,0 +1,63 @@
+"""The rules that keep a command within one hash slot on a sharded cluster (:mod:`raftkv.machine.shards.guard`)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import TABLE, Argv, Command, lookup
+from raftkv.errors import CommandError
+from raftkv.store.keyspace import Keyspace
+from raftkv.store.slots import FOREIGN, OWNED, key_slot
+
+_WHOLE_DATABASES: Final = frozenset({"FLUSHDB", "FLUSHALL", "SWAPDB"})
+HASH_TAG_ADVICE: Final = "give them a common hash tag, as in {user:1}:name and {user:1}:email"
+
+
+def is_served(keyspace: Keyspace, slot: int) -> bool:
+    """Return whether this shard may run a command for ``slot`` now.
+
+    A logged read is refused with the writes around it, or it would overtake those that the client sends again.
+    """
+    assert keyspace.slot_states is not None
+    state = keyspace.slot_states[slot]
+    return state == OWNED or (state != FOREIGN and keyspace.local)
+
+
+def data_command(argv: Argv) -> Command | None:
+    """Return the data command that ``argv`` calls, or None if it is malformed or calls something else.
+
+    Other commands are not registered during offline replay, so nothing replicated may depend on their declarations.
+    """
+    command = TABLE.get(argv[0])
+    if command is None or command.subcommands or command.arity != len(argv):
+        try:
+            command = lookup(argv)
+        except CommandError:
+            return None
+    return command if command.scope == "data" else None
+
+
+def slot_keys(command: Command | None, argv: Argv) -> list[bytes]:
+    """Return the arguments that must share a slot: the keys of a data command, or the channel of SPUBLISH."""
+    if command is not None:
+        return command.keys_of(argv)
+    return argv[1:2] if len(argv) == 3 and argv[0].upper() == b"SPUBLISH" else []
+
+
+def check_flush(keyspace: Keyspace, command: Command | None, code: str) -> None:
+    """Refuse, with the error ``code``, a command that would miss or be undone by keys on their way between shards."""
+    if keyspace.rebalancing and command is not None and (command.alias_of or command.name) in _WHOLE_DATABASES:
+        raise CommandError(
+            f"{command.name} cannot run while slots are moving; wait for the rebalance to end", code=code
+        )
+
+
+def check_pattern(option: str, pattern: bytes, key: bytes) -> None:
+    """Refuse a pattern of SORT unless every key that it can form is in the slot of ``key``."""
+    prefix, star, _ = pattern.partition(b"\0")[0].partition(b"*")
+    has_tag = 0 < prefix.find(b"{") + 1 < prefix.find(b"}", prefix.find(b"{") + 1)
+    if star and not (has_tag and key_slot(prefix) == key_slot(key)):
+        raise CommandError(
+            f"{option} option of SORT denied in Cluster mode when keys formed by the pattern may be in different slots; "
+            "begin the pattern with the hash tag of the sorted key, as in {user:1}:weight:*"
+        )
