@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.connection import Connection
-from raftkv.admin.topology import LOOPBACK, free_layout, free_ports, in_shard
+from raftkv.admin.topology import LOOPBACK, free_layout, in_shard
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import LATEST
