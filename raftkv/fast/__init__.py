@@ -7,6 +7,8 @@
   and :func:`run_each` and :func:`run_sessions` do the same for the input of many clients and for session requests;
 * :func:`read_groups` decodes the common parts of a log entry;
 * :func:`split_replies` and :func:`decode_scalars` take encoded replies apart;
+* :func:`split_by_shard` and :func:`merge_replies` divide a pipeline among shards and put its replies back in order,
+  and :func:`advance_replies` finds where replies end;
 * :func:`capture_strings` turns writes to plain strings in an eventual database into CRDT operations, and
   :func:`apply_strings` applies such operations from other members;
 * :class:`MemoryAccounting` tracks the size and the LRU/LFU data of each key while memory is limited, :func:`weigh`
@@ -42,11 +44,13 @@ try:
         ClientSocket,
         ExpiryIndex,
         MemoryAccounting,
+        advance_replies,
         apply_strings,
         capture_strings,
         decode_scalars,
         delete_keys,
         locate,
+        merge_replies,
         murmur,
         parse,
         patch,
@@ -58,6 +62,7 @@ try:
         run_sessions,
         scan,
         scan_groups,
+        split_by_shard,
         split_replies,
         stream_node,
         weigh,
@@ -88,6 +93,7 @@ except ImportError:
     )
     from raftkv.fast.plain_accounting import MemoryAccounting, weigh
     from raftkv.fast.plain_expiry_index import ExpiryIndex
+    from raftkv.fast.plain_proxy import advance_replies, merge_replies, split_by_shard
 
 FORM: Final = "python" if run is plain.run else "c"
 
@@ -96,11 +102,13 @@ __all__ = [
     "ClientSocket",
     "ExpiryIndex",
     "MemoryAccounting",
+    "advance_replies",
     "apply_strings",
     "capture_strings",
     "decode_scalars",
     "delete_keys",
     "locate",
+    "merge_replies",
     "murmur",
     "parse",
     "patch",
@@ -112,6 +120,7 @@ __all__ = [
     "run_sessions",
     "scan",
     "scan_groups",
+    "split_by_shard",
     "split_replies",
     "stream_node",
     "weigh",

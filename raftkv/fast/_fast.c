@@ -7,6 +7,7 @@
 #include "frames.h"
 #include "groups.h"
 #include "listpacks.h"
+#include "proxy.h"
 #include "replies.h"
 #include "run.h"
 #include "sessions.h"
@@ -337,6 +338,9 @@ static PyMethodDef FUNCTIONS[] = {
     {"scan", (PyCFunction)(void (*)(void))scan, METH_FASTCALL, NULL},
     {"scan_groups", (PyCFunction)(void (*)(void))scan_groups, METH_FASTCALL, NULL},
     {"split_replies", split_replies, METH_VARARGS, NULL},
+    {"split_by_shard", split_by_shard, METH_VARARGS, NULL},
+    {"merge_replies", merge_replies, METH_VARARGS, NULL},
+    {"advance_replies", advance_replies, METH_VARARGS, NULL},
     {"decode_scalars", decode_scalars, METH_O, NULL},
     {"run", (PyCFunction)(void (*)(void))run, METH_FASTCALL, NULL},
     {"run_each", (PyCFunction)(void (*)(void))run_each, METH_FASTCALL, NULL},

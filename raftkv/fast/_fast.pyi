@@ -21,3 +21,6 @@ from raftkv.fast.plain import write_replies as write_replies
 from raftkv.fast.plain_accounting import MemoryAccounting as MemoryAccounting
 from raftkv.fast.plain_accounting import weigh as weigh
 from raftkv.fast.plain_expiry_index import ExpiryIndex as ExpiryIndex
+from raftkv.fast.plain_proxy import advance_replies as advance_replies
+from raftkv.fast.plain_proxy import merge_replies as merge_replies
+from raftkv.fast.plain_proxy import split_by_shard as split_by_shard

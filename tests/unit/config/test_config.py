@@ -400,7 +400,7 @@ def test_config_set_accepts_what_config_get_shows(data):
     elif isinstance(one.kind, Name):
         value = data.draw(st.from_regex(one.kind.pattern, fullmatch=True))
     else:
-        value = data.draw(st.sampled_from(one.kind.options))
+        value = data.draw(st.sampled_from(getattr(one.kind, "choice", one.kind).options))
     assert one.kind.read(one.kind.show(value)) == value
 
 

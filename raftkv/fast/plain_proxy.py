@@ -1,0 +1,86 @@
+"""The proxy's hot functions in Python. They define the results of those in ``proxy.h``."""
+
+from __future__ import annotations
+
+import re
+from array import array
+from binascii import crc_hqx
+from typing import Final, TypeAlias
+
+from raftkv.fast.plain import parse
+
+Part: TypeAlias = tuple[int, bytes, int]
+"""A shard's number, its encoded commands, and their count."""
+
+_SIZE: Final = re.compile(rb"0|-?[1-9][0-9]{0,17}")
+_SIZE_MAX: Final = 2**31 - 1
+
+
+def split_by_shard(
+    data: bytes, count: int, owners: array[int], table: dict[bytes, int]
+) -> tuple[bytes, list[Part]] | None:
+    """Split ``count`` canonical commands by the owner of each one's first key. Return the index of each command's
+    part, as 16-bit numbers, and the parts. Return None if a command has no key that the table can find.
+
+    ``owners`` has a 16-bit shard number for each slot. ``table`` maps an upper-case name to the position of the first
+    key. A negative position is that of a key count, which the keys follow.
+    """
+    order, at = array("H"), 0
+    parts: dict[int, tuple[int, list[bytes]]] = {}
+    commands, end = parse(data, 0, max(count, 0), len(data), len(data))
+    if count < 1 or len(commands) < count or end < len(data):
+        return None
+    for argv in commands:
+        position = table.get(argv[0].upper(), 0)
+        key_at = position if position > 0 else 1 - position
+        if not position or key_at >= len(argv) or (position < 0 and argv[-position].startswith(b"0")):
+            return None
+        index, members = parts.setdefault(owners[_slot_of(argv[key_at])], (len(parts), []))
+        size = len(str(len(argv))) + 3 + sum(len(str(len(word))) + len(word) + 5 for word in argv)
+        order.append(index)
+        members.append(data[at : at + size])
+        at += size
+    return order.tobytes(), [(shard, b"".join(members), len(members)) for shard, (_, members) in parts.items()]
+
+
+def merge_replies(order: bytes, replies: list[bytes]) -> bytes | None:
+    """Put the replies to the parts from :func:`split_by_shard` in command order. Return None if they do not add up."""
+    offsets, merged = [0] * len(replies), []
+    for part in array("H", order):
+        if part >= len(replies):
+            return None
+        start = offsets[part]
+        offsets[part], missing = advance_replies(replies[part], start, 1)
+        if missing:
+            return None
+        merged.append(replies[part][start : offsets[part]])
+    return b"".join(merged) if offsets == [*map(len, replies)] else None
+
+
+def advance_replies(data: bytes | bytearray, at: int, missing: int) -> tuple[int, int]:
+    """Skip up to ``missing`` replies from offset ``at``. Return the new offset, and how many are still missing.
+
+    The elements of an unfinished aggregate count as missing, so a call with more data can continue from the result.
+    """
+    while missing > 0:
+        end = data.find(b"\n", at)
+        if end < at + 2 or data[end - 1] != ord("\r") or not data[at]:
+            break
+        mark, after = data[at], end + 1
+        if mark in b"$=!*~>%":
+            text = data[at + 1 : end - 1]
+            if not _SIZE.fullmatch(text) or (size := int(text)) > _SIZE_MAX:
+                break
+            if mark not in b"$=!":
+                missing += max(0, size) * (2 if mark == ord("%") else 1)
+            elif size >= 0:
+                after += size + 2
+                if after > len(data):
+                    break
+        at, missing = after, missing - 1
+    return at, missing
+
+
+def _slot_of(key: bytes) -> int:
+    tag, closed, _ = key.partition(b"{")[2].partition(b"}")
+    return crc_hqx(tag if tag and closed else key, 0) & 0x3FFF

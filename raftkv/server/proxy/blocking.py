@@ -1,0 +1,132 @@
+"""Blocking commands through the proxy.
+
+Closing the upstream connection when a client disconnects could lose an element that is already on its way here. So the
+proxy unblocks the command, waits for its reply, and puts back whatever that holds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.protocol.encoder import encode
+from raftkv.server.client_state import LINEARIZABLE, ResolvedCommand
+from raftkv.server.proxy.context import UNBLOCK, Sender
+from raftkv.server.proxy.router import STILL_MOVING, Router, decode, first_slot, keys_in, lost
+from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.store.slots import key_slot
+
+UNBLOCK_S: Final = 0.05
+"""The interval at which the request to unblock is repeated, because it may arrive before the command has blocked."""
+NILS: Final = frozenset({b"_\r\n", b"*-1\r\n", b"$-1\r\n"})
+
+
+class BlockedCommand:
+    """One blocking command, from its start until its reply is delivered or undone."""
+
+    def __init__(self, router: Router, sender: Sender, resolved: ResolvedCommand, timeout_ms: int) -> None:
+        self._router, self._sender, self._resolved = router, sender, resolved
+        self._slot = first_slot(keys_in(resolved.command, resolved.argv))
+        self._loop = asyncio.get_running_loop()
+        self._deadline = self._loop.time() + timeout_ms / 1000 if timeout_ms else None
+        self._upstream: Upstream | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_ending = False
+
+    def unblock(self) -> None:
+        """End the wait as a timeout would. The reply may still hold an element."""
+        self._is_ending = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._upstream is not None and not self._upstream.transport.is_closing():
+            self._upstream.transport.write(UNBLOCK)
+            self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
+
+    async def run(self) -> bytes:
+        """Return the encoded reply. The command follows its slot through any number of moves."""
+        router, db = self._router, self._sender.context.db
+        try:
+            argv, shard, is_resent = await self._pin_last_ids(), router.owner(db, self._slot), False
+            while True:
+                async for _ in router.attempts():
+                    began = self._loop.time()
+                    reply = await self._wait_at(shard, argv, is_resent=is_resent)
+                    if (redirect := router.redirect_in(reply)) is None:
+                        return reply
+                    shard, is_resent = redirect.shard, True
+                    if self._loop.time() - began > UNBLOCK_S:  # it was blocked there, so this is another move
+                        break
+                else:
+                    raise BusyError(STILL_MOVING)
+        except RaftKVError as error:
+            return encode(error, 2)
+
+    async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes:
+        pool = self._router.pool
+        upstream = self._upstream = await pool.lease(Destination(shard, self._sender.user))
+        upstream.is_patient = True
+        if self._is_ending:
+            self._timer = self._loop.call_later(UNBLOCK_S, self.unblock)
+        elif is_resent and self._deadline is not None:  # the shard would wait for the whole timeout again
+            self._timer = self._loop.call_later(max(0.0, self._deadline - self._loop.time()), self.unblock)
+        try:
+            reply, cause = await self._router.exchange(upstream, self._sender, [argv])
+        finally:
+            self._upstream = None
+            if self._timer is not None:
+                self._timer.cancel()
+            pool.release(upstream)
+        if cause:
+            raise lost(shard, cause, writes=self._resolved.command.write)
+        return reply
+
+    async def _pin_last_ids(self) -> Argv:
+        """Replace each ``$`` of XREAD by the stream's last id. After a move, ``$`` would skip entries."""
+        command, argv = self._resolved.command, self._resolved.argv
+        if command.name != "XREAD" or b"$" not in argv:
+            return argv
+        keys, argv = keys_in(command, argv), [*argv]
+        own = self._sender.but(unrestricted=True, consistency=LINEARIZABLE)
+        for at, key in enumerate(keys, len(argv) - len(keys)):
+            if argv[at] == b"$":
+                last = [b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]
+                entries = await self._router.call(own, last, key_slot(key), writes=False)
+                argv[at] = entries[0][0] if entries else b"0-0"
+        return argv
+
+    async def undo(self, reply: bytes) -> None:
+        """Put back what a reply holds that could not be delivered."""
+        command, argv = self._resolved.command, self._resolved.argv
+        if reply in NILS or reply.startswith(b"-") or command.blocking is None or not command.write:
+            return
+        value = _with_scores(command.name, decode(reply))
+        try:
+            for step in command.blocking.undo(argv, value):
+                if not await self._repeat_until_run(step):
+                    break
+        except RaftKVError as error:
+            self._router.node.log.warning(
+                "the proxy may have lost an element that it popped for a client that had disconnected",
+                command=command.name,
+                client=self._sender.context.address,
+                cause=str(error),
+            )
+
+    async def _repeat_until_run(self, argv: Argv) -> Any:
+        own = self._sender.but(unrestricted=True)
+        async for _ in self._router.attempts():
+            try:
+                return await self._router.call(own, argv, self._slot, writes=True)
+            except RaftKVError as error:
+                if error.code not in {BusyError.code, NoLeaderError.code}:
+                    raise
+        raise BusyError("its shard stayed unavailable")
+
+
+def _with_scores(name: str, reply: Any) -> Any:
+    """Turn the scores of a RESP2 reply into numbers, as the command's handler returned them."""
+    if name == "BZMPOP":
+        return [reply[0], [[member, float(score)] for member, score in reply[1]]]
+    return [*reply[:2], float(reply[2])] if name in {"BZPOPMIN", "BZPOPMAX"} else reply

@@ -1,0 +1,321 @@
+"""Client connections that see all shards as one keyspace.
+
+Authentication, ACL checks, limits and the order of replies are those of any connection. Only the paths differ: commands
+with keys go to their shards. While the cluster is unsharded, nothing is relayed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.fast.plain import ScannedGroup
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.server.client_state import CHANNEL, PATTERN, Client, ResolvedCommand, SubscriptionType
+from raftkv.server.commands.common import while_blocked
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections import (
+    Connection,
+    MovedError,
+    ReplySequencer,
+    blocking_timeout_ms,
+    has_hung_up,
+    identity_in,
+)
+from raftkv.server.proxy.blocking import NILS, BlockedCommand
+from raftkv.server.proxy.context import Sender, sender_of
+from raftkv.server.proxy.paths import Lanes, ShardPaths
+from raftkv.server.proxy.refusals import REFUSED, refusal_of
+from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
+from raftkv.server.proxy.server_commands import ACROSS_SHARDS, as_standalone, has_keyspace, with_all_keys
+from raftkv.server.proxy.subscriptions import RemoteSubscriptions, may_notify
+from raftkv.server.proxy.transactions import Transactions, check_queued, slots_in
+
+Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
+
+_NO_KIND: Final = -1
+"""A kind that no request has, so that every new request waits for those in flight."""
+_UNBLOCKED: Final = CommandError("client unblocked via CLIENT UNBLOCK", code="UNBLOCKED")
+
+
+class Clients:
+    """What the proxied connections of a node share."""
+
+    def __init__(self, router: Router) -> None:
+        self.router = router
+        self.lanes = Lanes()
+        self.by_id: dict[int, ProxiedConnection] = {}
+
+
+class ProxiedConnection(Connection):
+    """A connection with one keyspace. Server commands still describe the node that serves it."""
+
+    __slots__ = ("_blocked", "_clients", "_paths", "_router", "_subscriptions", "_transactions", "_unblocked_with")
+
+    _transactions: Transactions
+
+    def __init__(self, clients: Clients, previous: Client | None = None) -> None:
+        super().__init__(clients.router.node, previous)
+        self.redirects = False
+        self._clients, self._router = clients, clients.router
+        self._paths: ShardPaths | None = None
+        """None until the cluster is sharded."""
+        self._subscriptions: RemoteSubscriptions | None = None
+        self._blocked: tuple[BlockedCommand, asyncio.Task[bytes]] | None = None
+        self._unblocked_with: RaftKVError | None = None
+
+    @property
+    def _sender(self) -> Sender:
+        assert self._paths is not None
+        return self._paths.sender
+
+    @property
+    def _remote_subscriptions(self) -> RemoteSubscriptions:
+        if self._subscriptions is None:
+            self._subscriptions = RemoteSubscriptions(self._router, self.client)
+        return self._subscriptions
+
+    # ------------------------------------------------------------ lifecycle
+    def _accept(self) -> None:
+        super()._accept()
+        if not self.transport.is_closing():
+            self._clients.by_id[self.client.id] = self
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._clients.by_id.pop(self.client.id, None)
+        super().connection_lost(exc)
+        if self._paths is not None:
+            self._transactions.release()
+        if self._blocked is not None:
+            self._blocked[0].unblock()
+        if self._subscriptions is not None:
+            self._subscriptions.repair()
+
+    def shards_changed(self) -> None:
+        """Follow a change of the slot map, the list of shards or the eventual databases."""
+        self.refresh_dispatch()
+        if any(self.client.subscriptions or ()):
+            self._remote_subscriptions.repair()
+
+    def _select_paths(self) -> None:
+        super()._select_paths()
+        if not self._router.owners:
+            return
+        client = self.client
+        paths = self._paths or self._begin_relaying()
+        client.eventual = self._router.is_eventual(client.db)
+        paths.configure(sender_of(client, self.reader.consistency), self.reader, self.writer)
+        self.reader = self.writer = paths
+
+    def _select_raft_paths(self) -> None:
+        self.reader = self.node.readers.linearizable  # the base class keeps a reader of the same consistency
+        super()._select_raft_paths()
+
+    def _begin_relaying(self) -> ShardPaths:
+        client = self.client
+        self._paths = ShardPaths(self._router, self._clients.lanes)
+        self._transactions = Transactions(self._router, client)
+        self._kind = _NO_KIND
+        if client.tracking is not None or client.is_monitor or client.is_watcher or client.replica is not None:
+            self.close()  # it would miss the other shards without noticing
+        elif client.subscriptions is not None:
+            self._remote_subscriptions.adopt_shard_channels()
+        return self._paths
+
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
+        if isinstance(value, MovedError):  # it blocked before the cluster was sharded
+            self._backlog.appendleft(([resolved.argv], None, resolved))
+            return
+        super().finish(resolved, started, value)
+        if self._paths is not None and not self.client.watches:
+            self._transactions.release()
+        if self._subscriptions is not None and resolved.command.name.endswith(("UNSUBSCRIBE", "RESET")):
+            self._subscriptions.repair()
+
+    # ------------------------------------------------------------ admit
+    def _start_groups(self, groups: list[ScannedGroup]) -> bool:
+        return self._paths is None and super()._start_groups(groups)
+
+    def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
+        error = super()._admit(resolved)
+        if self._paths is None or (error is not None and error.code != "NOSPACE"):  # each shard knows its own space
+            return error
+        if (name := resolved.command.full_name) in REFUSED:
+            return refusal_of(name)
+        if self.client.transaction is not None:
+            try:
+                check_queued(name, eventual=self.client.eventual)
+            except CommandError as refusal:
+                return refusal
+        return None
+
+    def _redirects_channels(self, resolved: ResolvedCommand) -> bool:
+        return self._paths is None and super()._redirects_channels(resolved)
+
+    # ------------------------------------------------------------ blocking commands
+    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
+        timeout_ms = None if self._paths is None else blocking_timeout_ms(self.client, resolved)
+        if timeout_ms is None:
+            return super()._route_data(resolved, commands, at, raw)
+        if self._requests or self._routing.defer_if_paused(resolved.command, self.retry):
+            return 0
+        client = self.client
+        client.socket_state.last_command = resolved.command.full_name
+        command = BlockedCommand(self._router, self._sender, resolved, timeout_ms)
+        if self.is_half_closed or has_hung_up(self):  # the client may be gone, so it must not stay blocked
+            command.unblock()
+        else:
+            client.blocked, client.blocked_command = True, resolved.argv
+        self.suspend()
+        self._blocked = command, self._router.spawn(self._block(resolved, command))
+        return 1
+
+    async def _block(self, resolved: ResolvedCommand, command: BlockedCommand) -> bytes:
+        client, reply = self.client, await command.run()
+        is_gone = client.closing or (client.blocked and has_hung_up(self))
+        error, self._unblocked_with = self._unblocked_with, None
+        client.blocked, client.blocked_command, self._blocked = False, None, None
+        if is_gone:
+            self.close()
+            await command.undo(reply)
+            return reply
+        try:
+            self.finish(resolved, self.node.clock.monotonic(), error if error and reply in NILS else Raw(reply))
+        except Exception as failure:  # noqa: BLE001 -- ends this connection only
+            self.abandon("reply", failure)
+        self.resume()
+        return reply
+
+    async def unblock(self, *, error: bool) -> int:
+        """Handle CLIENT UNBLOCK for this client. Return 1 if it was blocked, and got no element first."""
+        if self._blocked is None:
+            return 0
+        command, task = self._blocked
+        self._unblocked_with = _UNBLOCKED if error else None
+        command.unblock()
+        return int(await asyncio.shield(task) in NILS)
+
+    # ------------------------------------------------------------ server commands
+    def _execute(self, resolved: ResolvedCommand, special: Special | None) -> int:
+        own = None if self._paths is None else self._handler_of(resolved)
+        return super()._execute(resolved, special if own is None else lambda _connection, _resolved: own(resolved))
+
+    def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
+        """Return the handler of a server command that this node cannot run by itself."""
+        command, client = resolved.command, self.client
+        match command.full_name:
+            case "EXEC" | "RAFT.ONCE":
+                return self._exec if self._is_transaction_remote(resolved) else None
+            case "WATCH":
+                return self._watch if client.transaction is None else None
+            case "SSUBSCRIBE":
+                return lambda item: self._remote_subscriptions.subscribe(item.argv[1:])
+            case "SUNSUBSCRIBE":
+                return lambda item: self._remote_subscriptions.unsubscribe(item.argv[1:])
+            case "SUBSCRIBE" | "PSUBSCRIBE":
+                notifies = partial(may_notify, _kind_of(resolved))
+                return self._subscribe if any(map(notifies, resolved.argv[1:])) else None
+            case "CLIENT UNBLOCK":
+                return self._unblock_other
+            case name if name in ACROSS_SHARDS:
+                return self._ask_shards
+        return self._relay if command.group == "eventual" or keys_in(command, resolved.argv) else None
+
+    def _to_completion(self, work: Coroutine[Any, Any, Reply]) -> Awaitable[Reply]:
+        """Run work that a disconnect must not interrupt."""
+        return asyncio.shield(self._router.spawn(work))
+
+    def _is_transaction_remote(self, resolved: ResolvedCommand) -> bool:
+        client = self.client
+        if client.transaction is None or client.transaction_failed:
+            return False
+        is_lookup = resolved.command.name != "EXEC" and not client.transaction
+        return is_lookup or client.eventual or bool(client.watches or slots_in(client.transaction))
+
+    def _exec(self, resolved: ResolvedCommand) -> Reply:
+        try:
+            prepared = self._transactions.prepare(self.client.transaction or [])
+        finally:
+            leave_transaction(self.client)
+        return self._to_completion(prepared.run(self._sender, resolved.argv))
+
+    def _watch(self, resolved: ResolvedCommand) -> Reply:
+        return self._transactions.watch(self._sender, resolved.argv)
+
+    async def _subscribe(self, resolved: ResolvedCommand) -> Reply:
+        """Subscribe to keyspace notifications: first on the other shards, and then here."""
+        subscriptions, kind = self._remote_subscriptions, _kind_of(resolved)
+        with subscriptions.expecting([(kind, name) for name in resolved.argv[1:]]):
+            with suppress(RaftKVError):  # a shard that is down has nothing to report
+                await subscriptions.synchronize()
+            reply = self.context.run(resolved.command, resolved.argv)
+            return await reply if isinstance(reply, Awaitable) else reply
+
+    def _unblock_other(self, resolved: ResolvedCommand) -> Reply:
+        argv = resolved.argv
+        other, how = self._clients.by_id.get(parse_int(argv[2])), [*map(bytes.upper, argv[3:])]
+        if other is None or how not in ([], [b"TIMEOUT"], [b"ERROR"]):
+            return self.context.run(resolved.command, argv)
+        return other.unblock(error=how == [b"ERROR"])
+
+    def _ask_shards(self, resolved: ResolvedCommand) -> Reply:
+        work = ACROSS_SHARDS[resolved.command.full_name](self._router, self._sender, resolved.argv)
+        is_wait = resolved.command.name.startswith("WAIT")
+        return while_blocked(self.context, work) if is_wait and self.context.may_block else work
+
+    async def _relay(self, resolved: ResolvedCommand) -> Reply:
+        """Run a server command on the shard that has its key, or the eventual databases."""
+        router, command, argv = self._router, resolved.command, resolved.argv
+        if command.group == "eventual":
+            replies = await router.ask(EVENTUAL_SHARD, self._sender, [argv], writes=command.write, patient=True)
+        else:
+            slot, writes = first_slot(keys_in(command, argv)), command.write or command.group == "pubsub"
+            sender = self._sender.but(db=router.sharded_database(0)) if command.group == "pubsub" else self._sender
+            replies = await router.run(sender, [argv], [slot], writes=writes, patient=command.name == "MIGRATE")
+        return Raw(replies[0])
+
+
+def _kind_of(resolved: ResolvedCommand) -> SubscriptionType:
+    return CHANNEL if resolved.command.name == "SUBSCRIBE" else PATTERN
+
+
+class RelayedProxiedConnection(ProxiedConnection):
+    """A connection with one keyspace whose user another node, or the HTTP API, has authenticated."""
+
+    __slots__ = ("_identified", "_stream")
+
+    def __init__(self, clients: Clients, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> None:
+        """Raises AuthError if this node does not know the user."""
+        self._identified, self._stream = identity_in(clients.router.node, request), stream
+        super().__init__(clients)
+
+    def _identity(self) -> tuple[str, str]:
+        return self._identified
+
+
+class StandaloneConnection(ProxiedConnection):
+    """A connection on the proxy port, which also presents the server as a single Redis."""
+
+    __slots__ = ()
+
+    def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
+        error = super()._admit(resolved)
+        if error is None and resolved.command.group == "cluster":
+            return CommandError("This instance has cluster support disabled")
+        return error
+
+    def _handler_of(self, resolved: ResolvedCommand) -> Callable[[ResolvedCommand], Reply] | None:
+        return self._info if resolved.command.full_name == "INFO" else super()._handler_of(resolved)
+
+    def _info(self, resolved: ResolvedCommand) -> Reply:
+        info = self.context.run(resolved.command, resolved.argv)
+        return with_all_keys(self._router, self._sender, info) if has_keyspace(info) else info
+
+    def finish(self, resolved: ResolvedCommand, started: float, value: Reply) -> None:
+        super().finish(resolved, started, as_standalone(resolved.command.full_name, value, self.node.machine.index))

@@ -1,0 +1,75 @@
+r"""What the two ends of an upstream connection exchange besides RESP.
+
+An upstream connection serves many clients in turn, one *exchange* (some commands and their replies) at a time. An
+exchange begins with a frame if its context differs from the previous one's:
+
+    "\0" | u32 length | MessagePack of a Context
+
+So a client's state is replayed without a round trip, and without commands that its user may not run. While a command
+is blocked, a line feed asks to unblock it. RESP ignores a blank line, so one that arrives too late is harmless.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+import msgspec
+
+from raftkv.server.client_state import Client, Consistency
+
+REQUEST_KEY: Final = "upstream"
+"""The member of a tunnel's request that asks for an upstream connection."""
+UNBLOCK: Final = b"\n"
+FRAME_MARK: Final = 0
+_HEAD: Final = struct.Struct("!BI")
+
+
+class Context(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The state of the client on whose behalf an exchange runs."""
+
+    db: int
+    proto: int
+    consistency: Consistency
+    name: str
+    address: str
+    watching: bool = False
+    """Whether to keep the watched keys of the previous exchange."""
+    multi: bool = False
+    """Whether to begin a transaction. Unlike MULTI this cannot be refused, which would run the commands singly."""
+    survey: bool = False
+    """Whether the reply to a read also lists the slots that the shard owned at the instant of the read."""
+    unrestricted: bool = False
+    """Whether the commands are the proxy's own, to which the user's ACL rules do not apply."""
+
+
+class Sender(msgspec.Struct, frozen=True):
+    """Who sends an exchange. The user selects the upstream connection, which stays logged in as that user."""
+
+    user: str
+    context: Context
+
+    def but(self, **changes: object) -> Sender:
+        """Return this sender with some fields of the context changed."""
+        return Sender(self.user, msgspec.structs.replace(self.context, **changes))
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(Context)
+
+
+def sender_of(client: Client, consistency: Consistency) -> Sender:
+    """Return the client's current state."""
+    return Sender(client.user, Context(client.db, client.proto, consistency, client.name, client.address))
+
+
+def encode_frame(context: Context) -> bytes:
+    """Return the frame that announces a context."""
+    body = msgspec.msgpack.encode(context)
+    return _HEAD.pack(FRAME_MARK, len(body)) + body
+
+
+def decode_frame(data: bytes) -> tuple[Context, bytes] | None:
+    """Return the context at the start of ``data`` and the bytes after it, or None if the frame is incomplete."""
+    if len(data) < _HEAD.size or len(data) < (end := _HEAD.size + _HEAD.unpack_from(data)[1]):
+        return None
+    return _DECODER.decode(data[_HEAD.size : end]), data[end:]

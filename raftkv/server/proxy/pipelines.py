@@ -1,0 +1,240 @@
+"""Pipelines of data commands: split by shard, run in parallel, and merged in order.
+
+The usual case takes no task and parses nothing. A request may be a shared batch, whose rows belong to different
+clients, so that many unpipelined commands cost one exchange per shard. If anything unusual happens (a redirect, a lost
+connection, a slow shard), the rows continue separately, and each waits only for its own shards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections.abc import Awaitable, Callable, Iterator
+from functools import cache, partial
+from itertools import groupby, islice
+from typing import Final
+
+from raftkv.access.scripts import SCRIPTS, unwrap_script
+from raftkv.commands.registry import Argv, all_commands
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.fast import merge_replies, split_by_shard
+from raftkv.fast.plain_proxy import Part
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.server.client_state import PendingRequest, ResolvedCommand, resolve
+from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.router import EVENTUAL_SHARD, MOVED, Router, each_reply, first_slot, keys_in, lost
+from raftkv.server.proxy.spanning import Handler, spanning_handler
+from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.server.telemetry import contain, containment
+
+STRAGGLER_S: Final = 0.1
+"""How long the clients of a shared batch wait for a shard that only others need."""
+
+
+@cache
+def key_positions() -> dict[bytes, int]:
+    """Return the table for :func:`raftkv.fast.split_by_shard`."""
+    fixed = {item.name.encode(): item.keys[0] for item in all_commands() if item.scope == "data" and item.keys[0]}
+    return fixed | dict.fromkeys(SCRIPTS, -2)
+
+
+class Scatter:
+    """One request on its way through the shards."""
+
+    __slots__ = (
+        "_answers",
+        "_done",
+        "_errors",
+        "_missing",
+        "_order",
+        "_parts",
+        "_request",
+        "_router",
+        "_rows",
+        "_sender",
+        "_timer",
+        "_writes",
+    )
+
+    _order: bytes
+    _parts: list[Part]
+
+    def __init__(
+        self, router: Router, sender: Sender, request: PendingRequest, done: Callable[[], None], *, writes: bool
+    ) -> None:
+        """``done`` is called after a request of a single client has been completed."""
+        self._router, self._sender, self._request, self._done, self._writes = router, sender, request, done, writes
+        self._timer: asyncio.TimerHandle | None = None
+        self._rows: list[_Row] | None = None
+        """The unfinished rows, once they continue separately."""
+        self._errors: dict[int, RaftKVError | None] = {}
+        """Why a part was not answered in full. None stands for reads that are to run again."""
+
+    def start(self) -> None:
+        """Send the commands."""
+        router, request, sender = self._router, self._request, self._sender
+        raw = request.raw or encode_commands(request.commands)
+        found = split_by_shard(raw, request.count, router.owners, key_positions())
+        if found is None:
+            self._start_rows()
+            return
+        if router.is_eventual(sender.context.db):
+            found = bytes(2 * request.count), [(EVENTUAL_SHARD, raw, request.count)]
+        self._order, self._parts = found
+        self._missing = len(self._parts)
+        self._answers: list[bytes | None] = [None] * self._missing
+        if self._missing > 1 and request.rows is not None and len(request.rows) > 1:
+            self._timer = asyncio.get_running_loop().call_later(STRAGGLER_S, self._continue_rows)
+        for index, (shard, _, _) in enumerate(self._parts):
+            destination = Destination(shard, sender.user)
+            if upstream := router.pool.take(destination):
+                self._send(index, upstream)
+            else:
+                router.spawn(self._connect(index, destination))
+
+    def _start_rows(self) -> None:
+        """Handle a request with a command whose key only its declaration can find, or that has none."""
+        if self._request.rows is None:
+            self._finish_later(self._request, run_parsed(self._router, self._sender, self._request.commands))
+            return
+        for row in self._request.split():
+            Scatter(self._router, self._sender, row, self._done, writes=self._writes).start()
+
+    async def _connect(self, index: int, destination: Destination) -> None:
+        try:
+            upstream = await self._router.pool.lease(destination)
+        except RaftKVError as error:
+            self._errors[index] = error
+            self._store(index, b"")
+        else:
+            self._send(index, upstream)
+
+    def _send(self, index: int, upstream: Upstream) -> None:
+        _, data, count = self._parts[index]
+        upstream.send(self._sender.context, data, count, partial(self._answered, index, upstream))
+
+    def _answered(self, index: int, upstream: Upstream, replies: bytes, cause: str) -> None:
+        self._router.pool.release(upstream)
+        if cause:
+            self._errors[index] = lost(upstream.destination.shard, cause, writes=True) if self._writes else None
+        self._store(index, replies)
+
+    def _store(self, index: int, replies: bytes) -> None:
+        answers = self._answers
+        answers[index] = replies
+        self._missing -= 1
+        if self._errors or self._rows is not None or MOVED in replies:
+            self._continue_rows()
+        elif not self._missing:
+            if self._timer is not None:
+                self._timer.cancel()
+            merged = replies if len(answers) == 1 else merge_replies(self._order, answers)  # type: ignore[arg-type]  # all have arrived
+            assert merged is not None, "each part has one reply for each command"
+            self._request.complete_raw(merged)
+            self._done()
+
+    # ------------------------------------------------------------ row by row
+    @contain("reply")
+    def _continue_rows(self) -> None:
+        """Finish the rows whose shards have all answered."""
+        if self._rows is None:
+            if self._timer is not None:
+                self._timer.cancel()
+            order = iter(array("H", self._order))
+            self._rows = [_Row(row, [*islice(order, row.count)]) for row in self._request.split()]
+        for index, data in enumerate(self._answers):
+            if data is not None:
+                self._answers[index] = None
+                self._distribute(self._rows, index, data)
+        ready = [row for row in self._rows if not row.awaited]
+        self._rows = [row for row in self._rows if row.awaited]
+        for row in ready:
+            self._finish_row(row)
+
+    def _distribute(self, rows: list[_Row], index: int, data: bytes) -> None:
+        error, count = self._errors.get(index), self._parts[index][2]
+        is_repeated = error is None and index in self._errors
+        replies = iter([b""] * count if is_repeated else each_reply(data, count, error))
+        for row in rows:
+            row.fill(index, replies)
+
+    def _finish_row(self, row: _Row) -> None:
+        router, request, replies = self._router, row.request, row.replies
+        if not all(replies):
+            self._finish_later(request, run_parsed(router, self._sender, request.commands))
+        elif any(reply.startswith(MOVED) for reply in replies):
+            self._finish_later(request, router.follow(self._sender, request.commands, replies, writes=self._writes))
+        else:
+            request.complete_raw(b"".join(replies))
+            self._done()
+
+    def _finish_later(self, request: PendingRequest, replies: Awaitable[list[bytes]]) -> None:
+        async def finish() -> None:
+            try:
+                data = b"".join(await replies)
+            except Exception as error:  # noqa: BLE001 -- fails this request only
+                containment.handle("command", error)
+                request.fail(UnknownOutcomeError("internal error: the command may have run; see the server log"))
+            else:
+                request.complete_encoded(request.find_errors(data))
+            self._done()
+
+        self._router.spawn(finish())
+
+
+class _Row:
+    """One client's commands, and their replies so far."""
+
+    __slots__ = ("_parts", "awaited", "replies", "request")
+
+    def __init__(self, request: PendingRequest, parts: list[int]) -> None:
+        self.request = request
+        self._parts = parts
+        self.awaited = set(parts)
+        self.replies = [b""] * len(parts)
+
+    def fill(self, part: int, replies: Iterator[bytes]) -> None:
+        """Take this row's share from the replies of a part."""
+        if part in self.awaited:
+            self.awaited.remove(part)
+            for at, own in enumerate(self._parts):
+                if own == part:
+                    self.replies[at] = next(replies)
+
+
+async def run_parsed(router: Router, sender: Sender, commands: list[Argv]) -> list[bytes]:
+    """Run any data commands. One without a key waits for those before it, and those after it wait for it."""
+    eventual = router.is_eventual(sender.context.db)
+    # The shard attaches the user's permissions to a script itself.
+    steps = [_Step(unwrap_script(argv), eventual=eventual) for argv in commands]
+    replies: list[bytes] = []
+    for (handler, _), group in groupby(steps, lambda step: (step.handler, step.slot is None)):
+        same = [*group]
+        if handler is None:
+            argvs, slots = [step.argv for step in same], [step.slot for step in same]
+            replies += await router.run(sender, argvs, slots, writes=any(step.writes for step in same))
+            continue
+        size = sum(map(len, replies))
+        for step in same:
+            try:
+                replies.append(encode(await handler(router, sender, step.argv), sender.context.proto))
+            except RaftKVError as error:
+                replies.append(encode(error, 2))
+            if (size := size + len(replies[-1])) > router.node.settings.client_output_buffer_limit:
+                return replies  # completing the request disconnects its client
+    return replies
+
+
+class _Step:
+    """A parsed command, and how to route it. An invalid one goes to this node's shard, which reports the error."""
+
+    __slots__ = ("argv", "handler", "slot", "writes")
+
+    def __init__(self, argv: Argv, *, eventual: bool) -> None:
+        self.argv = argv
+        self.handler: Handler | None = None
+        self.slot: int | None = None
+        self.writes = False
+        if isinstance(resolved := resolve(argv), ResolvedCommand):
+            self.handler = spanning_handler(resolved.command.full_name, eventual=eventual)
+            self.slot, self.writes = first_slot(keys_in(resolved.command, argv)), resolved.command.write

@@ -1,0 +1,167 @@
+"""The pool of upstream connections.
+
+A connection is leased for one exchange, or for as long as a client blocks, watches or subscribes. So a slow exchange
+delays no other, and the number of connections follows the load instead of the number of clients.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from typing import Final
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError
+from raftkv.server.connections import ConnectionHost
+from raftkv.server.proxy.context import REQUEST_KEY
+from raftkv.server.proxy.pipe import connect_in_process
+from raftkv.server.proxy.receiver import UpstreamReceiver
+from raftkv.server.proxy.upstream import Destination, Upstream
+
+IDLE_S: Final = 30.0
+"""An idle connection is closed after this long."""
+CONNECT_S: Final = 1.0
+"""How long a member has to accept before the next one is tried. It doubles with every round."""
+SUSPECT_S: Final = 10.0
+"""For how long a member that has failed is tried last."""
+RETRY_S: Final = 0.1
+GRACE_S: Final = 1.0
+"""What a member may take beyond its own timeouts, after which it counts as frozen or cut off."""
+
+
+class Pool:
+    """Opens, lends and expires a node's upstream connections."""
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self._node = node
+        self._open: set[Upstream] = set()
+        self._opening = 0
+        self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
+        self._suspected_until: dict[str, float] = {}
+
+    def take(self, destination: Destination) -> Upstream | None:
+        """Lease an idle connection, if there is one."""
+        idle = self._idle[destination]
+        while idle:
+            upstream = idle.pop()
+            if not upstream.transport.is_closing():
+                upstream.since = self._node.now
+                return upstream
+        return None
+
+    async def lease(self, destination: Destination) -> Upstream:
+        """Lease a connection, opening one if necessary. Raises a definite RaftKVError."""
+        return self.take(destination) or await self._connect(destination)
+
+    def release(self, upstream: Upstream) -> None:
+        """End a lease."""
+        if upstream.is_busy or upstream.on_stream is not None:
+            upstream.abort()
+        elif not upstream.transport.is_closing():
+            upstream.since, upstream.is_patient = self._node.now, False
+            self._idle[upstream.destination].append(upstream)
+
+    def close(self) -> None:
+        """Close all connections."""
+        for upstream in list(self._open):
+            upstream.abort("the proxy's node is stopping")
+
+    # ------------------------------------------------------------ opening
+    async def _connect(self, destination: Destination) -> Upstream:
+        node = self._node
+        deadline = node.clock.monotonic() + node.settings.request_timeout_ms / 1000
+        cause, patience_s = "none of its members is known", CONNECT_S
+        while True:
+            self._make_room()
+            for target in (None,) if destination.shard == node.shards.number else self._targets(destination.shard):
+                try:
+                    return await self._open_to(destination, target, patience_s)
+                except RaftKVError as error:
+                    cause = error.message
+            if node.clock.monotonic() >= deadline:
+                raise NoLeaderError(f"the proxy cannot reach shard {destination.shard}: {cause}; the command did not run")
+            node.shards.refresh()
+            await asyncio.sleep(RETRY_S)
+            patience_s = min(2 * patience_s, node.settings.request_timeout_ms / 1000 + CONNECT_S)
+            if upstream := self.take(destination):
+                return upstream
+
+    async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
+        node = self._node
+        request = {"user": destination.user, "address": "?:0", REQUEST_KEY: True}
+        upstream = Upstream(destination, node.settings.node_id if target is None else target.node_id, self._forget)
+        if target is None:
+            connect_in_process(upstream, UpstreamReceiver(node, request))
+        else:
+            upstream.writer = await self._dial(target, request, patience_s)
+            upstream.writer.transport.set_protocol(upstream)
+            upstream.connection_made(upstream.writer.transport)
+        if upstream.transport.is_closing():
+            raise BusyError(f"{upstream.node_id} closed the connection")
+        upstream.since, upstream.bytes_max = node.now, node.settings.client_output_buffer_limit
+        self._open.add(upstream)
+        return upstream
+
+    async def _dial(self, target: TunnelTarget, request: dict[str, object], patience_s: float) -> asyncio.StreamWriter:
+        self._opening += 1
+        try:
+            async with asyncio.timeout(patience_s):
+                reader, writer = await self._node.tunnels.open(target, request)
+        except (TimeoutError, RaftKVError) as error:
+            self._suspect(target.node_id)
+            raise BusyError(getattr(error, "message", f"{target.node_id} did not answer")) from None
+        finally:
+            self._opening -= 1
+        if reader.at_eof():
+            writer.close()
+        return writer
+
+    def _make_room(self) -> None:
+        """Keep the connections within the file descriptors that the node has set aside for them."""
+        if len(self._open) + self._opening < self._node.clients_max:
+            return
+        idle = next(filter(None, self._idle.values()), None)
+        if idle is None:
+            raise BusyError("the proxy has as many connections to shards as maxclients allows; the command did not run")
+        idle.pop(0).abort()
+
+    def _targets(self, shard: int) -> list[TunnelTarget]:
+        """Return the members of a shard, the most promising first."""
+        now, suspected = self._node.now, self._suspected_until
+        return sorted(self._node.shards.targets(shard), key=lambda target: suspected.get(target.node_id, 0) > now)
+
+    def _suspect(self, node_id: str) -> None:
+        self._suspected_until[node_id] = self._node.now + SUSPECT_S
+
+    def _forget(self, upstream: Upstream) -> None:
+        self._open.discard(upstream)
+
+    # ------------------------------------------------------------ expiry
+    def sweep(self) -> None:
+        """Close the connections that are no longer needed, and those whose member does not answer."""
+        if not self._open:
+            return
+        node = self._node
+        # A member answers within two timeouts: one for a move of the slot, and one for the command.
+        limit_s = 2 * node.settings.request_timeout_ms / 1000 + GRACE_S
+        down = {item.node_id for shard in node.shards.shards() for item in shard.members if not item.reachable}
+        for upstream in list(self._open):
+            if upstream.writer is None or node.now - upstream.since < limit_s:
+                continue
+            is_waiting = upstream.is_patient or upstream.on_stream is not None
+            if upstream.node_id in down if is_waiting else upstream.is_busy:
+                self._suspect(upstream.node_id)
+                upstream.abort(f"{upstream.node_id} does not answer")
+        for destination, idle in list(self._idle.items()):
+            self._expire(destination, idle)
+
+    def _expire(self, destination: Destination, idle: list[Upstream]) -> None:
+        """Close idle connections that are old, or that lead to another member than the shard's leader."""
+        node = self._node
+        best = [target.node_id for target in self._targets(destination.shard)[:1]]
+        for upstream in idle:
+            if node.now - upstream.since > IDLE_S or (upstream.writer is not None and upstream.node_id not in best):
+                upstream.abort()
+        idle[:] = [upstream for upstream in idle if not upstream.transport.is_closing()]
+        if not idle:
+            del self._idle[destination]

@@ -1,0 +1,108 @@
+"""The shard's end of an upstream connection (see :mod:`raftkv.server.proxy.context`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
+from raftkv.server.commands.connection import leave_transaction
+from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedConnection
+from raftkv.server.proxy.context import FRAME_MARK, UNBLOCK, Context, decode_frame
+
+
+class UpstreamReceiver(RelayedConnection):
+    """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
+
+    __slots__ = ("_frame", "_is_survey", "_is_unrestricted")
+
+    def __init__(
+        self, node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
+    ) -> None:
+        """Raises RaftKVError to refuse the connection, which the proxy could not tell from a reply later on."""
+        if node.clients.count >= node.clients_max:
+            raise BusyError("it has reached maxclients")
+        super().__init__(node, request, stream)
+        self._frame = b""
+        """The start of an incomplete frame."""
+        self._is_survey = self._is_unrestricted = False
+
+    def data_received(self, data: bytes) -> None:
+        if self._frame or not (self._parser.buffered or data.startswith(b"*")):
+            try:
+                data = self._take_control(self._frame + data)
+            except Exception as error:  # noqa: BLE001 -- the caller reads other clients next
+                self.abandon("connection", error)
+                return
+        if data:
+            super().data_received(data)
+
+    def _take_control(self, data: bytes) -> bytes:
+        """Act on what precedes the commands in ``data``, and return the commands."""
+        self._frame, self.client.socket_state.lane = b"", None
+        if data.startswith(UNBLOCK):
+            data = data.lstrip(UNBLOCK)
+            if self.client.blocked:
+                self.node.blocked_clients.unblock(self.client.id, lambda _result, _error: None)
+        if not data or data[0] != FRAME_MARK:
+            return data
+        if (found := decode_frame(data)) is None:
+            self._frame = data
+            return b""
+        self._adopt(found[0])
+        return found[1]
+
+    def _adopt(self, context: Context) -> None:
+        client = self.client
+        client.db, client.proto, client.name, client.address = context.db, context.proto, context.name, context.address
+        client.consistency = LINEARIZABLE if context.consistency == LINEARIZABLE else context.consistency
+        if not context.watching:
+            leave_transaction(client)
+        if context.multi:
+            client.transaction, client.transaction_failed = [], False
+        if context.unrestricted:
+            client.rights = client.socket_state.permit = None
+        elif self._is_unrestricted:
+            self.node.access.init_client(client)
+            if not client.authenticated or client.user != client.certificate_user:
+                self.close()
+        self._is_survey, self._is_unrestricted = context.survey, context.unrestricted
+        self._select_paths()
+
+    def _select_paths(self) -> None:
+        super()._select_paths()
+        if self._is_survey:
+            self.fast_path = False
+            if self.state is ConnectionState.FAST:
+                self.state = ConnectionState.READY
+
+    def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
+        if not self._is_survey:
+            return super()._route_data(resolved, commands, at, raw)
+        self.reader.add(_Survey(resolved.argv, self.client.db, self.defer_reply(resolved, self._with_slots)))
+        return 1
+
+    def _with_slots(self, reply: Reply) -> Reply:
+        """Add the ranges of slots that this shard owns. No entry is applied between the read and this call."""
+        state = self.node.machine.shards
+        return [[[item.first, item.last] for item in state.map.ranges() if item.shard == state.number], reply]
+
+
+class _Survey(PendingRequest):
+    """One read, whose reply is passed to a callback."""
+
+    __slots__ = ("_done",)
+
+    def __init__(self, argv: Argv, database: int, done: Callable[[Any, RaftKVError | None], None]) -> None:
+        super().__init__([argv], None, database)
+        self._done = done
+
+    def complete(self, replies: Sequence[Reply]) -> None:
+        self._done(replies[0], None)
+
+    def fail(self, error: RaftKVError) -> None:
+        self._done(None, error)

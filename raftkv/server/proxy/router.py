@@ -1,0 +1,253 @@
+"""Sends commands to the shard that owns their slot, and follows redirects.
+
+A command is sent again only after MOVED, which says that it did not run, or if it cannot change anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections import defaultdict
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftkv.commands.registry import Argv, Command
+from raftkv.errors import BusyError, CommandError, RaftKVError, UnknownOutcomeError
+from raftkv.fast import advance_replies, split_replies
+from raftkv.protocol.decoder import ReplyParser
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.server.connections import ConnectionHost
+from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.pool import Pool
+from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.store.keyspace import DATABASES
+from raftkv.store.slots import SLOTS, key_slot
+
+MOVED: Final = b"-MOVED "
+EVENTUAL_SHARD: Final = 0
+"""The shard that holds all of every eventual database."""
+IMMEDIATE_ATTEMPTS: Final = 3
+BACKOFF_S: Final = 0.005
+BACKOFF_S_MAX: Final = 0.1
+STILL_MOVING: Final = "slots are moving between shards; the command did not run, so send it again"
+_T = TypeVar("_T")
+
+
+class Redirect(NamedTuple):
+    """A MOVED reply."""
+
+    slot: int
+    shard: int
+
+
+class Router:
+    """A node's view of the slots' owners, and its means of reaching them."""
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self.node = node
+        self.pool = Pool(node)
+        self.owners = array("H")
+        """The presumed owner of each slot. It is empty until the cluster is sharded."""
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def spawn(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+        """Run work that must go on if its client disconnects."""
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def finish(self, timeout_s: float) -> None:
+        """Give the spawned work some time to end."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+
+    def close(self) -> None:
+        """Cancel the spawned work, and close all connections."""
+        for task in self._tasks:
+            task.cancel()
+        self.pool.close()
+
+    # ------------------------------------------------------------ the map
+    def reload(self) -> None:
+        """Copy the node's slot map."""
+        owners = array("H", [self.home]) * SLOTS
+        for item in self.node.shards.ranges():
+            owners[item.first : item.last + 1] = array("H", [item.shard]) * (item.last + 1 - item.first)
+        self.owners = owners
+
+    @property
+    def home(self) -> int:
+        """This node's shard."""
+        return self.node.shards.number or 0
+
+    def shards(self) -> list[int]:
+        """Return the shards that may hold keys."""
+        return [shard.number for shard in self.node.shards.shards() if shard.state != "retired"]
+
+    def is_eventual(self, db: int) -> bool:
+        """Return whether a database is eventual."""
+        return db in self.node.machine.shards.directory.eventual
+
+    def sharded_database(self, preferred: int) -> int:
+        """Return a database that every shard has, for commands that do not depend on it."""
+        return next((db for db in (preferred, *range(DATABASES)) if not self.is_eventual(db)), preferred)
+
+    def owner(self, db: int, slot: int | None) -> int:
+        """Return the presumed owner of a slot. Commands without a key run on this node's shard."""
+        if self.is_eventual(db):
+            return EVENTUAL_SHARD
+        return self.home if slot is None else self.owners[slot]
+
+    def redirect_in(self, reply: bytes) -> Redirect | None:
+        """If the reply is MOVED, learn from it and return it."""
+        if not reply.startswith(MOVED):
+            return None
+        _, slot, _, shard = reply.split()
+        redirect = Redirect(int(slot), int(shard))
+        if self.owners[redirect.slot] != redirect.shard:
+            self.owners[redirect.slot] = redirect.shard
+            self.node.shards.refresh()
+        return redirect
+
+    async def attempts(self) -> AsyncIterator[int]:
+        """Count attempts, with growing pauses, until request_timeout_ms has passed since the first one failed."""
+        yield 0
+        clock = self.node.clock
+        deadline, attempt = clock.monotonic() + self.node.settings.request_timeout_ms / 1000, 1
+        while clock.monotonic() < deadline:
+            if attempt >= IMMEDIATE_ATTEMPTS:
+                await asyncio.sleep(min(BACKOFF_S * attempt, BACKOFF_S_MAX))
+            yield attempt
+            attempt += 1
+
+    # ------------------------------------------------------------ one shard
+    async def exchange(self, upstream: Upstream, sender: Sender, commands: list[Argv]) -> tuple[bytes, str]:
+        """Run commands on a leased connection. The result is that of :data:`Answered`."""
+        result: asyncio.Future[tuple[bytes, str]] = asyncio.get_running_loop().create_future()
+
+        def answered(replies: bytes, cause: str) -> None:
+            if not result.done():
+                result.set_result((replies, cause))
+
+        upstream.since = self.node.now
+        upstream.send(sender.context, encode_commands(commands), len(commands), answered)
+        return await result
+
+    async def ask(
+        self, shard: int, sender: Sender, commands: list[Argv], *, writes: bool, patient: bool = False
+    ) -> list[bytes]:
+        """Run commands on one shard, and return an encoded reply for each. Every failure is an error reply."""
+        for _ in range(1 if writes else 2):
+            try:
+                upstream = await self.pool.lease(Destination(shard, sender.user))
+            except RaftKVError as error:
+                return [encode(error, 2)] * len(commands)
+            try:
+                upstream.is_patient = patient
+                replies, cause = await self.exchange(upstream, sender, commands)
+            finally:
+                self.pool.release(upstream)
+            if not cause:
+                break
+        return each_reply(replies, len(commands), lost(shard, cause, writes=writes) if cause else None)
+
+    # ------------------------------------------------------------ by slot
+    async def run(
+        self, sender: Sender, commands: list[Argv], slots: list[int | None], *, writes: bool, patient: bool = False
+    ) -> list[bytes]:
+        """Run each command on the owner of its slot. The commands of one slot keep their order."""
+        replies = [b""] * len(commands)
+        shards = {at: self.owner(sender.context.db, slot) for at, slot in enumerate(slots)}
+        await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
+        return await self.follow(sender, commands, replies, writes=writes, patient=patient)
+
+    async def follow(
+        self, sender: Sender, commands: list[Argv], replies: list[bytes], *, writes: bool, patient: bool = False
+    ) -> list[bytes]:
+        """Run the commands whose reply is MOVED where it says, and return the final replies."""
+        async for _ in self.attempts():
+            if not (shards := self._redirected(replies)):
+                return replies
+            await self._round(sender, commands, shards, replies, writes=writes, patient=patient)
+        return [encode(BusyError(STILL_MOVING), 2) if reply.startswith(MOVED) else reply for reply in replies]
+
+    async def call(self, sender: Sender, argv: Argv, slot: int | None, *, writes: bool) -> Any:
+        """Run one command on the owner of a slot, and return its decoded reply. Raises an error reply."""
+        (reply,) = await self.run(sender, [argv], [slot], writes=writes)
+        return decode(reply)
+
+    def _redirected(self, replies: list[bytes]) -> dict[int, int]:
+        """Map the index of each MOVED reply to a shard, which is the same for all commands of a slot."""
+        redirects = {at: found for at, reply in enumerate(replies) if (found := self.redirect_in(reply))}
+        latest = dict(redirects.values())
+        return {at: latest[redirect.slot] for at, redirect in redirects.items()}
+
+    async def _round(
+        self,
+        sender: Sender,
+        commands: list[Argv],
+        shards: dict[int, int],
+        replies: list[bytes],
+        *,
+        writes: bool,
+        patient: bool,
+    ) -> None:
+        """Run each command whose index is in ``shards`` on that shard, and store its reply."""
+        parts: defaultdict[int, list[int]] = defaultdict(list)
+        for at, shard in shards.items():
+            parts[shard].append(at)
+
+        async def run_part(shard: int, indexes: list[int]) -> None:
+            found = await self.ask(shard, sender, [commands[at] for at in indexes], writes=writes, patient=patient)
+            for at, reply in zip(indexes, found, strict=True):
+                replies[at] = reply
+
+        if len(parts) == 1:
+            await run_part(*parts.popitem())
+        else:
+            await asyncio.gather(*(run_part(*part) for part in parts.items()))
+
+
+def lost(shard: int, cause: str, *, writes: bool) -> RaftKVError:
+    """Return the error for a command that was sent but not answered."""
+    if writes:
+        return UnknownOutcomeError(f"the proxy got no reply from shard {shard}: {cause}; the command may have run")
+    return BusyError(f"the proxy got no reply from shard {shard}: {cause}")
+
+
+def each_reply(data: bytes, count: int, error: RaftKVError | None) -> list[bytes]:
+    """Cut the replies of an exchange apart. ``error`` stands for those that did not arrive."""
+    if error is None:
+        replies = split_replies(data, [1] * count)
+        assert replies is not None, "an exchange ends with its last reply"
+        return replies
+    replies, at = [], 0
+    while len(replies) < count:
+        end, missing = advance_replies(data, at, 1)
+        if missing:
+            break
+        replies.append(data[at:end])
+        at = end
+    return replies + [encode(error, 2)] * (count - len(replies))
+
+
+def decode(reply: bytes) -> Any:
+    """Return the value of an encoded reply. Raises an error reply."""
+    (value,) = ReplyParser().feed(reply)
+    if isinstance(value, RaftKVError):
+        raise value
+    return value
+
+
+def keys_in(command: Command, argv: Argv) -> list[bytes]:
+    """Return a command's keys, or none if its arguments are invalid, which any shard can report."""
+    try:
+        return command.keys_of(argv)
+    except CommandError:
+        return []
+
+
+def first_slot(keys: Iterable[bytes]) -> int | None:
+    """Return the slot of the first key. Its owner refuses a command with keys in other slots."""
+    return next(map(key_slot, keys), None)

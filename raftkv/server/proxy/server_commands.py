@@ -1,0 +1,103 @@
+"""Server commands whose answer depends on several shards, and those that describe the server as a single Redis."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter, defaultdict
+from itertools import chain
+from typing import Final
+
+from raftkv.commands.registry import Argv
+from raftkv.protocol.replies import Reply, Verbatim
+from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, decode
+from raftkv.server.proxy.spanning import Handler, ask_all
+
+INFO_WAIT_S: Final = 1.0
+"""How long INFO waits for a shard's key counts. Monitoring must go on while a shard is down."""
+_KEYSPACE: Final = re.compile(rb"# Keyspace\r\n(?:db\d+:.*\n)*")
+_DATABASE: Final = re.compile(rb"db(\d+):keys=(\d+),expires=(\d+),avg_ttl=(\d+)")
+_AS_STANDALONE: Final = (
+    (re.compile(rb"(?m)^redis_mode:cluster"), b"redis_mode:standalone"),
+    (re.compile(rb"(?m)^cluster_enabled:1"), b"cluster_enabled:0"),
+    (re.compile(rb"(?m)^role:slave\r\n(?:(?:master_(?!repl|failover)|slave_|replica_).*\n)*"), b"role:master\r\n"),
+)
+
+
+def as_standalone(name: str, reply: Reply, offset: int) -> Reply:
+    """Rewrite a reply so that it describes a master without cluster mode. Any node's proxy accepts writes, and a
+    client that saw a cluster or a replica would look for another address.
+    """
+    match name, reply:
+        case "HELLO", dict():
+            return reply | {b"mode": b"standalone", b"role": b"master"}
+        case "ROLE", [b"slave", *_]:
+            return [b"master", offset, []]
+        case "INFO", Verbatim(text):
+            for pattern, replacement in _AS_STANDALONE:
+                text = pattern.sub(replacement, text)
+            return Verbatim(text)
+    return reply
+
+
+def has_keyspace(info: Verbatim) -> bool:
+    """Return whether a reply to INFO has the section Keyspace."""
+    return _KEYSPACE.search(info.text) is not None
+
+
+async def with_all_keys(router: Router, sender: Sender, info: Verbatim) -> Reply:
+    """Return this node's reply to INFO, with the keys of all shards in the section Keyspace."""
+
+    async def section_of(shard: int) -> bytes | None:
+        try:
+            async with asyncio.timeout(INFO_WAIT_S):
+                (reply,) = await router.ask(shard, sender, [[b"INFO", b"keyspace"]], writes=False)
+        except TimeoutError:
+            return None
+        return None if reply.startswith(b"-") else reply
+
+    sections = await asyncio.gather(*(section_of(shard) for shard in router.shards() if shard != router.home))
+    totals: defaultdict[int, Counter[str]] = defaultdict(Counter)
+    for found in chain.from_iterable(map(_DATABASE.findall, filter(None, [info.text, *sections]))):
+        db, keys, expires, ttl_ms = map(int, found)
+        totals[db].update(keys=keys, expires=expires, ttl_ms=ttl_ms * expires)
+    lines = [
+        b"db%d:keys=%d,expires=%d,avg_ttl=%d\r\n" % (db, sums["keys"], sums["expires"], sums["ttl_ms"] // max(sums["expires"], 1))
+        for db, sums in sorted(totals.items())
+    ]
+    if missing := sections.count(None):
+        lines.append(b"shards_not_counted:%d\r\n" % missing)
+    return Verbatim(_KEYSPACE.sub(b"# Keyspace\r\n" + b"".join(lines), info.text))
+
+
+async def _wait(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Answer WAIT or WAITAOF with the lowest counts of any shard, since the client may have written to each."""
+    shards = [EVENTUAL_SHARD] if router.is_eventual(sender.context.db) else sorted({*router.owners})
+    replies = [*map(decode, await ask_all(router, sender, argv, shards, patient=True))]
+    return min(replies) if isinstance(replies[0], int) else [*map(min, zip(*replies, strict=True))]
+
+
+async def _channels(router: Router, sender: Sender, argv: Argv) -> Reply:
+    replies = map(decode, await ask_all(router, sender, argv, router.shards()))
+    return [*dict.fromkeys(chain.from_iterable(replies))]
+
+
+async def _subscribers(router: Router, sender: Sender, argv: Argv) -> Reply:
+    counts = [decode(reply)[1::2] for reply in await ask_all(router, sender, argv, router.shards())]
+    return [*chain.from_iterable(zip(argv[2:], map(sum, zip(*counts, strict=True)), strict=True))]
+
+
+async def _patterns(router: Router, sender: Sender, argv: Argv) -> Reply:
+    return sum(map(decode, await ask_all(router, sender, argv, router.shards())))
+
+
+ACROSS_SHARDS: Final[dict[str, Handler]] = {
+    "WAIT": _wait,
+    "WAITAOF": _wait,
+    "PUBSUB CHANNELS": _channels,
+    "PUBSUB SHARDCHANNELS": _channels,
+    "PUBSUB NUMSUB": _subscribers,
+    "PUBSUB SHARDNUMSUB": _subscribers,
+    "PUBSUB NUMPAT": _patterns,
+}

@@ -1,0 +1,83 @@
+"""The proxy as a component of the node."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftkv.server.client_state import Client
+from raftkv.server.connections import Connection, ConnectionHost, RelayedConnection
+from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection, StandaloneConnection
+from raftkv.server.proxy.context import REQUEST_KEY
+from raftkv.server.proxy.receiver import UpstreamReceiver
+from raftkv.server.proxy.router import Router
+from raftkv.server.runtime import Component
+
+ONE_KEYSPACE: Final = "one_keyspace"
+"""The member of a tunnel's request that asks for a connection with the keys of all shards."""
+FINISH_S: Final = 1.0
+"""How long a stopping node waits for the proxy to put back the elements of its blocked clients."""
+
+
+class Proxy(Component):
+    """Creates the connections that see one keyspace, and keeps their view of the shards current."""
+
+    def __init__(self, node: ConnectionHost) -> None:
+        self._node = node
+        self.router = Router(node)
+        self._clients = Clients(self.router)
+        self._seen: object = None
+        self._is_stale = True
+        node.shards.changed.subscribe(self._mark_stale)
+
+    def _mark_stale(self, *_: object) -> None:
+        if not self._is_stale:
+            self._is_stale = True
+            if self._clients.by_id:
+                asyncio.get_running_loop().call_soon(self._reload)
+
+    def _reload(self) -> None:
+        node, router = self._node, self.router
+        if not self._is_stale:
+            return
+        self._is_stale = False
+        if node.machine.shards.number is None:
+            return
+        router.reload()
+        seen = router.shards(), node.machine.shards.directory.eventual
+        if seen != self._seen:
+            self._seen = seen
+            for connection in list(self._clients.by_id.values()):
+                connection.shards_changed()
+
+    def step(self) -> None:
+        self.router.pool.sweep()
+
+    async def drain(self) -> None:
+        for connection in list(self._clients.by_id.values()):
+            if connection.client.blocked:
+                connection.close()
+        await asyncio.sleep(0)
+        await self.router.finish(FINISH_S)
+
+    async def stop(self) -> None:
+        self.router.close()
+
+    def accept(self, previous: Client | None) -> Connection:
+        """Return the protocol for a connection on the proxy port."""
+        self._reload()
+        return StandaloneConnection(self._clients, previous)
+
+    def connect(self) -> Connection:
+        """Return the protocol for a connection with one keyspace that has yet to log in."""
+        self._reload()
+        return ProxiedConnection(self._clients)
+
+    def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
+        """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
+        if request.get(REQUEST_KEY):
+            return UpstreamReceiver(self._node, request, stream)
+        if request.get(ONE_KEYSPACE):
+            self._reload()
+            return RelayedProxiedConnection(self._clients, request, stream)
+        return RelayedConnection(self._node, request, stream)

@@ -1,0 +1,164 @@
+"""Commands that concern every shard: their replies are combined into the reply of a single Redis.
+
+A read is sent as a *survey*: each shard also reports which slots it owned at the instant of its read. The replies are
+used only if they cover every slot exactly once, so a move can neither hide a key nor show it twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import random
+from collections.abc import Awaitable, Callable
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from raftkv.commands.registry import Argv
+from raftkv.commands.scan_args import parse_cursor
+from raftkv.errors import BusyError, PartialError, UnknownOutcomeError
+from raftkv.protocol.replies import Raw, Reply
+from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.router import EVENTUAL_SHARD, STILL_MOVING, Router, decode
+from raftkv.store.slots import SLOTS, key_slot
+
+Handler: TypeAlias = Callable[[Router, Sender, Argv], Awaitable[Reply]]
+
+
+class _Surveyed(NamedTuple):
+    ranges: list[list[int]]
+    reply: Any
+
+
+async def ask_all(
+    router: Router, sender: Sender, argv: Argv, shards: list[int], *, writes: bool = False, patient: bool = False
+) -> list[bytes]:
+    """Run a command on several shards at once, and return their encoded replies."""
+    asked = (router.ask(shard, sender, [argv], writes=writes, patient=patient) for shard in shards)
+    return [reply for (reply,) in await asyncio.gather(*asked)]
+
+
+async def _survey(router: Router, sender: Sender, argv: Argv, shards: list[int]) -> list[_Surveyed]:
+    replies = await ask_all(router, sender.but(proto=3, survey=True), argv, shards)
+    return [_Surveyed(*decode(reply)) for reply in replies]
+
+
+async def _read_all_slots(router: Router, sender: Sender, argv: Argv) -> dict[int, Any]:
+    """Return the replies of shards that together owned every slot exactly once."""
+    async for attempt in router.attempts():
+        shards = router.shards() if attempt else sorted({item.shard for item in router.node.shards.ranges()})
+        found = await _survey(router, sender, argv, shards)
+        ranges = sorted(chain.from_iterable(item.ranges for item in found))
+        if [*(first for first, _ in ranges), SLOTS] == [0, *(last + 1 for _, last in ranges)]:
+            return {shard: item.reply for shard, item in zip(shards, found, strict=True)}
+        router.node.shards.refresh()
+    raise BusyError(STILL_MOVING)
+
+
+async def _scan(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Scan from the cursor, which is a slot, up to the end of the range that its owner has."""
+    cursor = parse_cursor(argv[1])
+    slot = min(cursor, SLOTS - 1)
+    async for attempt in router.attempts():
+        for ranges, reply in await _survey(router, sender, argv, router.shards() if attempt else [router.owners[slot]]):
+            end = slot
+            for first, last in sorted(ranges):
+                if first <= end <= last:
+                    end = last + 1
+            if end > slot:
+                reached, keys = int(reply[0]) or SLOTS, reply[1]
+                if reached > end:
+                    keys = [key for key in keys if key_slot(key) < end]
+                return [b"%d" % (min(reached, end) % SLOTS), keys]
+        router.node.shards.refresh()
+    raise BusyError(STILL_MOVING)
+
+
+async def _keys(router: Router, sender: Sender, argv: Argv) -> Reply:
+    return [*chain.from_iterable((await _read_all_slots(router, sender, argv)).values())]
+
+
+async def _dbsize(router: Router, sender: Sender, argv: Argv) -> Reply:
+    return sum((await _read_all_slots(router, sender, argv)).values())
+
+
+async def _randomkey(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Choose a shard in proportion to its keys, and let it choose the key."""
+    sizes = await _read_all_slots(router, sender.but(unrestricted=True), [b"DBSIZE"])
+    if not any(sizes.values()):
+        return None
+    (shard,) = random.choices([*sizes], [*sizes.values()])  # noqa: S311 -- protects no secret
+    (chosen,) = await _survey(router, sender, argv, [shard])
+    if chosen.reply is not None:
+        return chosen.reply
+    # Its keys have expired or moved.
+    return next((key for key in (await _read_all_slots(router, sender, argv)).values() if key is not None), None)
+
+
+async def _json_find(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Merge the shards' matches in key order. The shards have validated the options."""
+    replies = [*(await _read_all_slots(router, sender, argv)).values()]
+    limit, words = None, iter(argv[3:])
+    for word in map(bytes.upper, words):
+        if word in {b"LIMIT", b"AFTER", b"RETURN"}:
+            value = next(words)
+            limit = int(value) if word == b"LIMIT" else limit
+    if isinstance(replies[0], list):
+        return [*islice(heapq.merge(*replies, key=lambda item: item[0] if isinstance(item, list) else item), limit)]
+    if isinstance(replies[0], int):
+        return min(total := sum(replies), limit or total)
+    plan = _add_up(replies)
+    plan[b"indexes"] = sorted({path for reply in replies for path in reply[b"indexes"]})
+    plan[b"found"] = min(plan[b"found"], limit or plan[b"found"])
+    return plan
+
+
+async def _json_index_list(router: Router, sender: Sender, argv: Argv) -> Reply:
+    indexes: dict[tuple[bytes, bytes], list[dict[bytes, Any]]] = {}
+    for index in chain.from_iterable((await _read_all_slots(router, sender, argv)).values()):
+        indexes.setdefault((index[b"collection"], index[b"path"]), []).append(index)
+    return [*map(_add_up, indexes.values())]
+
+
+def _add_up(maps: list[dict[bytes, Any]]) -> dict[bytes, Any]:
+    """Return the first map, with each number replaced by its sum over all maps."""
+    return {
+        name: sum(item[name] for item in maps) if isinstance(value, int) else value for name, value in maps[0].items()
+    }
+
+
+async def _write_all(router: Router, sender: Sender, argv: Argv) -> Reply:
+    """Run a write on every shard. It is not atomic, so the reply says if only some have run it."""
+    shards = router.shards()
+    db = router.sharded_database(sender.context.db)
+    asked = (
+        router.ask(shard, sender if shard == EVENTUAL_SHARD else sender.but(db=db), [argv], writes=True)
+        for shard in shards
+    )
+    replies = {shard: reply for shard, (reply,) in zip(shards, await asyncio.gather(*asked), strict=True)}
+    failed = {shard: reply for shard, reply in replies.items() if reply.startswith(b"-")}
+    if not failed:
+        return Raw(replies[shards[0]])
+    if len(failed) == len(shards):
+        unknown = f"-{UnknownOutcomeError.code} ".encode()
+        return Raw(max(failed.values(), key=lambda reply: reply.startswith(unknown)))
+    done = ", ".join(str(shard) for shard in shards if shard not in failed)
+    causes = "; ".join(f"shard {shard}: {reply[1:-2].decode(errors='replace')}" for shard, reply in failed.items())
+    raise PartialError(f"{argv[0].decode().upper()} ran only on shard {done}; {causes}")
+
+
+_ONE_DATABASE: Final[dict[str, Handler]] = {
+    "SCAN": _scan,
+    "KEYS": _keys,
+    "DBSIZE": _dbsize,
+    "RANDOMKEY": _randomkey,
+    "JSON.FIND": _json_find,
+    "JSON.INDEX LIST": _json_index_list,
+    "FLUSHDB": _write_all,
+    "CLEAR": _write_all,
+}
+_ALL_DATABASES: Final[dict[str, Handler]] = {"FLUSHALL": _write_all, "SWAPDB": _write_all}
+
+
+def spanning_handler(name: str, *, eventual: bool) -> Handler | None:
+    """Return the handler of a data command that needs every shard. An eventual database has only one."""
+    return _ALL_DATABASES.get(name) or (None if eventual else _ONE_DATABASE.get(name))

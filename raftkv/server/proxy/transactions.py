@@ -1,0 +1,177 @@
+"""WATCH and EXEC through the proxy.
+
+The proxy queues a transaction's commands, and sends them together to the owner of their slot. The watched keys are
+registered on one upstream connection, which the client keeps until they are discarded. If that connection is lost or
+the slot moves, EXEC returns nil, as it does when a watched key has changed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, CommandError, RaftKVError
+from raftkv.machine.shards.guard import CrossSlotError
+from raftkv.protocol.encoder import encode
+from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
+from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.proxy.context import Sender
+from raftkv.server.proxy.router import STILL_MOVING, Router, each_reply, keys_in, lost
+from raftkv.server.proxy.spanning import spanning_handler
+from raftkv.server.proxy.upstream import Destination, Upstream
+from raftkv.store.keyspace import DATABASES
+from raftkv.store.slots import key_slot
+
+_PORTABLE: Final = frozenset({"SELECT", "UNWATCH", "PING", "ECHO", "TIME", "PUBLISH", "SPUBLISH"})
+"""The server commands that mean the same on any shard, and so may share a transaction with keys."""
+
+
+def slots_in(queue: list[ResolvedCommand]) -> set[int]:
+    """Return the slots of the keys of queued commands."""
+    return {key_slot(key) for item in queue for key in keys_in(item.command, item.argv)}
+
+
+def check_queued(name: str, *, eventual: bool) -> None:
+    """Raise CommandError for a command that no transaction can hold."""
+    if spanning_handler(name, eventual=eventual) is not None or name in {"SSUBSCRIBE", "SUNSUBSCRIBE"}:
+        raise CommandError(f"{name} cannot run inside a transaction through the proxy, because it spans shards")
+
+
+class Transactions:
+    """One client's watched keys and transactions."""
+
+    def __init__(self, router: Router, client: Client) -> None:
+        self._router = router
+        self._client = client
+        self._upstream: Upstream | None = None
+        """The connection that holds the watched keys. If there are such keys, None means that they were lost."""
+        self.last_slot: int | None = None
+        """The slot of the last transaction. RAFT.ONCE without commands looks for its result there."""
+
+    def release(self) -> None:
+        """Give back the connection of the watched keys. Its next exchange discards them."""
+        upstream, self._upstream = self._upstream, None
+        if upstream is not None:
+            upstream.context = None
+            self._router.pool.release(upstream)
+
+    def _watched_slots(self) -> set[int]:
+        return {key_slot(key) for _, key in self._client.watches}
+
+    async def watch(self, sender: Sender, argv: Argv) -> Reply:
+        """Handle WATCH."""
+        router, client = self._router, self._client
+        slot, *others = {*map(key_slot, argv[1:]), *self._watched_slots()}
+        if others:
+            raise CrossSlotError
+        if client.watches:
+            reply = await self._watch_more(sender, argv)
+        else:
+            reply = await self._watch_first(sender, argv, router.owner(client.db, slot))
+        if reply.startswith(b"-"):
+            return Raw(reply)
+        client.watches.update(dict.fromkeys(((client.db, key) for key in argv[1:]), 0))
+        return OK
+
+    async def _watch_first(self, sender: Sender, argv: Argv, shard: int) -> bytes:
+        router = self._router
+        async for _ in router.attempts():
+            upstream = await router.pool.lease(Destination(shard, sender.user))
+            try:
+                reply, cause = await router.exchange(upstream, sender, [argv])
+            except BaseException:
+                upstream.abort()
+                raise
+            self._upstream = upstream
+            if not cause:
+                if (redirect := router.redirect_in(reply)) is None:
+                    return reply
+                shard = redirect.shard
+            self.release()
+        raise BusyError(STILL_MOVING)
+
+    async def _watch_more(self, sender: Sender, argv: Argv) -> bytes:
+        upstream = self._upstream
+        if upstream is not None and not upstream.transport.is_closing() and upstream.destination.user == sender.user:
+            reply, cause = await self._router.exchange(upstream, sender.but(watching=True), [argv])
+            if not cause and self._router.redirect_in(reply) is None:
+                return reply
+        self.release()
+        return encode(OK, 2)
+
+    def prepare(self, queue: list[ResolvedCommand]) -> _Prepared:
+        """Check a transaction, and take over the watched keys. Raises CommandError."""
+        client = self._client
+        slots = slots_in(queue)
+        if len(slots | self._watched_slots()) > 1 and not client.eventual:
+            raise CrossSlotError
+        for item in queue:
+            if item.command.scope != "data" and item.command.full_name not in _PORTABLE:
+                raise CommandError(
+                    f"Transaction discarded because of: {item.command.full_name} cannot share a transaction with keys "
+                    "through the proxy; send it on its own",
+                    code="EXECABORT",
+                )
+        self.last_slot = next(iter(slots), None if queue else self.last_slot)
+        upstream, self._upstream = self._upstream, None
+        return _Prepared(self._router, client, queue, self.last_slot, upstream)
+
+
+class _Prepared:
+    """A transaction that is ready to be sent."""
+
+    def __init__(
+        self, router: Router, client: Client, queue: list[ResolvedCommand], slot: int | None, upstream: Upstream | None
+    ) -> None:
+        self._router, self._client, self._queue, self._slot, self._upstream = router, client, queue, slot, upstream
+        self._is_watching = bool(client.watches)
+        self._writes = any(item.command.write or "PUBLISH" in item.command.name for item in queue)
+
+    async def run(self, sender: Sender, end: Argv) -> Reply:
+        """Send the commands and ``end``, which is EXEC or RAFT.ONCE."""
+        commands = [*(item.argv for item in self._queue), end]
+        try:
+            reply = await (self._run_watched if self._is_watching else self._run_unwatched)(sender, commands)
+        except RaftKVError as error:
+            return error
+        if reply.startswith(b"*") and not reply.startswith(b"*-"):
+            self._adopt_database()
+        return Raw(reply)
+
+    async def _run_unwatched(self, sender: Sender, commands: list[Argv]) -> bytes:
+        router, db = self._router, sender.context.db
+        shard = router.owner(db, self._slot)
+        async for _ in router.attempts():
+            reply = _outcome(await router.ask(shard, sender.but(multi=True), commands, writes=self._writes))
+            if (redirect := router.redirect_in(reply)) is None:
+                return reply
+            shard = redirect.shard
+        raise BusyError(STILL_MOVING)
+
+    async def _run_watched(self, sender: Sender, commands: list[Argv]) -> bytes:
+        router, upstream, aborted = self._router, self._upstream, encode(NIL_ARRAY, sender.context.proto)
+        if upstream is None:
+            return aborted
+        try:
+            if upstream.transport.is_closing() or upstream.destination.user != sender.user:
+                return aborted
+            data, cause = await router.exchange(upstream, sender.but(multi=True, watching=True), commands)
+        finally:
+            upstream.context = None
+            router.pool.release(upstream)
+        if cause:
+            raise lost(upstream.destination.shard, cause, writes=self._writes)
+        reply = _outcome(each_reply(data, len(commands), None))
+        return aborted if router.redirect_in(reply) else reply
+
+    def _adopt_database(self) -> None:
+        for item in self._queue:
+            if item.command.name == "SELECT" and item.argv[1] in {b"%d" % db for db in range(DATABASES)}:
+                self._client.db = int(item.argv[1])
+
+
+def _outcome(replies: list[bytes]) -> bytes:
+    """Return the reply to EXEC, or why the shard refused a command that the proxy had queued."""
+    if replies[-1].startswith(b"-EXECABORT "):
+        return next(reply for reply in replies if reply.startswith(b"-"))
+    return replies[-1]

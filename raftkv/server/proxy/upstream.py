@@ -1,0 +1,114 @@
+"""The proxy's end of a connection to one member of a shard."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple, TypeAlias, cast
+
+from raftkv.fast import advance_replies
+from raftkv.server.proxy.context import Context, encode_frame
+from raftkv.server.telemetry import containment
+
+Answered: TypeAlias = Callable[[bytes, str], None]
+"""Receives the replies of an exchange, and an empty string. If the connection was lost, it receives whatever had
+arrived, and the cause.
+"""
+
+
+class Destination(NamedTuple):
+    """Upstream connections with the same destination are interchangeable."""
+
+    shard: int
+    user: str
+
+
+class Upstream(asyncio.Protocol):
+    """Carries one exchange at a time, or else a stream of push messages."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, destination: Destination, node_id: str, on_closed: Callable[[Upstream], None]) -> None:
+        self.destination = destination
+        self.node_id = node_id
+        self.writer: asyncio.StreamWriter | None = None
+        """The writer of a tunnel, which would close the connection if it were freed."""
+        self.since = 0.0
+        """When the pool last handed the connection out or took it back."""
+        self.is_patient = False
+        """Whether the current exchange may wait indefinitely, as a blocking command does."""
+        self.bytes_max = 0
+        """The limit for the replies of an exchange."""
+        self.context: Context | None = None
+        """The context that the other end has, if known."""
+        self.on_stream: Callable[[bytes], None] | None = None
+        """Receives all input if set, and empty bytes at the end."""
+        self._on_closed = on_closed
+        self._answered: Answered | None = None
+        self._buffer = bytearray()
+        self._at = self._missing = 0
+        self._cause = "the connection was lost"
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an exchange is in progress."""
+        return self._answered is not None
+
+    def send(self, context: Context, data: bytes, count: int, answered: Answered) -> None:
+        """Begin an exchange of ``count`` commands. The connection must be open and not busy."""
+        self._answered, self._at, self._missing = answered, 0, count
+        self.write(context, data)
+
+    def write(self, context: Context, data: bytes) -> None:
+        """Send commands without waiting for replies."""
+        if context is not self.context and context != self.context:
+            data = encode_frame(context) + data
+            self.context = None if context.multi else context  # a transaction changes the other end's state
+        self.transport.write(data)
+
+    def abort(self, cause: str = "the proxy closed the connection") -> None:
+        """Close the connection. An exchange in progress ends with this cause."""
+        if not self.transport.is_closing():
+            self._cause = cause
+            self.transport.abort()
+
+    # ------------------------------------------------------------ asyncio
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            if self.on_stream is None:
+                self._collect(data)
+            else:
+                self.on_stream(data)
+        except Exception as error:  # noqa: BLE001 -- ends this connection only
+            containment.handle("reply", error)
+            self.abort("there was an internal error")
+
+    def _collect(self, data: bytes) -> None:
+        answered, buffer = self._answered, self._buffer
+        if answered is None:
+            self.abort()
+            return
+        if buffer:
+            buffer += data
+        self._at, self._missing = advance_replies(buffer or data, self._at, self._missing)
+        if not self._missing:
+            if buffer:
+                data = bytes(buffer)
+                buffer.clear()
+            self._answered = None
+            answered(data, "")
+        elif not buffer:
+            buffer += data
+        elif len(buffer) > self.bytes_max:
+            self.abort("the replies are above client_output_buffer_limit")
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        self._on_closed(self)
+        answered, self._answered = self._answered, None
+        if answered is not None:
+            answered(bytes(self._buffer), self._cause)
+        if self.on_stream is not None:
+            self.on_stream(b"")
