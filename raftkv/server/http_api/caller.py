@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
-from raftkv.server.connections import RelayedConnection, connect_as, identity_of
+from raftkv.server.connections import identity_of
 from raftkv.server.http_api.connection import LocalConnection, NodeConnection, RemoteConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.proxy import ONE_KEYSPACE
 
 REPLY_TIMEOUT_S: Final = 10.0
 
@@ -42,6 +43,11 @@ class Caller:
     def members(self) -> list[str]:
         """Return the sorted ids of this node and of the members that it knows."""
         return sorted({self.node_id, *self._node.replicator.status().peers})
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the cluster has shards, so that this node's log does not show every change."""
+        return self._node.shards.enabled
 
     def eventual_databases(self) -> tuple[int, ...]:
         """Return the numbers of the eventual databases."""
@@ -148,10 +154,11 @@ class Caller:
         for connection in self._opened:
             connection.close()
 
+    def _request(self) -> dict[str, Any]:
+        return {**identity_of(self._login.client), ONE_KEYSPACE: True}
+
     def _open_local(self) -> NodeConnection:
-        return LocalConnection(
-            self._node, self._login.outer, RelayedConnection(self._node, identity_of(self._login.client))
-        )
+        return LocalConnection(self._node, self._login.outer, self._node.proxy.serve(self._request()))
 
     async def _open_remote(self, node_id: str) -> NodeConnection:
         self.check_member(node_id)
@@ -159,7 +166,7 @@ class Caller:
         if target is None:
             raise self._no_member(node_id)
         try:
-            return RemoteConnection(*await connect_as(self._node.tunnels, target, self._login.client))
+            return RemoteConnection(*await self._node.tunnels.open(target, self._request()))
         except RaftKVError as error:
             raise to_problem(error) from None
 

@@ -1,8 +1,8 @@
 """Client connections, which are the only path from an HTTP request to the data.
 
 They reach the same :class:`Connection` that serves RESP, so users, alarms, limits and statistics behave identically for
-both protocols. Each request gets new connections, because a proxy may send many users' requests over one HTTP
-connection.
+both protocols. On a sharded cluster they see one keyspace (:mod:`raftkv.server.proxy`). Each request gets new
+connections, because a reverse proxy may send many users' requests over one HTTP connection.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from raftkv.errors import ProtocolError, RaftKVError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode_commands
 from raftkv.protocol.replies import Push
-from raftkv.server.connections import Connection, ConnectionHost
+from raftkv.server.connections import Connection
 from raftkv.server.http_api.problems import ProblemError, to_problem
+from raftkv.server.proxy import ProxyHost
 
 CLIENT_NAME: Final = "http"
 PUSHES_MAX: Final = 100_000
@@ -197,7 +198,7 @@ class RemoteConnection(NodeConnection):
 class LocalConnection(NodeConnection, asyncio.Transport):
     """Acts as both the transport of a RESP connection to this node and the client that uses it."""
 
-    def __init__(self, node: ConnectionHost, outer: asyncio.BaseTransport, served: Connection | None = None) -> None:
+    def __init__(self, node: ProxyHost, outer: asyncio.BaseTransport, served: Connection | None = None) -> None:
         """``outer`` is the HTTP connection's transport, which supplies the peer address and certificate. ``served``
         is the node's end, by default one that has yet to log in.
         """
@@ -210,8 +211,7 @@ class LocalConnection(NodeConnection, asyncio.Transport):
         self._unread: list[bytes] = []
         self._unread_bytes = 0
         self._readable = asyncio.Event()
-        self._connection = served or Connection(node)
-        self._connection.redirects = False  # MOVED would name a port that does not speak HTTP
+        self._connection = served or node.proxy.connect()
         self._connection.connection_made(self)
         if self.is_closing():
             raise ProblemError("TRYAGAIN", "this node has reached maxclients")

@@ -11,7 +11,7 @@ import contextlib
 from hashlib import sha256
 from typing import Any, Final
 
-from raftkv.commands.registry import Argv
+from raftkv.commands.registry import Argv, lookup
 from raftkv.errors import RaftKVError
 from raftkv.protocol.encoder import encode_commands
 from raftkv.server.commands.replication import acknowledged_index
@@ -19,6 +19,7 @@ from raftkv.server.http_api.connection import LocalConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
 from raftkv.server.http_api.routing import Plan
 from raftkv.server.http_api.schemas import INDEX, REPLAYED, QueryParams, ReadParams
+from raftkv.server.proxy import first_slot, keys_in
 
 INDEX_TIMEOUT_S: Final = 2.0
 """How long a follower waits to learn a completed write's log index before it responds without the index."""
@@ -69,7 +70,10 @@ async def _read(
     if consistency is not None:
         await connection.set_consistency(consistency)
     reply = await _run_atomically(connection, commands, writes=False)
-    headers[INDEX] = str(connection.index)
+    if connection.node.shards.enabled:
+        await _add_shard_token(connection, commands, headers)
+    else:
+        headers[INDEX] = str(connection.index)
     return reply
 
 
@@ -79,7 +83,9 @@ async def _write(connection: LocalConnection, commands: list[Argv], headers: dic
         return await _run_atomically(connection, commands, writes=True)
     before = node.replicator.status()
     reply = await _run_atomically(connection, commands, writes=True)
-    if before.role == "leader" and node.replicator.status().term == before.term:
+    if node.shards.enabled:
+        await _add_shard_token(connection, commands, headers)
+    elif before.role == "leader" and node.replicator.status().term == before.term:
         headers[INDEX] = str(connection.index)
     else:  # the leader's reply may arrive before the entry is applied here
         with contextlib.suppress(RaftKVError, TimeoutError):
@@ -101,12 +107,23 @@ async def _write_once(connection: LocalConnection, commands: list[Argv], name: b
         if result is None:
             raise
     index, repeated, replies = result
-    headers[INDEX] = str(index)
+    if connection.node.shards.enabled:  # the record may have moved here from the shard whose index it holds
+        await _add_shard_token(connection, commands, headers)
+    else:
+        headers[INDEX] = str(index)
     if repeated:
         headers[REPLAYED] = "true"
     if isinstance(replies, RaftKVError):
         raise to_problem(replies)
     return _last_reply(replies)
+
+
+async def _add_shard_token(connection: LocalConnection, commands: list[Argv], headers: dict[str, str]) -> None:
+    """Set the header to ``shard:index`` for the shard of the commands' keys, if that shard answers in time."""
+    slot = first_slot(keys_in(lookup(commands[0]), commands[0]))
+    with contextlib.suppress(RaftKVError, TimeoutError):
+        async with asyncio.timeout(INDEX_TIMEOUT_S):
+            headers[INDEX] = (await connection.node.proxy.token(connection.client, slot)).decode()
 
 
 async def _run_atomically(connection: LocalConnection, commands: list[Argv], *, writes: bool) -> Any:

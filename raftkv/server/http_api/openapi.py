@@ -32,7 +32,12 @@ _IDEMPOTENCY_KEY: Final = {
     "description": "Retries with the same key get the response of the first attempt.",
     "schema": {"type": "string", "pattern": IDEMPOTENCY_KEY_PATTERN},
 }
-_INDEX: Final = {INDEX: {"description": "A log index that covers this response.", "schema": {"type": "integer"}}}
+_INDEX: Final = {
+    INDEX: {
+        "description": "A log index that covers this response; on a sharded cluster, SHARD:INDEX.",
+        "schema": {"type": "string", "pattern": "^([0-9]+:)?[0-9]+$"},
+    }
+}
 _REPLAYED: Final = {
     REPLAYED: {"description": "The response is replayed from an earlier attempt.", "schema": {"type": "boolean"}}
 }

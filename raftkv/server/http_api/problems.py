@@ -19,6 +19,7 @@ DETAIL_CHARACTERS_MAX: Final = 1000
 STATUSES: Final = {
     "ERR": 400,
     "INVALID": 400,
+    "CROSSSLOT": 400,
     "NOAUTH": 401,
     "WRONGPASS": 401,
     "NOPERM": 403,

@@ -10,6 +10,9 @@ IDEMPOTENCY_KEY: Final = "Idempotency-Key"
 IDEMPOTENCY_KEY_PATTERN: Final = "^[!-~]{1,255}$"
 REPLAYED: Final = "Idempotent-Replayed"
 INDEX: Final = "Raft-Index"
+_LOG_INDEX: Final = "(0|[1-9][0-9]{0,17})"
+_SHARD_TOKEN: Final = f"(0|[1-9][0-9]{{0,2}}):{_LOG_INDEX}"
+_TOKEN: Final = f"{_LOG_INDEX}|{_SHARD_TOKEN}(,{_SHARD_TOKEN})*"
 
 BATCH_MAX: Final = 10_000
 """The maximum keys or elements per request. A request runs as one step that blocks all other work on the node."""
@@ -69,7 +72,7 @@ class ReadParams(QueryParams):
         Annotated[
             str,
             Meta(
-                pattern="^(linearizable|local|bounded-(0|[1-9][0-9]{0,8})|at-least-(0|[1-9][0-9]{0,17}))$",
+                pattern=f"^(linearizable|local|bounded-(0|[1-9][0-9]{{0,8}})|at-least-({_TOKEN}))$",
                 description=f"linearizable (the default), local, bounded-MILLISECONDS, or at-least-INDEX with a {INDEX}.",
             ),
         ]

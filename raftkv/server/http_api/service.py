@@ -19,7 +19,6 @@ from raftkv import __version__
 from raftkv.config import Settings
 from raftkv.server import console
 from raftkv.server.client_state import CONSOLE_CLIENT_NAME
-from raftkv.server.connections import ConnectionHost
 from raftkv.server.http_api import browsers, parsing
 from raftkv.server.http_api.caller import Caller
 from raftkv.server.http_api.connection import LocalConnection
@@ -31,6 +30,7 @@ from raftkv.server.http_api.routing import Route
 from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, QueryParams
 from raftkv.server.http_api.streams import EventStream
 from raftkv.server.monitoring import KEEPALIVE_TIMEOUT_S
+from raftkv.server.proxy import ProxyHost
 
 _DESCRIPTION: Final = "/openapi.json"
 _PUBLIC: Final = frozenset({"/", "/health", _DESCRIPTION})
@@ -42,7 +42,7 @@ class Api(web.Server):
     def __init__(self, settings: Settings) -> None:
         super().__init__(self._handle, handler_cancellation=True)
         self._first_settings = settings
-        self.node: ConnectionHost | None = None
+        self.node: ProxyHost | None = None
         """The running node, or None during recovery and shutdown."""
 
     def __call__(self) -> web.RequestHandler:
@@ -132,7 +132,7 @@ class Api(web.Server):
     def _settings(self) -> Settings:
         return self._first_settings if self.node is None else self.node.settings
 
-    def _serving(self) -> ConnectionHost:
+    def _serving(self) -> ProxyHost:
         if self.node is None:
             raise ProblemError("LOADING", "this node is starting or stopping; use another node, or try again")
         return self.node

@@ -79,11 +79,11 @@ class Router:
     @property
     def home(self) -> int:
         """This node's shard."""
-        return self.node.shards.number or 0
+        return self.node.shards.number
 
     def shards(self) -> list[int]:
         """Return the shards that may hold keys."""
-        return [shard.number for shard in self.node.shards.shards() if shard.state != "retired"]
+        return [shard.number for shard in self.node.shards.shards()]
 
     def is_eventual(self, db: int) -> bool:
         """Return whether a database is eventual."""
@@ -107,7 +107,7 @@ class Router:
         redirect = Redirect(int(slot), int(shard))
         if self.owners[redirect.slot] != redirect.shard:
             self.owners[redirect.slot] = redirect.shard
-            self.node.shards.refresh()
+            self.node.shards.refresh(redirect.shard)
         return redirect
 
     async def attempts(self) -> AsyncIterator[int]:

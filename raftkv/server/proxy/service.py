@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
-from raftkv.server.client_state import Client
+from raftkv.server.client_state import LINEARIZABLE, Client
 from raftkv.server.connections import Connection, ConnectionHost, RelayedConnection
 from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection, StandaloneConnection
-from raftkv.server.proxy.context import REQUEST_KEY
+from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.router import Router
 from raftkv.server.runtime import Component
@@ -30,7 +30,7 @@ class Proxy(Component):
         self._is_stale = True
         node.shards.changed.subscribe(self._mark_stale)
 
-    def _mark_stale(self, *_: object) -> None:
+    def _mark_stale(self) -> None:
         if not self._is_stale:
             self._is_stale = True
             if self._clients.by_id:
@@ -73,6 +73,12 @@ class Proxy(Component):
         self._reload()
         return ProxiedConnection(self._clients)
 
+    async def token(self, client: Client, slot: int | None) -> bytes:
+        """Return RAFT.TOKEN of the owner of a slot, whether or not the user may run that. Raises RaftKVError."""
+        sender = sender_of(client, LINEARIZABLE).but(unrestricted=True)
+        token: bytes = await self.router.call(sender, [b"RAFT.TOKEN"], slot, writes=False)
+        return token
+
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
         if request.get(REQUEST_KEY):
@@ -81,3 +87,9 @@ class Proxy(Component):
             self._reload()
             return RelayedProxiedConnection(self._clients, request, stream)
         return RelayedConnection(self._node, request, stream)
+
+
+class ProxyHost(ConnectionHost, Protocol):
+    """A node with its proxy."""
+
+    proxy: Proxy

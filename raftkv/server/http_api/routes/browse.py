@@ -69,7 +69,7 @@ class KeyUpdate(Struct, omit_defaults=True):
     changed: Annotated[bool, Meta(description="Whether the value of key may have changed.")] = False
     keys: list[KeyInfo] | None = None
     counts: Annotated[
-        list[int | None] | None, Meta(description="The keys in each database on this node, or null if not allowed.")
+        list[int | None] | None, Meta(description="The keys in each database, or null if not allowed.")
     ] = None
     stale: Annotated[str | None, Meta(description="Why the keys cannot be read now. The stream keeps trying.")] = None
 
@@ -99,25 +99,25 @@ async def follow_keys(caller: Caller, query: QueryParams, body: Followed) -> Asy
     follower = KeyFollower(caller, query.db, opened[0]) if opened else None
     now = asyncio.get_running_loop().time
     log = _LogProgress()
-    is_eventual = caller.is_eventual(query.db)
     list_due, listed_index = now(), None
     while True:
         began = now()
         update = KeyUpdate()
         is_due = began >= list_due
+        is_polled = caller.is_eventual(query.db) or caller.is_sharded  # this node's log does not show the changes
         try:
             connection = await caller.shared(db=query.db)
             connection.timeout_s = READ_TIMEOUT_S
             if is_due:
                 list_due = began + LIST_S
                 update.counts = await _counts(caller)
-            if not is_eventual:
+            if not is_polled:
                 await log.read(connection, began)
             if follower is not None:
-                info, changed = await follower.check(connection, may_watch=not is_eventual and log.is_quiet)
+                info, changed = await follower.check(connection, may_watch=not is_polled and log.is_quiet)
                 if changed or is_due:
                     update.key, update.changed = info, changed
-            if is_due and (is_eventual or log.index != listed_index):
+            if is_due and (is_polled or log.index != listed_index):
                 update.keys, listed_index = await key_search.describe(caller, connection, listed), log.index
         except ProblemError as error:
             if error.status < 500:
@@ -144,7 +144,7 @@ class _LogProgress:
 
 
 async def _counts(caller: Caller) -> list[int | None]:
-    """Return the number of keys in each database on this node, which needs no leader."""
+    """Return the number of keys in each database. The count is a local read, which needs no leader."""
     if not caller.allows([b"DBSIZE"]):
         return [None] * DATABASES
     selects = {number: [b"SELECT", b"%d" % number] for number in range(1, DATABASES)}

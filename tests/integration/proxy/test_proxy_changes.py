@@ -1,0 +1,106 @@
+"""The proxy while slots move, shards are added and nodes fail."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import redis
+
+from chaos.cluster import wait_until
+from raftkv.admin.resp import encode
+
+NAMES = [b"name%d" % number for number in range(300)]
+
+
+@contextmanager
+def repeating(*rounds):
+    """Call each function in a thread of its own, again and again, until the block ends."""
+    stop = threading.Event()
+
+    def repeat(function):
+        function()
+        while not stop.is_set():
+            function()
+
+    with ThreadPoolExecutor(len(rounds)) as threads:
+        running = [threads.submit(repeat, function) for function in rounds]
+        try:
+            yield
+        finally:
+            stop.set()
+        for future in running:
+            future.result()
+
+
+def client_of(sharded, shard=0):
+    return redis.Redis(port=sharded.proxy_ports[shard][0], retry=None, socket_timeout=60)
+
+
+def counting(client, names):
+    """Return a round that increments each key twice, and checks that every increment ran once and in order."""
+    rounds = iter(range(0, 10**9, 2))
+
+    def increment():
+        before, batch = next(rounds), client.pipeline(transaction=False)
+        for name in names * 2:
+            batch.incr(name)
+        assert batch.execute() == [before + 1] * len(names) + [before + 2] * len(names)
+
+    return increment
+
+
+def test_growing_from_an_unsharded_cluster_is_invisible(make_sharded):
+    sharded = make_sharded(1, spares=1, proxy=True, fsync="no")
+    with client_of(sharded) as client, sharded.connect_proxy() as blocked, sharded.connect_proxy() as subscriber:
+        assert client.mset(dict.fromkeys(NAMES, 0))  # an unsharded cluster has no slot rule
+        blocked.send(encode(("BLPOP", "{a}queue", 0)))
+        subscriber.request("SSUBSCRIBE", "a")
+
+        def enumerate_keys():
+            assert sorted(client.scan_iter(count=20)) == sorted(client.keys()) == sorted(NAMES)
+            assert client.dbsize() == len(NAMES)
+
+        with repeating(*(counting(client, NAMES[at::3]) for at in range(3)), enumerate_keys):
+            sharded.add(1)
+            sharded.move_key("a", 1)
+            sharded.move(0, 3000, 1)
+            sharded.move(0, 3000, 0)
+        client.rpush("{a}queue", "job")
+        assert blocked.read() == [b"{a}queue", b"job"]
+        wait_until(lambda: client.spublish("a", "hello"), "subscribed again")
+        assert subscriber.read() == [b"smessage", b"a", b"hello"]
+
+
+def test_an_unanswered_write_is_not_sent_again(make_sharded):
+    sharded = make_sharded(2, proxy=True, request_timeout_ms=500)
+    here, there = sharded.key_in(0), sharded.key_in(1)
+    with sharded.connect_proxy() as proxy, sharded.connect_proxy() as bystander:
+        assert proxy.request("INCR", there) == 1
+        sharded[1].pause(0)
+        proxy.send(encode(("INCR", there)) + encode(("INCR", here)))
+        wait_until(lambda: bystander.request("GET", here) == b"1", "the other shard serves")
+        assert proxy.read().startswith("UNKNOWN")
+        assert proxy.read() == 1
+        sharded[1].kill(0)
+        assert proxy.call("INCR", there).startswith("CLUSTERDOWN the proxy cannot reach shard 1")
+        assert proxy.call("FLUSHDB").startswith("PARTIAL FLUSHDB ran only on shard 0")
+        assert b"shards_not_counted:1" in proxy.request("INFO", "keyspace")
+        sharded[1].start(0)
+        assert wait_until(lambda: proxy.call("GET", there) == b"1", "the shard is back")
+
+
+def test_a_shard_fails_over(make_sharded):
+    sharded = make_sharded(2, nodes=3, proxy=True, fsync="no")
+    key, outcomes = sharded.key_in(1), []
+    with sharded.connect_proxy() as proxy:
+        with repeating(lambda: outcomes.append(proxy.call("INCR", key))):
+            wait_until(lambda: outcomes, "the first write")
+            sharded[1].kill(sharded[1].leader())
+            before = len(outcomes)
+            wait_until(lambda: sum(isinstance(item, int) for item in outcomes[before:]) > 20, "writes succeed again")
+        counts = [item for item in outcomes if isinstance(item, int)]
+        unknown = sum(str(item).startswith("UNKNOWN") for item in outcomes)
+        assert counts == sorted(set(counts))
+        assert len(counts) <= int(proxy.request("GET", key)) <= len(counts) + unknown
