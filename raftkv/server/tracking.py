@@ -19,6 +19,7 @@ from raftkv.protocol.replies import Push, Reply
 from raftkv.server.client_state import CHANNEL, Client, ClientRegistry, TrackingOptions
 from raftkv.server.runtime import GroupEvents
 from raftkv.server.telemetry import contain, containment
+from raftkv.store.slots import key_slot
 
 INVALIDATE: Final = b"__redis__:invalidate"
 """The channel on which a RESP2 connection receives redirected invalidation messages."""
@@ -26,6 +27,8 @@ KEYS_MAX: Final = 1_000_000
 """Maximum tracked keys. Beyond this, the oldest key is invalidated for its readers."""
 MAX_INVALIDATIONS: Final = 10_000
 """A client with more pending invalidations than this is told to flush its whole cache."""
+SEARCHED_KEYS_MAX: Final = 10_000
+"""With more tracked keys than this, giving slots away flushes all caches instead of searching for the slots' keys."""
 
 
 class Changes(Protocol):
@@ -116,7 +119,19 @@ class Tracking:
         this node may be missing changes.
         """
         self._readers.clear()
-        for client in self.clients:
+        self._invalidate_all(self.clients)
+
+    def slots_given(self, slots: range) -> None:
+        """Invalidate the keys of slots that now belong to another shard, whose changes this node will not see."""
+        if len(self._readers) > SEARCHED_KEYS_MAX:
+            self.replaced()
+            return
+        self._invalidate_all(self._broadcast)  # what these clients have cached is unknown
+        for key in [key for key in self._readers if key_slot(key) in slots]:
+            self.changed(0, key)
+
+    def _invalidate_all(self, clients: Iterable[int]) -> None:
+        for client in clients:
             with contain("listener", self.clients[client].close):
                 self._schedule(client)
                 self._pending[client] = None

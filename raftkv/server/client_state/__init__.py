@@ -14,6 +14,7 @@ from raftkv.server.client_state.client import (
 )
 from raftkv.server.client_state.consistency import LINEARIZABLE, LOCAL, Consistency, parse_consistency
 from raftkv.server.client_state.observers import ContainedObserver
+from raftkv.server.client_state.refusals import has_refusal, slot_of_reply, slot_of_result
 from raftkv.server.client_state.registry import ClientRegistry, describe_client
 from raftkv.server.client_state.requests import (
     PendingGroup,
@@ -55,7 +56,10 @@ __all__ = [
     "completed",
     "describe_client",
     "encode_groups",
+    "has_refusal",
     "may_hold_errors",
     "parse_consistency",
     "resolve",
+    "slot_of_reply",
+    "slot_of_result",
 ]

@@ -15,6 +15,7 @@ from raftkv.errors import RaftKVError
 from raftkv.fast.plain import CommandBatch
 from raftkv.machine.batch import PLAIN, RUN, RUN_HEAD_BYTES, new_group, session_head
 from raftkv.server.client_state.accounting import Accounting
+from raftkv.server.client_state.refusals import REFUSAL
 from raftkv.server.client_state.requests import PendingRequest
 from raftkv.server.client_state.shared_batch import send_replies
 from raftkv.server.telemetry import Metrics
@@ -72,7 +73,11 @@ class SessionBatch(PendingRequest):
         if _ONLY_PAIRS.issuperset(map(type, results)):
             encoded = [*map(_IN_PROTO[self.proto], results)]
             size = sum(map(len, encoded))
-            if size <= self.max_reply_bytes and self._account.record_unseen_batch(self, self._scanned, self._started):
+            if (
+                size <= self.max_reply_bytes
+                and REFUSAL not in b"".join(encoded)
+                and self._account.record_unseen_batch(self, self._scanned, self._started)
+            ):
                 send_replies(self._socket_states, encoded, size, self._metrics)
                 return
         for request, result in zip(self.split(), results, strict=True):

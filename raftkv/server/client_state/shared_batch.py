@@ -12,11 +12,12 @@ from typing import Final, Protocol
 
 from raftkv import fast
 from raftkv.errors import RaftKVError, UnknownOutcomeError
-from raftkv.fast.plain import WRITE, ClientSocket, CommandBatch, ScannedGroup
+from raftkv.fast.plain import READ, WRITE, ClientSocket, CommandBatch, ScannedGroup
 from raftkv.machine.results import EncodedReplies, RowReplies, encode_replies
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state.client import Client
+from raftkv.server.client_state.refusals import has_refusal
 from raftkv.server.client_state.requests import PendingRequest, may_hold_errors
 from raftkv.server.telemetry import Metrics, containment
 
@@ -40,6 +41,12 @@ class BatchedConnection(Protocol):
 
     def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingRequest:
         """Take over this client's session request from its batch, and return it as a request of its own."""
+        ...
+
+    def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
+        """Take over this client's row, which ran as ``kind`` READ or WRITE and has commands that were refused for their
+        slot.
+        """
         ...
 
 
@@ -73,13 +80,21 @@ class SharedBatch(PendingRequest):
         if _ONLY_BYTES.issuperset(map(type, replies)) and (size := sum(map(len, replies))) <= self.max_reply_bytes:
             send_replies(self.socket_states, replies, size, self.metrics)
             return
-        checked = [
-            reply
-            if type(reply) is bytes and len(reply) <= self.max_reply_bytes
-            else socket_state.owner.check_replies(EncodedReplies(reply, len(reply)) if type(reply) is bytes else reply)
-            for socket_state, reply in zip(self.socket_states, replies, strict=False)
-        ]
-        send_replies(self.socket_states, checked, sum(map(len, checked)), self.metrics)
+        socket_states: list[ClientSocket] = []
+        checked: list[bytes] = []
+        for at, reply in enumerate(replies):
+            socket_state = self.socket_states[at]
+            if type(reply) is not bytes and has_refusal(reply):
+                _Row(self, socket_state, self.rows[at], self.sizes[at]).complete_encoded(reply)
+                continue
+            socket_states.append(socket_state)
+            if type(reply) is not bytes:
+                checked.append(socket_state.owner.check_replies(reply))
+            elif len(reply) > self.max_reply_bytes:
+                checked.append(socket_state.owner.check_replies(EncodedReplies(reply, len(reply))))
+            else:
+                checked.append(reply)
+        send_replies(socket_states, checked, sum(map(len, checked)), self.metrics)
 
     def complete_raw(self, replies: bytes) -> None:
         parts = fast.split_replies(replies, self.sizes)
@@ -150,6 +165,9 @@ class _Row(PendingRequest):
             self.complete_encoded(result)
 
     def complete_encoded(self, result: EncodedReplies) -> None:
+        if result.errors and has_refusal(result):
+            self._socket_state.owner.take_refused(self, WRITE if self._batch.writes else READ, result)
+            return
         replies = self._socket_state.owner.check_replies(result)
         send_replies([self._socket_state], [replies], len(replies), self._batch.metrics)
 

@@ -14,6 +14,7 @@ from raftkv.machine.sessions import SessionError
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, ResolvedCommand
 from raftkv.server.commands.memory_settings import is_shared
+from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
 
@@ -50,8 +51,10 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         )
     if client.transaction is not None and "no_multi" in command.flags:
         raise CommandError("Command not allowed inside a transaction")
-    if command.group == "cluster" and not node.settings.cluster_enabled:
+    if command.group == "cluster" and not is_cluster_node(node):
         raise CommandError("This instance has cluster support disabled")
+    if command.group == "sentinel" and node.machine.shards.number is not None:
+        raise CommandError("a sharded cluster has no single master; use a Redis Cluster client or the proxy port")
     refusal = node.routing.refusal(command)
     if refusal is not None:
         raise refusal

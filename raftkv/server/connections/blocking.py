@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import select
+from functools import partial
 
 from raftkv.errors import CommandError, ForwardedError, RaftKVError
 from raftkv.machine.batch import SessionRequest
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.blocking import BlockedRequest, EncodedReply
-from raftkv.server.client_state import Client, ResolvedCommand
+from raftkv.server.client_state import Client, ResolvedCommand, slot_of_result
+from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import ReplySequencer
 
 
@@ -34,7 +36,7 @@ def run_blocking(
     client, node, argv = connection.client, connection.node, resolved.argv
     connection.suspend()
     client.blocked_command = argv
-    had_hung_up = _has_hung_up(connection)
+    had_hung_up, started = _has_hung_up(connection), node.clock.monotonic()
     client.socket_state.last_command = resolved.command.full_name
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
@@ -43,6 +45,9 @@ def run_blocking(
                 return False
             client.blocked, client.blocked_command = False, None
             value = error if reply is None else _reply(reply[client.proto - 2])
+            if (slot := slot_of_result(value)) is not None and node.redirector.applies:
+                node.redirector.resolve(connection, (slot,), node.redirector.deadline(), partial(decided, slot))
+                return True
             # Time spent blocked does not count as execution time.
             connection.finish(resolved, node.clock.monotonic(), value)
         except Exception as failure:  # noqa: BLE001 -- the reply was not sent, so the element goes back
@@ -50,6 +55,17 @@ def run_blocking(
             return False
         connection.resume()
         return True
+
+    def decided(slot: int, verdicts: Verdicts) -> None:
+        error = verdicts[slot]
+        if run is not None:
+            error = node.redirector.for_session(connection, slot, error)
+        if error is not None:
+            connection.finish(resolved, node.clock.monotonic(), error)
+            connection.resume()
+        elif not client.closing:
+            waited_ms = int(1000 * (node.clock.monotonic() - started))
+            run_blocking(connection, resolved, timeout_ms and max(1, timeout_ms - waited_ms))
 
     def on_blocked() -> None:
         if not (had_hung_up or connection.is_half_closed):

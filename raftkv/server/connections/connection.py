@@ -20,9 +20,10 @@ from typing import cast
 from raftkv.commands.registry import TABLE
 from raftkv.fast import scan, scan_groups
 from raftkv.fast.plain import LOCAL, WRITE, ScannedGroup
+from raftkv.machine.results import EncodedReplies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import RequestParser
-from raftkv.server.client_state import SESSION_RUN, Client
+from raftkv.server.client_state import SESSION_RUN, Client, PendingRequest
 from raftkv.server.connections.dispatcher import Dispatcher
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.listener import limits_of
@@ -228,14 +229,22 @@ class Connection(Dispatcher):
 
     def leave_batch(self, scanned: ScannedGroup, started: float) -> PendingScannedGroup:
         """Take over this client's session request from its batch, and return it as a request of its own."""
+        self._adopt(WRITE, request := PendingScannedGroup(self, scanned, started))
+        return request
+
+    def take_refused(self, row: PendingRequest, kind: int, result: EncodedReplies) -> None:
+        """Take over this client's row from its batch, because some of its commands were refused for their slot."""
+        self._adopt(kind, request := PendingPipeline(self, row.parsed, row.count, row.raw, None, mute=False))
+        request.complete_encoded(result)
+
+    def _adopt(self, kind: int, request: PendingPipeline) -> None:
         socket_state = self.client.socket_state
         socket_state.in_flight = socket_state.input_pending = False
         socket_state.lane = None
         if self.state is BATCHED:
             self.state = WAITING
-        self._kind = WRITE
-        self._requests.append(request := PendingScannedGroup(self, scanned, started))
-        return request
+        self._kind = kind
+        self._requests.append(request)
 
     # ------------------------------------------------------------ AUTH, CONFIG SET
     def _select_paths(self) -> None:

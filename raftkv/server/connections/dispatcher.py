@@ -22,6 +22,7 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.scripts.evaluation import no_debugger_error
 from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
+from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import QUEUED, Reply
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve
 from raftkv.server.commands.connection import leave_transaction
@@ -29,6 +30,7 @@ from raftkv.server.connections.admission import admit, ends_transaction, is_batc
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE, exec_once
+from raftkv.server.connections.redirector import Verdicts
 from raftkv.server.connections.reply_sequencer import (
     PENDING,
     PendingResolvedPipeline,
@@ -45,10 +47,13 @@ from raftkv.server.connections.sessions import (
 )
 from raftkv.server.connections.state import RUNNING
 from raftkv.server.connections.transactions import exec_, watch
+from raftkv.store.slots import key_slot
 
 _NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
+_FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH"})
+"""Server commands that must run on the shard that owns their slot."""
 _SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] = {
     "EXEC": exec_,
     "WATCH": watch,
@@ -65,13 +70,11 @@ class Dispatcher(ReplySequencer):
     A method that routes or rejects a command returns the number of commands that it consumed, or 0 if the command must wait.
     """
 
-    __slots__ = ("_catch_up_error", "_routing", "_task", "redirects")
+    __slots__ = ("_catch_up_error", "_routing", "_task")
 
     def __init__(self, node: ConnectionHost) -> None:
         super().__init__(node)
         self._routing = node.routing
-        self.redirects = True
-        """False if the client cannot follow MOVED, so that its commands are always forwarded."""
         self._catch_up_error: RaftKVError | None = None
         """The error for commands that waited for an ACL catch-up that failed."""
         self._task: asyncio.Task[None] | None = None
@@ -244,6 +247,8 @@ class Dispatcher(ReplySequencer):
         if self._routing.defer_if_paused(command, self.retry):
             return 0
         client.socket_state.last_command = name = command.full_name
+        if name in _FOLLOW_SLOT and self._redirects_channels(resolved):
+            return 1
         if client.transaction is None or name in _IMMEDIATE:
             return self._execute(resolved, _SPECIAL.get(name))
         if command.name == "SELECT":
@@ -251,6 +256,28 @@ class Dispatcher(ReplySequencer):
         client.transaction.append(resolved)
         self.reply(QUEUED)
         return 1
+
+    def _redirects_channels(self, resolved: ResolvedCommand) -> bool:
+        """Reject or redirect a command for shard channels, unless they belong here. Return whether it was taken."""
+        shards = self.node.machine.shards
+        if shards.number is None:
+            return False
+        slot, *others = {*map(key_slot, resolved.command.keys_of(resolved.argv))}
+        if others:
+            return bool(self._reject(resolved.argv, resolved, CrossSlotError()))
+        if shards.map.owner(slot) == shards.number:
+            return False
+
+        def decided(verdicts: Verdicts) -> None:
+            if (error := verdicts[slot]) is None:
+                self._backlog.appendleft(([resolved.argv], None, resolved))
+            else:
+                self._reject(resolved.argv, resolved, error)
+            self.resume()
+
+        self.suspend()
+        self.node.redirector.resolve(self, (slot,), self.node.redirector.deadline(), decided)
+        return True
 
     def _execute(
         self, resolved: ResolvedCommand, special: Callable[[ReplySequencer, ResolvedCommand], Reply] | None

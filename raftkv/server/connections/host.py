@@ -9,6 +9,7 @@ from raftkv.consensus.transport.tunnels import Tunnels, TunnelTarget
 from raftkv.fast import ClientSocket
 from raftkv.fast.plain import Lane
 from raftkv.server.client_state import BatchedConnection, Consistency, PendingRequest
+from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.routing import Routing
 from raftkv.server.context import Node
 from raftkv.server.reads import Readers
@@ -83,6 +84,7 @@ class ConnectionHost(Node, Protocol):
     now: float
     """A recent value of Clock.monotonic(). It is accurate enough for idle times and needs no clock call."""
     routing: Routing
+    redirector: Redirector
     readers: Readers
     batch_reader: SocketReader
     tunnels: Tunnels

@@ -10,9 +10,10 @@ from typing import Final
 from raftkv.errors import CommandError
 from raftkv.machine.idempotency import idempotent_group
 from raftkv.protocol.replies import Reply
-from raftkv.server.client_state import PendingGroup, ResolvedCommand
+from raftkv.server.client_state import ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer
+from raftkv.server.connections.single_slot import submit_group
 
 ONCE: Final = "RAFT.ONCE"
 
@@ -54,7 +55,5 @@ def exec_once(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
         window_ms=node.settings.idempotency_window_s * 1000,
         capacity=node.settings.idempotency_max_bytes,
     )
-    connection.writer.submit(
-        PendingGroup(group, commands, client.proto, connection.defer_reply(resolved, show_to_monitors))
-    )
+    submit_group(connection, group, commands, connection.defer_reply(resolved, show_to_monitors))
     return PENDING

@@ -24,7 +24,15 @@ from raftkv.machine.results import EncodedReplies, encode_replies
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand, may_hold_errors
+from raftkv.server.client_state import (
+    LINEARIZABLE,
+    PendingRequest,
+    ResolvedCommand,
+    has_refusal,
+    may_hold_errors,
+    slot_of_result,
+)
+from raftkv.server.connections.held_replies import HeldReplies, HeldRequest
 from raftkv.server.connections.host import ConnectionHost, ReadPath, WritePath
 from raftkv.server.connections.reply_writer import ReplyWriter
 from raftkv.server.connections.state import (
@@ -44,6 +52,8 @@ MAX_PENDING: Final = 64
 """Maximum pending requests plus backlog chunks per connection. Reading pauses here and resumes below half."""
 PENDING: Final = object()
 """Returned in place of a reply when a callback will reply later."""
+_HELD: Final = -1
+"""The kind of the requests in flight while their replies are held. It matches no new request, so that none starts."""
 Resolution: TypeAlias = ResolvedCommand | CommandError
 """The result of looking up a command."""
 
@@ -54,6 +64,7 @@ class ReplySequencer(ReplyWriter):
     __slots__ = (
         "_backlog",
         "_half_closed",
+        "_held",
         "_in_backlog_loop",
         "_kind",
         "_lane",
@@ -62,6 +73,7 @@ class ReplySequencer(ReplyWriter):
         "fast_path",
         "reader",
         "reading",
+        "redirects",
         "writer",
     )
 
@@ -72,6 +84,11 @@ class ReplySequencer(ReplyWriter):
         self._requests: deque[PendingPipeline] = deque()
         self._kind = 0
         """Whether the requests in flight are READ or WRITE."""
+        self._held: HeldReplies | None = None
+        self.redirects = True
+        """False if the client cannot follow an address. Its commands are then always forwarded within the shard, and
+        MOVED names the other shard by number.
+        """
         self._backlog: deque[tuple[list[Argv], bytes | None, Resolution | None]] = deque()
         """The pipelines that have not started, each as the arguments of :meth:`_run`."""
         self._in_backlog_loop = False
@@ -184,6 +201,9 @@ class ReplySequencer(ReplyWriter):
     def completed(self, request: PendingPipeline) -> None:
         """Handle a completed request: send every reply that is now next in order."""
         requests = self._requests
+        if self._held is not None:
+            self._held.completed()
+            return
         if requests[0] is not request:
             return
         while requests:
@@ -199,6 +219,16 @@ class ReplySequencer(ReplyWriter):
             self.set_reading(True)
         if not requests:
             self._enable_batching()
+
+    def hold_replies(self) -> None:
+        """Send no replies and start no requests until the refusals among the replies have been resolved."""
+        if self._held is None and self.node.redirector.applies:
+            submit = self.reader.add if self._kind == READ else self.writer.submit
+            self._held, self._kind = HeldReplies(self, self._requests, submit, self._release_replies), _HELD
+
+    def _release_replies(self) -> None:
+        self._held = None
+        self.completed(self._requests[0])
 
     def set_reading(self, enabled: bool) -> None:
         """Resume or pause reading from the socket."""
@@ -354,10 +384,10 @@ class ReplySequencer(ReplyWriter):
             self.write(encode(value, self.client.proto))
 
 
-class PendingPipeline(PendingRequest):
+class PendingPipeline(HeldRequest):
     """A pending request for the commands of one pipeline."""
 
-    __slots__ = ("_connection", "client", "counts", "mute", "reply")
+    __slots__ = ("_connection", "client", "counts", "mute")
 
     encoded = True
 
@@ -379,7 +409,7 @@ class PendingPipeline(PendingRequest):
         self.database = client.db
         self.counts = counts
         self.mute = mute
-        self.reply: bytes | None = None
+        self.reply = None
         self._connection = connection
 
     @property
@@ -398,6 +428,9 @@ class PendingPipeline(PendingRequest):
         return self._connection._requests[0] is self
 
     def complete_encoded(self, result: EncodedReplies) -> None:
+        if result.errors and has_refusal(result):
+            self._connection.hold_replies()
+            result = result._replace(errors=[item for item in result.errors if slot_of_result(item[1]) is None])
         self._deliver(self._connection.check_replies(result))
 
     def complete(self, replies: Sequence[Reply]) -> None:
@@ -407,9 +440,10 @@ class PendingPipeline(PendingRequest):
             self._connection.abandon("reply", error)
 
     def complete_raw(self, replies: bytes) -> None:
-        self._deliver(
-            self._connection.check_replies(self.find_errors(replies)) if may_hold_errors(replies) else replies
-        )
+        if may_hold_errors(replies):
+            self.complete_encoded(self.find_errors(replies))
+        else:
+            self._deliver(replies)
 
     def _deliver(self, replies: bytes) -> None:
         self.reply = replies

@@ -18,9 +18,16 @@ from raftkv.util.clock import Clock
 
 
 class MovedError(RaftKVError):
-    """Redirects the client to another node (with ``redirect = moved``)."""
+    """Redirects the client to another node of this shard (with ``redirect = moved``), or to another shard."""
 
     code = "MOVED"
+
+
+def moved_to(slot: int, address: str, shard: int | None = None) -> MovedError:
+    """Return the redirect to ``address``. The number of the ``shard``, if given, follows as one more word."""
+    host, _, port = address.rpartition(":")
+    # Same format as Redis: clients take everything before the last colon as the host, so IPv6 has no brackets.
+    return MovedError(f"{slot} {host.strip('[]')}:{port}" + ("" if shard is None else f" {shard}"))
 
 
 class Routing(Component):
@@ -108,9 +115,10 @@ class Routing(Component):
         keys = command.keys_of(argv)
         if not address or not keys:
             return None
-        host, _, port = address.rpartition(":")
-        # Same format as Redis: clients take everything before the last colon as the host, so IPv6 has no brackets.
-        return MovedError(f"{key_slot(keys[0])} {host.strip('[]')}:{port}")
+        slot, shards = key_slot(keys[0]), self._machine.shards
+        if shards.number is not None and shards.map.owner(slot) != shards.number:
+            return None  # the refusal sends the client straight to the other shard
+        return moved_to(slot, address)
 
     # ------------------------------------------------------------ CLIENT PAUSE
     def pause_clients(self, until: float, *, writes_only: bool) -> None:

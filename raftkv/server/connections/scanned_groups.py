@@ -21,7 +21,7 @@ from raftkv.protocol.encoder import encode
 from raftkv.protocol.parser import parse_commands
 from raftkv.protocol.replies import OK, Raw, Reply
 from raftkv.protocol.sizes import exceeds, payload_bytes
-from raftkv.server.client_state import Client, ResolvedCommand, resolve
+from raftkv.server.client_state import Client, ResolvedCommand, resolve, slot_of_result
 from raftkv.server.connections.admission import owns_session
 from raftkv.server.connections.reply_sequencer import PendingPipeline, ReplySequencer
 from raftkv.server.telemetry import contain
@@ -50,6 +50,10 @@ class PendingScannedGroup(PendingPipeline):
         self.group = new_group((kind, self.database, count, raw, (), run, ()))
         self._started = started
 
+    @property
+    def reply_count(self) -> int:
+        return self.count + len(_TRANSACTION) if self._name is None else 1
+
     def complete(self, replies: Sequence[Reply]) -> None:
         connection, value = self._connection, replies[0]
         proto = connection.client.proto
@@ -60,7 +64,9 @@ class PendingScannedGroup(PendingPipeline):
                 reply = value[proto - 2] if type(value) is tuple else encode(value, proto)
             # Record first, because the reply starts the connection's next command, which may read the statistics.
             names = _TRANSACTION if self._name is None else (self._name,)
-            if isinstance(value, RaftKVError) or not connection.node.account.record_unseen(
+            if slot_of_result(value) is not None:
+                connection.hold_replies()
+            elif isinstance(value, RaftKVError) or not connection.node.account.record_unseen(
                 names, self.count, self._started
             ):
                 self._record(value)

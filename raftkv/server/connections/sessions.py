@@ -14,7 +14,7 @@ from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
-from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
+from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand, slot_of_result
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
 from raftkv.server.connections.reply_sequencer import PENDING, PendingPipeline, ReplySequencer
 from raftkv.server.connections.transactions import exec_, is_completed_retry, run_reply
@@ -49,9 +49,12 @@ class PendingSessionRequest(PendingPipeline):
         connection = self._connection
         try:
             value = run_reply(connection, replies[0])
-            connection.node.account.record_command(self._resolved, self._started, value, connection.client)
-            if isinstance(value, RaftKVError):
-                connection.node.metrics.error(value.code)
+            if slot_of_result(value) is not None:
+                connection.hold_replies()
+            else:
+                connection.node.account.record_command(self._resolved, self._started, value, connection.client)
+                if isinstance(value, RaftKVError):
+                    connection.node.metrics.error(value.code)
             self._deliver(encode(value, connection.client.proto))
         except Exception as error:  # noqa: BLE001 -- the caller replies to other clients next
             connection.abandon("reply", error)

@@ -5,22 +5,28 @@ Each handler returns either a reply, or :data:`PENDING` if a callback will reply
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Iterator
 from itertools import compress
 from typing import Any, Final
 
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import TXN, WATCH, Group, SessionRequest, WatchedKey
+from raftkv.machine.shards.guard import CrossSlotError, SlotError
 from raftkv.protocol.decoder import ReplyParser
 from raftkv.protocol.encoder import encode, encode_command, encode_commands
 from raftkv.protocol.replies import NIL_ARRAY, OK, Raw, Reply
-from raftkv.server.client_state import CHANNEL, SHARD, PendingGroup, PendingRequest, ResolvedCommand
+from raftkv.replicator import Applied
+from raftkv.server.client_state import CHANNEL, SHARD, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
+from raftkv.server.connections.held_replies import keys_of
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, track_reads
+from raftkv.server.connections.single_slot import SlotFollower
+from raftkv.server.connections.single_slot import submit_group
 from raftkv.server.context import ServerContext
+from raftkv.store.slots import key_slot
 from raftkv.versions import V4
 
 _PUBLISHES: Final = {"PUBLISH": CHANNEL, "SPUBLISH": SHARD}
@@ -40,8 +46,7 @@ def watch(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
         return OK
 
     group = Group(WATCH, database, 1, encode_command(keys))
-    done = connection.defer_reply(resolved, registered)
-    connection.writer.submit(PendingGroup(group, [keys], client.proto, done))
+    submit_group(connection, group, [keys], connection.defer_reply(resolved, registered))
     return PENDING
 
 
@@ -50,15 +55,26 @@ class _ReadOnlyTransaction(PendingRequest):
 
     __slots__ = ("_done",)
 
-    def __init__(self, commands: list[Argv], database: int, done: Callable[[Any, RaftKVError | None], None]) -> None:
+    def __init__(self, commands: list[Argv], database: int, done: Applied) -> None:
         super().__init__(commands, None, database)
         self._done = done
 
     def complete(self, replies: Any) -> None:
-        self._done(replies, None)
+        self._done(replies, next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
     def fail(self, error: RaftKVError) -> None:
         self._done(None, error)
+
+
+def _read_atomically(connection: ReplySequencer, commands: list[Argv], done: Applied) -> None:
+    def start(finished: Applied) -> None:
+        connection.reader.add(_ReadOnlyTransaction(commands, connection.client.db, finished))
+
+    SlotFollower(connection, start, done).run()
+
+
+def _spans_slots(queue: list[ResolvedCommand]) -> bool:
+    return len({key_slot(key) for item in queue for key in keys_of(item.argv)}) > 1
 
 
 def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionRequest | None = None) -> Reply:
@@ -85,6 +101,9 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         raise CommandError(
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
+    # Apply checks this too, but sees neither shard channels nor read-only transactions.
+    if connection.node.machine.shards.number is not None and run is None and not client.eventual and _spans_slots(queue):
+        raise CrossSlotError
     publishes = run is None and _publishes_in_the_log(connection, commands)
     replicated = [
         command.scope == "data" or command.name == "SELECT" or (publishes and command.name in _PUBLISHES)
@@ -114,10 +133,10 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
         watches or run or publishes or any(command.write or command.name == "SELECT" for command in commands)
     )
     if reads_only:
-        connection.reader.add(_ReadOnlyTransaction(data, client.db, done))
+        _read_atomically(connection, data, done)
     else:
         group = Group(TXN, client.db, len(data), encode_commands(data), watches, run)
-        connection.writer.submit(PendingGroup(group, data, client.proto, done))
+        submit_group(connection, group, data, done)
     return PENDING
 
 

@@ -41,8 +41,14 @@ class PubSub(Component):
         """The subscribers, by name and client id."""
         self._unconfirmed: Counter[tuple[SubscriptionType, bytes]] = Counter()
         """Subscriptions that are waiting for acknowledgement. Counts sent to peers in the meantime include them."""
-        self.entry_messages: list[tuple[SubscriptionType, bytes, bytes]] = []
-        """The messages of the entry being applied. If it fails, they are dropped: it will be applied again, or aborted."""
+        self.entry_messages: list[tuple[SubscriptionType, bytes, bytes, bool]] = []
+        """The messages of the entry being applied, each with whether it is for the other shards too. If the entry
+        fails, they are dropped: it will be applied again, or aborted.
+        """
+        self.serves: Callable[[bytes], bool] = lambda _channel: True
+        """Returns whether a shard channel belongs to this shard."""
+        self.relay: Callable[[bytes, bytes, bool], None] = lambda _channel, _message, _is_logged: None
+        """Passes a message for an ordinary channel on to the other shards."""
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.peers.on_link)
@@ -76,6 +82,8 @@ class PubSub(Component):
             self._announce(kind, names)
             raise
         self._unconfirmed -= wanted
+        if kind == SHARD and not all(map(self.serves, names)):  # the slot has left during the wait
+            self.peers.call_later(0, self.drop_foreign_channels)
         return self._subscribed(client, kind, names)
 
     def _subscribed(self, client: Client, kind: SubscriptionType, names: list[bytes]) -> Reply:
@@ -119,6 +127,14 @@ class PubSub(Component):
             self._announce(kind, names)
         client.subscriptions = None
 
+    def drop_foreign_channels(self) -> None:
+        """Unsubscribe all clients from the shard channels of other shards, and tell them so, as Redis does."""
+        subscribers = self._subscribers.by_type[SHARD]
+        for name in [name for name in subscribers if not self.serves(name)]:
+            for client in [*subscribers[name].values()]:
+                client.push(encode(self.unsubscribe(client, SHARD, [name]), client.proto))
+                client.refresh_dispatch()
+
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:
         clients = self._subscribers.by_type[kind][name]
         del clients[client.id]
@@ -142,7 +158,13 @@ class PubSub(Component):
 
     # ------------------------------------------------------------ messages
     def publish(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
-        """Send a message to the subscribers on all nodes, and return the number of subscribers.
+        """Like :meth:`publish_in_shard`, but a message for an ordinary channel also goes to the other shards."""
+        if kind == CHANNEL:
+            self.relay(channel, message, False)
+        return self.publish_in_shard(kind, channel, message, after)
+
+    def publish_in_shard(self, kind: SubscriptionType, channel: bytes, message: bytes, after: int = 0) -> int:
+        """Send a message to the subscribers on all members of this Raft group, and return their number.
 
         ``after`` is the log index of the last transaction in which the same client published a message. To keep that
         client's messages in order, each node applies that log entry before delivering this message.
@@ -180,21 +202,25 @@ class PubSub(Component):
             client.push(encoded[proto])
         return len(clients)
 
-    def publish_from_entry(self, command: bytes, channel: bytes, message: bytes) -> None:
+    def publish_from_entry(self, command: bytes, channel: bytes, message: bytes, *, relayed: bool = True) -> None:
         """Queue a message published by the entry being applied, until :meth:`deliver_entry`.
 
-        Every node applies the entry, so the message goes to local subscribers only.
+        Every node applies the entry, so the message goes to local subscribers only, and if it is ``relayed``, from
+        the leader to the other shards.
         """
         self._held.before_logged_message()
         if self._is_live():
-            self.entry_messages.append((SHARD if command == b"SPUBLISH" else CHANNEL, channel, message))
+            kind = SHARD if command == b"SPUBLISH" else CHANNEL
+            self.entry_messages.append((kind, channel, message, relayed and kind == CHANNEL))
 
     def deliver_entry(self) -> None:
         """Deliver the pub/sub messages that a log entry published, now that the whole entry has been applied."""
         messages, self.entry_messages = self.entry_messages, []
-        for message in messages:
+        for kind, channel, message, relayed in messages:
             with contain("pubsub"):
-                self.deliver(*message)
+                self.deliver(kind, channel, message)
+                if relayed:
+                    self.relay(channel, message, True)
 
     def publish_from_script(self, command: bytes, channel: bytes, message: bytes) -> None:
         """Publish a message to the whole cluster for a Lua script that runs on an eventually consistent database. Such

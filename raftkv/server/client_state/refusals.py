@@ -1,0 +1,41 @@
+"""Recognizes the reply with which a shard refuses a command for its slot (:mod:`raftkv.machine.shards.guard`).
+
+No client sees that reply: :mod:`raftkv.server.connections.redirector` decides what takes its place.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.errors import RaftKVError
+from raftkv.machine.results import EncodedReplies
+from raftkv.machine.shards.guard import SlotError
+from raftkv.protocol.replies import Raw
+from raftkv.store.slots import SLOTS
+
+REFUSAL: Final = f"-{SlotError.code} ".encode()
+"""The start of an encoded refusal. The slot follows."""
+
+
+def slot_of_reply(reply: bytes) -> int | None:
+    """Return the slot for which an encoded reply refuses its command, or None if it is any other reply."""
+    if not reply.startswith(REFUSAL):
+        return None
+    digits = reply[len(REFUSAL) : -2]
+    return int(digits) if len(digits) <= len(str(SLOTS)) and digits.isdigit() and int(digits) < SLOTS else None
+
+
+def slot_of_result(result: object) -> int | None:
+    """Like :func:`slot_of_reply`, for the result of a request: an error, an encoded reply, or a session's pair of
+    encoded replies.
+    """
+    if isinstance(result, RaftKVError):
+        return slot_of_reply(f"-{result}\r\n".encode(errors="replace")) if result.code == SlotError.code else None
+    if type(result) is tuple:
+        return slot_of_reply(result[0])
+    return slot_of_reply(result) if isinstance(result, Raw) else None
+
+
+def has_refusal(result: EncodedReplies) -> bool:
+    """Return whether any of the commands was refused for its slot."""
+    return any(slot_of_result(error) is not None for _, error in result.errors)

@@ -1,0 +1,62 @@
+"""Follows the slot of a command that suspends its connection: WATCH, EXEC or RAFT.ONCE."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raftkv.commands.registry import Argv
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import Group
+from raftkv.replicator import Applied
+from raftkv.server.client_state import PendingGroup, slot_of_result
+from raftkv.server.connections.redirector import Verdicts
+from raftkv.server.connections.reply_sequencer import ReplySequencer
+
+
+def submit_group(connection: ReplySequencer, group: Group, commands: list[Argv], done: Applied) -> None:
+    """Submit a group of commands for one slot. ``done`` receives its result, or the redirect."""
+
+    def start(finished: Applied) -> None:
+        connection.writer.submit(PendingGroup(group, commands, connection.client.proto, finished))
+
+    SlotFollower(connection, start, done, in_session=group.run is not None).run()
+
+
+class SlotFollower:
+    """Runs one command until it is not refused for its slot, or is redirected."""
+
+    __slots__ = ("_connection", "_deadline", "_done", "_in_session", "_start")
+
+    def __init__(
+        self, connection: ReplySequencer, start: Callable[[Applied], None], done: Applied, *, in_session: bool = False
+    ) -> None:
+        """``start`` submits the command, and ``done`` receives its final result. A command ``in_session`` is never
+        started again, because its session has stored the refusal.
+        """
+        self._connection = connection
+        self._start = start
+        self._done = done
+        self._in_session = in_session
+        self._deadline = 0.0
+
+    def run(self) -> None:
+        self._start(self._finished)
+
+    def _finished(self, result: object, error: RaftKVError | None) -> None:
+        slot = slot_of_result(result if error is None else error)
+        if slot is None or not self._connection.node.redirector.applies:
+            self._done(result, error)
+            return
+        redirector = self._connection.node.redirector
+        self._deadline = self._deadline or redirector.deadline()
+        redirector.resolve(self._connection, (slot,), self._deadline, partial(self._decided, slot))
+
+    def _decided(self, slot: int, verdicts: Verdicts) -> None:
+        connection, error = self._connection, verdicts[slot]
+        if self._in_session:
+            error = connection.node.redirector.for_session(connection, slot, error)
+        if error is not None:
+            self._done(None, error)
+        elif not connection.client.closing:
+            self.run()

@@ -1,0 +1,41 @@
+"""Updates the state that a node keeps outside the log when its shard gives or takes slots.
+
+Keys that move are not reported as changes, because they have not changed.
+"""
+
+from __future__ import annotations
+
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.state import Handover
+from raftkv.server.pubsub import PubSub
+from raftkv.server.redis_replicas import RedisReplicas
+from raftkv.server.telemetry import contain
+from raftkv.server.tracking import Tracking
+from raftkv.store.slots import key_slot
+
+
+class HandoverListener:
+    """Invalidates client-side caches, ends subscriptions to shard channels, and keeps Redis replicas up to date."""
+
+    def __init__(self, machine: StateMachine, tracking: Tracking, pubsub: PubSub, replicas: RedisReplicas) -> None:
+        self._machine = machine
+        self._tracking = tracking
+        self._pubsub = pubsub
+        self._replicas = replicas
+        pubsub.serves = self._serves
+
+    def _serves(self, channel: bytes) -> bool:
+        shards = self._machine.shards
+        return shards.number is None or shards.map.owner(key_slot(channel)) == shards.number
+
+    @contain("listener")
+    def handed_over(self, handover: Handover) -> None:
+        slots = range(handover.first, handover.last + 1)
+        if handover.given:
+            self._tracking.slots_given(slots)
+            self._pubsub.drop_foreign_channels()
+        if any(self._replicas):
+            for number, database in enumerate(self._machine.keyspace.databases):
+                for slot in slots if database.size else ():
+                    for key in database.keys_in_slot(slot):
+                        self._replicas.changed(number, key)
