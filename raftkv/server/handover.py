@@ -37,5 +37,5 @@ class HandoverListener:
         if any(self._replicas):
             for number, database in enumerate(self._machine.keyspace.databases):
                 for slot in slots if database.size else ():
-                    for key in database.keys_in_slot(slot):
+                    for key in database.bucket(slot):
                         self._replicas.changed(number, key)

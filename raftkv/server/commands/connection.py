@@ -18,6 +18,7 @@ from raftkv.errors import AuthError, CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.client_state import LINEARIZABLE, Client, parse_consistency
 from raftkv.server.commands.common import printable
+from raftkv.server.commands.topology import is_cluster_node
 from raftkv.server.context import ServerContext
 from raftkv.store.keyspace import DATABASES
 
@@ -257,7 +258,7 @@ def _greet(context: ServerContext, options: _HelloOptions) -> Reply:
         b"version": REDIS_VERSION.encode(),
         b"proto": client.proto,
         b"id": client.id,
-        b"mode": b"cluster" if node.settings.cluster_enabled else b"standalone",
+        b"mode": b"cluster" if is_cluster_node(node) else b"standalone",
         b"role": b"master" if leads else b"replica",
         b"modules": [],
         b"raftkv_version": __version__.encode(),

@@ -20,7 +20,7 @@ from raftkv.server.client_state import CHANNEL, PATTERN, SHARD
 from raftkv.server.commands.common import host_port, text
 from raftkv.server.commands.connection import REDIS_VERSION
 from raftkv.server.commands.persistence import last_save_s
-from raftkv.server.commands.topology import cluster_name, leader, members
+from raftkv.server.commands.topology import cluster_name, is_cluster_node, leader, members
 from raftkv.server.context import Node, ServerContext, databases_of
 from raftkv.server.telemetry import CommandStatistics, human_bytes
 from raftkv.store.keyspace import Database, Keyspace
@@ -43,7 +43,7 @@ def _server(node: Node, status: ReplicationStatus) -> Fields:
     return {
         "redis_version": REDIS_VERSION,
         "raftkv_version": __version__,
-        "redis_mode": "cluster" if node.settings.cluster_enabled else "standalone",
+        "redis_mode": "cluster" if is_cluster_node(node) else "standalone",
         "os": _OS,
         "arch_bits": sys.maxsize.bit_length() + 1,
         "multiplexing_api": "epoll" if sys.platform == "linux" else "kqueue",
@@ -282,7 +282,7 @@ def _latencystats(node: Node, _status: ReplicationStatus) -> Fields:
 
 
 def _cluster(node: Node, _status: ReplicationStatus) -> Fields:
-    return {"cluster_enabled": int(node.settings.cluster_enabled)}
+    return {"cluster_enabled": int(is_cluster_node(node))}
 
 
 def _mean_ttl_ms(database: Database, now_ms: int) -> int:

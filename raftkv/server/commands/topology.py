@@ -129,6 +129,11 @@ def _masters(found: list[Member], settings: Settings) -> set[str]:
     return masters
 
 
+def is_cluster_node(node: Node) -> bool:
+    """Return whether the node presents itself as part of a Redis Cluster. A shard always does, because it redirects."""
+    return node.settings.cluster_enabled or node.machine.shards.number is not None
+
+
 def leader(found: list[Member]) -> Member | None:
     """Return the leader among the members, or None if this node knows no leader."""
     return next((member for member in found if member.is_leader), None)

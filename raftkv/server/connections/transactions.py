@@ -23,8 +23,7 @@ from raftkv.server.commands.transactions import exec_ as check_exec
 from raftkv.server.commands.transactions import watch as check_watch
 from raftkv.server.connections.held_replies import keys_of
 from raftkv.server.connections.reply_sequencer import PENDING, ReplySequencer, track_reads
-from raftkv.server.connections.single_slot import SlotFollower
-from raftkv.server.connections.single_slot import submit_group
+from raftkv.server.connections.single_slot import SlotFollower, submit_group
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import key_slot
 from raftkv.versions import V4
@@ -102,7 +101,12 @@ def exec_(connection: ReplySequencer, resolved: ResolvedCommand, run: SessionReq
             "Transaction discarded because of: it selects an eventual database, or leaves one", code="EXECABORT"
         )
     # Apply checks this too, but sees neither shard channels nor read-only transactions.
-    if connection.node.machine.shards.number is not None and run is None and not client.eventual and _spans_slots(queue):
+    if (
+        connection.node.machine.shards.number is not None
+        and run is None
+        and not client.eventual
+        and _spans_slots(queue)
+    ):
         raise CrossSlotError
     publishes = run is None and _publishes_in_the_log(connection, commands)
     replicated = [

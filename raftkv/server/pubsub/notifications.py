@@ -35,6 +35,10 @@ class Notifications(Component):
     def _publish(self, kind: str, event: bytes, database: int, key: bytes) -> None:
         if kind in self._enabled:
             if "K" in self._enabled:
-                self._pubsub.publish_from_entry(b"PUBLISH", b"__keyspace@%d__:%b" % (database, key), event, relayed=False)
+                self._pubsub.publish_from_entry(
+                    b"PUBLISH", b"__keyspace@%d__:%b" % (database, key), event, relayed=False
+                )
             if "E" in self._enabled:
-                self._pubsub.publish_from_entry(b"PUBLISH", b"__keyevent@%d__:%b" % (database, event), key, relayed=False)
+                self._pubsub.publish_from_entry(
+                    b"PUBLISH", b"__keyevent@%d__:%b" % (database, event), key, relayed=False
+                )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import subprocess
 import sys
@@ -16,6 +17,7 @@ ROOT: Final = Path(__file__).parents[3]
 PROGRAMS: Final = Path(__file__).parent / "programs"
 PINS: Final = ROOT / "requirements" / "frameworks"
 BUILD: Final = ROOT / "build" / "frameworks"
+GO_REDIS_PARSER: Final = Path("/usr/share/gocode/src/gopkg.in/redis.v5/parser.go")
 WITHIN_S: Final = 1800
 
 
@@ -52,6 +54,27 @@ def debian_packages() -> None:
         _run(ROOT / "tests" / "setup" / "system-packages.sh", "--frameworks")
 
 
+def _go_redis_overlay() -> Path:
+    """Return a Go build overlay in which go-redis skips the fields that Redis 7 added to CLUSTER SLOTS and COMMAND.
+
+    Debian's release predates them, so its cluster client could not connect to Redis 7 either. Its routing is unchanged.
+    """
+    source = GO_REDIS_PARSER.read_text()
+    skip = "for ; n > %d; n-- {\nif _, err := rd.ReadReply(sliceParser); err != nil {\nreturn nil, err\n}\n}\n"
+    for old, new in (
+        ("n != 2 && n != 3", "n < 2"),
+        ("\t\t\tif n == 3 {", "if n >= 3 {"),
+        ("nodes[j].Id = id\n", "nodes[j].Id = id\n" + skip % 3),
+        ("n != 6", "n < 6"),
+        ("cmd.StepCount = int8(stepCount)\n", "cmd.StepCount = int8(stepCount)\n" + skip % 6),
+    ):
+        assert source.count(old) == 1, old
+        source = source.replace(old, new)
+    (parser := BUILD / "go-redis-parser.go").write_text(source)
+    (overlay := BUILD / "go-overlay.json").write_text(json.dumps({"Replace": {str(GO_REDIS_PARSER): str(parser)}}))
+    return overlay
+
+
 @cache
 def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
     """Build a program from programs/ and return its command line. ``major`` selects the redis-py version."""
@@ -64,7 +87,8 @@ def command(source: str, major: int = 8) -> tuple[str | Path, ...]:
             _run("gcc", "-Wall", "-Werror", "-o", BUILD / path.stem, path, "-lhiredis")
             return (BUILD / path.stem,)
         if path.suffix == ".go":
-            _run("env", "GOPATH=/usr/share/gocode", "GO111MODULE=off", "go", "build", "-o", BUILD / path.stem, path)
+            go = "env", "GOPATH=/usr/share/gocode", "GO111MODULE=off", "go"
+            _run(*go, "build", "-overlay", _go_redis_overlay(), "-o", BUILD / path.stem, path)
             return (BUILD / path.stem,)
         if path.suffix == ".rs":
             manifest = path.with_name("Cargo.toml")
