@@ -10,7 +10,7 @@ from raftkv.commands.registry import Argv, Context, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.commands.common import declare_help, host_port, text
-from raftkv.server.commands.topology import Member, cluster_name, members
+from raftkv.server.commands.topology import Member, advertised, cluster_name
 from raftkv.server.context import ServerContext
 from raftkv.store.slots import SLOTS, key_slot
 
@@ -20,7 +20,7 @@ def _topology(context: ServerContext) -> list[Member]:
     understands MOVED.
     """
     context.client.redirect = context.node.settings.redirect == "moved"
-    return members(context.node)
+    return advertised(context.node)
 
 
 @command(
@@ -34,24 +34,31 @@ def _topology(context: ServerContext) -> list[Member]:
 )
 def cluster_info(context: ServerContext, _argv: Argv) -> Reply:
     status = context.node.replicator.status()
-    found = members(context.node)
+    found = advertised(context.node)
     serving = bool(status.leader_id) and not status.halted
-    assigned = sum(len(member.slots) for member in found)
+    own = next(member for member in found if member.is_self)
+    led = {member.shard for member in found if member.is_leader and member.reachable} | {own.shard}
+    assigned = sum(len(slots) for member in found for slots in member.slots)
+    served = sum(len(slots) for member in found if serving and member.shard in led for slots in member.slots)
     fields = {
         "cluster_state": "ok" if serving else "fail",
         "cluster_slots_assigned": assigned,
-        "cluster_slots_ok": assigned if serving else 0,
+        "cluster_slots_ok": served,
         "cluster_slots_pfail": 0,
-        "cluster_slots_fail": 0 if serving else assigned,
+        "cluster_slots_fail": assigned - served,
         "cluster_known_nodes": len(found),
         "cluster_size": sum(bool(member.slots) for member in found),
-        "cluster_current_epoch": status.term,
-        "cluster_my_epoch": status.term,
+        "cluster_current_epoch": max(member.epoch for member in found),
+        "cluster_my_epoch": own.epoch,
     }
     return text("".join(f"{name}:{value}\r\n" for name, value in fields.items()))
 
 
-def _nodes_line(member: Member, context: ServerContext, term: int, master: str) -> str:
+def _master_name(member: Member, found: list[Member]) -> str:
+    return next((other.cluster_name for other in found if other.has_replicas and other.shard == member.shard), "-")
+
+
+def _nodes_line(member: Member, context: ServerContext, master: str) -> str:
     flags = ("myself," if member.is_self else "") + ("master" if member.master else "slave")
     if not member.voter:
         flags += ",nofailover"
@@ -62,10 +69,10 @@ def _nodes_line(member: Member, context: ServerContext, term: int, master: str) 
         last_contact_ms = context.node.clock.wall_ms() - int(member.last_contact_s * 1000)
     bus_port = host_port(member.peer_address)[1]
     link = "connected" if member.reachable or member.is_self else "disconnected"
-    slots = f" {member.slots[0]}-{member.slots[-1]}" if member.slots else ""
+    slots = "".join(f" {item[0]}-{item[-1]}" if len(item) > 1 else f" {item[0]}" for item in member.slots)
     return (
         f"{member.cluster_name} {member.host}:{member.port}@{bus_port} {flags} {'-' if member.master else master} "
-        f"0 {last_contact_ms} {term} {link}{slots}\n"
+        f"0 {last_contact_ms} {member.epoch} {link}{slots}\n"
     )
 
 
@@ -82,13 +89,15 @@ def _nodes_line(member: Member, context: ServerContext, term: int, master: str) 
 def cluster_nodes(context: ServerContext, _argv: Argv) -> Reply:
     context.client.is_cluster_manager = True
     found = _topology(context)
-    master = next((member.cluster_name for member in found if member.slots), "-")
-    term = context.node.replicator.status().term
-    return text("".join(_nodes_line(member, context, term, master) for member in found))
+    return text("".join(_nodes_line(member, context, _master_name(member, found)) for member in found))
+
+
+def _followers_of(owner: Member, found: list[Member]) -> list[Member]:
+    return [member for member in found if owner.has_replicas and member.shard == owner.shard and not member.master]
 
 
 def _replicas_of(owner: Member, found: list[Member]) -> list[Member]:
-    return [member for member in found if owner.slots and member.reachable and member.voter and not member.master]
+    return [member for member in _followers_of(owner, found) if member.reachable and member.voter]
 
 
 @command(
@@ -107,11 +116,11 @@ def cluster_slots(context: ServerContext, _argv: Argv) -> Reply:
     def node_entry(member: Member) -> list[Reply]:
         return [member.host.encode(), member.port, member.cluster_name.encode(), {}]
 
-    return [
-        [owner.slots[0], owner.slots[-1], node_entry(owner), *map(node_entry, _replicas_of(owner, found))]
-        for owner in found
-        if owner.slots
-    ]
+    entries: dict[int, Reply] = {}
+    for owner in found:
+        nodes = [*map(node_entry, (owner, *_replicas_of(owner, found)))] if owner.slots else []
+        entries |= {item[0]: [item[0], item[-1], *nodes] for item in owner.slots}
+    return [entries[first] for first in sorted(entries)]
 
 
 def _shard_node(member: Member) -> Reply:
@@ -140,14 +149,13 @@ def _shard_node(member: Member) -> Reply:
 )
 def cluster_shards(context: ServerContext, _argv: Argv) -> Reply:
     found = _topology(context)
-    masters = [member for member in found if member.master]
-    replicas = [member for member in found if not member.master]
     return [
         {
-            b"slots": [owner.slots[0], owner.slots[-1]] if owner.slots else [],
-            b"nodes": [_shard_node(member) for member in [owner, *(replicas if owner.slots else [])]],
+            b"slots": [slot for item in owner.slots for slot in (item[0], item[-1])],
+            b"nodes": [_shard_node(member) for member in (owner, *_followers_of(owner, found))],
         }
-        for owner in masters
+        for owner in found
+        if owner.master
     ]
 
 
@@ -164,16 +172,28 @@ def cluster_myid(context: ServerContext, _argv: Argv) -> Reply:
     return cluster_name(context.node.replicator.status().node_id).encode()
 
 
+@command(
+    "CLUSTER MYSHARDID",
+    arity=2,
+    flags="stale",
+    group="cluster",
+    since="7.2.0",
+    scope="server",
+    summary="Return the 40-digit hex id of this node's shard.",
+)
+def cluster_myshardid(context: ServerContext, _argv: Argv) -> Reply:
+    return cluster_name(f"shard {context.node.machine.shards.number or 0}").encode()
+
+
 def _replicas(context: ServerContext, argv: Argv) -> Reply:
-    found = members(context.node)
+    found = advertised(context.node)
     asked = argv[2].decode("ascii", "replace").lower()
     owner = next((member for member in found if member.cluster_name == asked), None)
     if owner is None:
         raise CommandError(f"Unknown node {argv[2].decode('utf-8', 'replace')[:128]}")
     if not owner.master:
         raise CommandError("The specified node is not a master")
-    term = context.node.replicator.status().term
-    lines = [_nodes_line(member, context, term, owner.cluster_name) for member in _replicas_of(owner, found)]
+    lines = [_nodes_line(member, context, owner.cluster_name) for member in _replicas_of(owner, found)]
     return [line.rstrip("\n").encode() for line in lines]
 
 
@@ -293,7 +313,7 @@ def readwrite(context: ServerContext, _argv: Argv) -> Reply:
     group="cluster",
     since="3.0.0",
     scope="server",
-    summary="Announce a command that was redirected with ASK. Has no effect, because slots never migrate.",
+    summary="Announce a command that was redirected with ASK. Has no effect, because raftkv never replies ASK.",
 )
 def asking(context: ServerContext, _argv: Argv) -> Reply:
     context.client.asking = True

@@ -1,6 +1,6 @@
 """The cluster topology advertised to clients: the members, and the hash slots that each one serves.
 
-All slots belong to one Raft group, and any member can serve any key (a follower forwards to the leader). The slot map
+In an unsharded cluster, all slots belong to one Raft group, and any member can serve any key (a follower forwards to the leader). The slot map
 is therefore chosen to suit clients. By default the leader owns every slot and the other members are replicas. Cluster
 clients then connect straight to the leader, and a scan over all masters sees each key once. A node that cannot reach a
 leader advertises itself as the master, and holds requests until there is a leader. The exception is ``redirect =
@@ -12,17 +12,21 @@ connections across the voters. The slots of an unreachable member are immediatel
 Two nodes may briefly advertise different maps. That is harmless, because no member rejects a key for its slot. Learners
 own no slots because they may lag. A node that has halted or is not a member owns no slots either, so its clients must
 get the map from another node.
+
+In a sharded cluster, each shard has one master, whatever ``cluster_masters`` says: its leader, or another member while
+the leader is unknown. Every slot is always listed, because clients reject a map with gaps.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, replace
 from hashlib import sha1
 
 from raftkv.config import Settings
-from raftkv.replicator import ReplicationStatus
 from raftkv.server.commands.common import host_port
 from raftkv.server.context import Node
+from raftkv.server.shards import MemberView
 from raftkv.store.slots import SLOTS
 
 
@@ -48,7 +52,16 @@ class Member:
     """The highest log index that the member is known to have. 0 if unknown because this node is not the leader."""
     master: bool = False
     """Whether the member is advertised as a master rather than a replica."""
-    slots: range = range(0)
+    slots: tuple[range, ...] = ()
+    shard: int | None = None
+    """The number of the member's shard, or None if the cluster is not sharded."""
+    epoch: int = 0
+    """The configuration epoch: the Raft term, or in a sharded cluster the highest epoch among the shard's slots."""
+
+    @property
+    def has_replicas(self) -> bool:
+        """Whether the replicas of the Raft group are listed under this member."""
+        return bool(self.slots) or (self.master and self.shard is not None)
 
     @property
     def host(self) -> str:
@@ -66,7 +79,11 @@ def cluster_name(node_id: str) -> str:
     return sha1(node_id.encode(), usedforsecurity=False).hexdigest()
 
 
-def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
+def members(node: Node) -> list[Member]:
+    """Return the members of this Raft group, sorted by node id and without slots. This node is always included, even if
+    it is not in the Raft configuration.
+    """
+    status = node.replicator.status()
     own_address = node.client_address(status.node_id)
     found = [
         Member(
@@ -101,18 +118,18 @@ def _unassigned(node: Node, status: ReplicationStatus) -> list[Member]:
     return sorted(found, key=lambda member: member.node_id)
 
 
-def members(node: Node) -> list[Member]:
-    """Return the cluster members, sorted by node id, each with the Redis Cluster hash slots that clients are told it
-    serves. This node is always included, even if it is not in the Raft configuration.
-    """
-    found = _unassigned(node, node.replicator.status())
+def advertised(node: Node) -> list[Member]:
+    """Return the members of all shards, each with the role and the hash slots that clients are told it has."""
+    if node.machine.shards.number is not None:
+        return _of_all_shards(node)
+    found, term = members(node), node.replicator.status().term
     masters = _masters(found, node.settings)
     owners = [member.node_id for member in found if member.reachable and member.node_id in masters]
     shares = {
-        owner: range(at * SLOTS // len(owners), (at + 1) * SLOTS // len(owners)) for at, owner in enumerate(owners)
+        owner: (range(at * SLOTS // len(owners), (at + 1) * SLOTS // len(owners)),) for at, owner in enumerate(owners)
     }
     return [
-        replace(member, master=member.node_id in masters, slots=shares.get(member.node_id, member.slots))
+        replace(member, master=member.node_id in masters, slots=shares.get(member.node_id, ()), epoch=term)
         for member in found
     ]
 
@@ -127,6 +144,52 @@ def _masters(found: list[Member], settings: Settings) -> set[str]:
         )
         masters |= {member.node_id for member in voters[:1]}
     return masters
+
+
+def _of_all_shards(node: Node) -> list[Member]:
+    slots: defaultdict[int, list[range]] = defaultdict(list)
+    epochs: defaultdict[int, int] = defaultdict(int)
+    for item in node.shards.ranges():
+        ranges = slots[item.shard]
+        first = ranges.pop().start if ranges and ranges[-1].stop == item.first else item.first
+        ranges.append(range(first, item.last + 1))
+        epochs[item.shard] = max(epochs[item.shard], item.epoch)
+    found: list[Member] = []
+    for shard in node.shards.shards():
+        number = shard.number
+        if number == node.shards.number:
+            group = members(node)
+        elif shard.state == "retired" and not slots[number]:
+            continue
+        else:
+            group = [_of_another_shard(member, shard.leader) for member in shard.members if member.client_address]
+        master = max(group, key=_fitness_as_master, default=None)
+        found += [
+            replace(member, master=True, slots=tuple(slots[number]), shard=number, epoch=epochs[number])
+            if member is master
+            else replace(member, shard=number, epoch=epochs[number])
+            for member in group
+        ]
+    return found
+
+
+def _of_another_shard(member: MemberView, leader_id: str) -> Member:
+    return Member(
+        node_id=member.node_id,
+        cluster_name=cluster_name(member.node_id),
+        address=member.client_address,
+        peer_address=member.peer_address,
+        is_self=False,
+        voter=member.voter,
+        is_leader=member.node_id == leader_id,
+        reachable=member.reachable,
+        last_contact_s=-1.0,
+        offset=0,
+    )
+
+
+def _fitness_as_master(member: Member) -> tuple[bool, ...]:
+    return bool(member.address), member.reachable, member.is_leader, member.voter, member.is_self
 
 
 def is_cluster_node(node: Node) -> bool:

@@ -38,10 +38,15 @@ def test_followers_redirect_to_the_other_leader_and_the_tools_agree_on_the_map(m
 
     def slot_map(shard, node):
         with shard.connect(node) as connection:
-            return [(first, last, master[1], len(replicas)) for first, last, master, *replicas in connection.call("CLUSTER", "SLOTS")]
+            return [
+                (first, last, master[1], len(replicas))
+                for first, last, master, *replicas in connection.call("CLUSTER", "SLOTS")
+            ]
 
     expected = [
-        (first, last, leaders[shard["number"]], 2) for shard in sharded.status()["shards"] for first, last in shard["ranges"]
+        (first, last, leaders[shard["number"]], 2)
+        for shard in sharded.status()["shards"]
+        for first, last in shard["ranges"]
     ]
     wait_until(
         lambda: all(slot_map(shard, node) == sorted(expected) for shard in sharded.shards for node in shard.running),

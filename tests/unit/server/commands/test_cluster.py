@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import NIL_ARRAY
-from raftkv.server.commands.topology import cluster_name, members
+from raftkv.server.commands.topology import advertised, cluster_name
 from raftkv.store.slots import SLOTS, key_slot
 
 N1, N2, N3 = (hashlib.sha1(name).hexdigest() for name in (b"n1", b"n2", b"n3"))
@@ -159,8 +159,8 @@ def test_ranges_never_overlap_and_cover_everything_while_there_is_an_owner(serve
     role = {"n1": "leader", "": "candidate"}.get(leader, "follower")
     peers = {node_id: replace(peer, connected=node_id not in away) for node_id, peer in replicator.state.peers.items()}
     replicator.change(role=role, leader_id=leader, peers=peers)
-    found = members(server.node)
-    covered = [slot for member in found for slot in member.slots]
+    found = advertised(server.node)
+    covered = [slot for member in found for slots in member.slots for slot in slots]
     has_owner = way[0] == "forward" or (leader and leader not in away)
     assert covered == (list(range(SLOTS)) if has_owner else [])
     assert all(not member.slots for member in found if member.node_id in away)

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import NoLeaderError
-from raftkv.fast.plain import join_batch
+from raftkv.fast.plain import SESSION, join_batch, scan_groups
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
@@ -32,10 +32,8 @@ class ShardHost(Host):
     def __init__(self, directory, version=LATEST):
         super().__init__(directory)
         self.version, self.soon, self.barrier_error = version, [], None
-        machine, monotonic = self.machine, lambda: self.now
-        owners = SimpleNamespace(
-            owner=machine.shards.map.owner, client_address=["self:1", "other:2"].__getitem__
-        )
+        machine, monotonic = self.machine, self.clock.monotonic
+        owners = SimpleNamespace(owner=machine.shards.map.owner, client_address=["self:1", "other:2"].__getitem__)
         self.redirector = Redirector(
             machine, owners, lambda done: done(0, self.barrier_error), monotonic, self.soon.append, self.metrics
         )
@@ -228,7 +226,7 @@ def test_a_move_that_stays_open_ends_the_wait_with_tryagain(node, commands):
     peer = node.connect()
     node.freeze()
     node.ask(peer, *commands)
-    node.now += node.settings.request_timeout_ms / 1000
+    node.clock.now += node.settings.request_timeout_ms / 1000
     node.redirector.step()
     node.settle()
     assert peer.read().startswith(b"-TRYAGAIN slot %d is moving" % SLOT)
@@ -251,7 +249,9 @@ def test_a_session_request_is_redirected_even_to_this_shard(node, route):
     run = f"RAFT.SESSION RUN {node.open_session(peer)} 1 0"
     node.freeze()
     if route == "batched":
-        node.requests.append(SessionBatch(node.share([peer], f"{run} INCR a"), LIMIT, node.metrics, node.account))
+        rows = scan_groups(resp(f"{run} INCR a"), LIMIT, None, node.routing.table)
+        batch = (0, 2), [peer.client.socket_state], rows, [1], SESSION, {b"INCR": 1}
+        node.requests.append(SessionBatch(batch, LIMIT, node.metrics, node.account))
         node.settle()
     else:
         commands = ("MULTI", "INCR a", f"{run} EXEC") if route == "transaction" else (f"{run} INCR a",)
@@ -265,8 +265,7 @@ def test_a_blocked_client_blocks_again_for_the_rest_of_its_timeout_or_is_redirec
     peer.send("BLPOP a 10")
     node.freeze()
     node.unblock(refusal)
-    later = node.clock.monotonic() + 1
-    node.clock.monotonic = lambda: later
+    node.clock.now += 1
     node.end("abort")
     assert (peer.read(), node.blocked_clients.block.call_args.args[1].timeout_ms) == (b"", 9000)
     node.freeze()
