@@ -18,6 +18,7 @@ from raftkv.server.faults import FaultInjector
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.pubsub import PubSub
 from raftkv.server.redis_replicas import RedisReplicas
+from raftkv.server.shards import ShardService
 from raftkv.server.telemetry import History, Metrics, ProcessUsage, Progress, Slowlog, Statistics
 from raftkv.server.tls import NodeTls
 from raftkv.server.tracking import Tracking
@@ -100,6 +101,8 @@ class Node(Protocol):
     """Waits for a member to replicate its writes to eventual databases before that member is removed."""
     eventual: EventualDatabases | None
     """None if no eventual database exists or is configured."""
+    shards: ShardService
+    """The other shards, and which of them owns each slot."""
     tls: NodeTls
     """The node's current TLS certificates."""
     recovery: Progress

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import raftkv.commands
 import raftkv.server.commands
@@ -29,6 +29,7 @@ from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
 from raftkv.server.pubsub import FailoverAnnouncer
 from raftkv.server.runtime import ComponentSet, Housekeeper, Periodic
+from raftkv.server.shards import SERVICE
 from raftkv.server.telemetry import (
     History,
     Metrics,
@@ -128,6 +129,7 @@ class ServerNode:
         self.archiver = group.archiver
         self.integrity = group.integrity
         self.memory = group.memory
+        self.shards = group.shards
         self.disk = group.disk_monitor.state
         self.eventual = group.eventual.service
 
@@ -140,7 +142,7 @@ class ServerNode:
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
         listener.open(lambda known: Connection(self, known))
-        self.tunnels.serve = partial(RelayedConnection, self)
+        self.tunnels.serve = self._serve_tunnel
         self._housekeeper.start()
         self.log.info(
             "node started",
@@ -154,6 +156,9 @@ class ServerNode:
         )
         if settings.insecure:
             self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
+
+    def _serve_tunnel(self, request: dict[str, Any], writer: asyncio.StreamWriter) -> asyncio.Protocol:
+        return self.shards.transport.accept(writer) if request == SERVICE else RelayedConnection(self, request, writer)
 
     def _step(self) -> None:
         self.now = self.clock.monotonic()

@@ -36,6 +36,8 @@ class Shard(Struct, frozen=True):
     cluster_id: str
     members: tuple[ShardMember, ...] = ()
     state: ShardPhase = "active"
+    pinned_leader: str = ""
+    """The member that an operator last made the leader. While it leads, leadership is not moved automatically."""
 
 
 class Transfer(Struct, frozen=True):
@@ -59,6 +61,19 @@ class Directory(Struct, frozen=True):
     """Whether every shard knows of the plan, so that moves may begin."""
     id: str = ""
     """Identifies the sharded cluster, so that a group cannot become a shard of two."""
+    cancelled: bool = False
+    """Whether the plan was stopped. It remains until every shard has closed its move."""
+
+    @property
+    def live_shards(self) -> list[Shard]:
+        """The shards that are not retired."""
+        return [shard for shard in self.shards if shard.state != "retired"]
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a plan is in progress or a shard is joining."""
+        return bool(self.plan) or any(shard.state == "joining" for shard in self.shards)
+
     eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES)], ...] = ()
     """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
 

@@ -263,4 +263,5 @@ async def raft_transfer(context: ServerContext, argv: Argv) -> Reply:
         replicator.transfer_leadership(target, lambda error: done(None, error))
 
     await completed(start)
+    context.node.shards.pin_leader(replicator.status().leader_id)
     return OK

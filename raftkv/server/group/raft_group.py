@@ -25,6 +25,7 @@ from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub
 from raftkv.server.reads import Readers
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
+from raftkv.server.shards import ShardService
 from raftkv.server.telemetry import Progress
 from raftkv.server.tracking import Tracking
 from raftkv.server.watch import LogReplayer, WatchService
@@ -109,6 +110,7 @@ class RaftGroup(Component):
         )
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, memory_available(), rng)
+        self.shards = ShardService(settings, raft, machine, self._time, submit, self._free_bytes, log)
         self.eventual = EventualLoader(
             settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit
         )
@@ -118,6 +120,7 @@ class RaftGroup(Component):
             Lineage(raft, machine, directory.path, log),
             self.forwarder,  # before blocking, which resubmits through it after a link change
             self.calls,
+            self.shards,
             self.saves,
             self.backups,
             self.replicas,
@@ -221,6 +224,10 @@ class RaftGroup(Component):
             self.calls,
             self.pubsub.publish_from_script,
         )
+
+    def _free_bytes(self) -> int | None:
+        memory = self.memory
+        return memory.limit - memory.used if memory.limit and not memory.evicts else None
 
     def _eventual_views(self) -> Mapping[int, Database]:
         return self.eventual.views()

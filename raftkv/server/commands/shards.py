@@ -1,0 +1,137 @@
+"""RAFT.SHARDS: show, add, remove and rebalance shards (:mod:`raftkv.server.shards`). Any node accepts these commands.
+
+A change is answered once its plan is logged. The cluster then carries the plan out, whatever happens to the client.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from raftkv.commands.args import parse_int
+from raftkv.commands.registry import Argv, command
+from raftkv.errors import CommandError
+from raftkv.machine.shards.directory import SHARDS_MAX
+from raftkv.protocol.replies import Reply
+from raftkv.server.client_state import completed
+from raftkv.server.commands.common import declare_help, printable
+from raftkv.server.context import ServerContext
+from raftkv.server.shards import Add, Cancel, Change, MoveSlots, Rebalance, Remove
+from raftkv.store.slots import SLOTS
+from raftkv.util.setting_types import Members, is_wildcard, split_address
+
+_SINCE: Final = "raftkv 0.1.0"
+_NAME_BYTES_MAX: Final = 256
+_change_command = partial(
+    command,
+    flags="admin noscript",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    complexity="O(N) with N the number of slots",
+)
+
+
+def _options(words: Argv) -> dict[str, bool]:
+    given = {word.upper() for word in words}
+    if not given <= {b"DRYRUN", b"FORCE"}:
+        raise CommandError("syntax error")
+    return {"dry_run": b"DRYRUN" in given, "force": b"FORCE" in given}
+
+
+def _number(word: bytes, what: str, end: int) -> int:
+    message = f"a {what} is a number from 0 to {end - 1}"
+    if not 0 <= (number := parse_int(word, message)) < end:
+        raise CommandError(message)
+    return number
+
+
+def _name(word: bytes, what: str) -> str:
+    if not 0 < len(word) <= _NAME_BYTES_MAX:
+        raise CommandError(f"{what} must have 1 to {_NAME_BYTES_MAX} characters")
+    return printable(word, what)
+
+
+async def _administer(context: ServerContext, change: Change) -> Reply:
+    return msgspec.json.encode(await completed(partial(context.node.shards.control.administer, change)))
+
+
+@command(
+    "RAFT.SHARDS STATUS",
+    arity=2,
+    flags="noscript stale",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    summary="Return, as JSON, each shard's members, leader, slots and size, and the progress and errors of a rebalance.",
+    complexity="O(N) with N the number of shards",
+)
+async def shards_status(context: ServerContext, _argv: Argv) -> Reply:
+    return msgspec.json.encode(await completed(context.node.shards.control.status))
+
+
+@_change_command(
+    "RAFT.SHARDS ADD",
+    arity=-5,
+    syntax="cluster_id node host:port [DRYRUN] [FORCE]",
+    summary="Add the empty cluster of a node that listens for peers at host:port as a shard, and rebalance. Return the "
+    "plan as JSON. DRYRUN only plans, and FORCE also moves slots above 16 MiB.",
+)
+async def shards_add(context: ServerContext, argv: Argv) -> Reply:
+    cluster_id, options = _name(argv[2], "The cluster id"), _options(argv[5:])
+    try:
+        ((node_id, address),) = Members().read({_name(argv[3], "The node id"): _name(argv[4], "The address")}).items()
+    except ValueError as error:
+        raise CommandError(str(error)) from None
+    if is_wildcard(split_address(address)[0]):
+        raise CommandError(f"no node can connect to {address}; use an address at which the nodes can reach {node_id}")
+    return await _administer(context, Add(cluster_id, node_id, address, **options))
+
+
+@_change_command(
+    "RAFT.SHARDS REMOVE",
+    arity=-3,
+    syntax="shard [DRYRUN] [FORCE]",
+    summary="Move all slots off a shard, and retire it once its client sessions have expired. Return the plan as JSON. "
+    "With FORCE, a shard that has no slots retires at once, even if it is down.",
+)
+async def shards_remove(context: ServerContext, argv: Argv) -> Reply:
+    return await _administer(context, Remove(_number(argv[2], "shard", SHARDS_MAX), **_options(argv[3:])))
+
+
+@_change_command(
+    "RAFT.SHARDS REBALANCE",
+    arity=-2,
+    syntax="[DRYRUN] [FORCE]",
+    summary="Move slots until the shards use about the same memory, and return the plan as JSON. During a rebalance, "
+    "FORCE lets that one move slots above 16 MiB.",
+)
+async def shards_rebalance(context: ServerContext, argv: Argv) -> Reply:
+    return await _administer(context, Rebalance(**_options(argv[2:])))
+
+
+@_change_command(
+    "RAFT.SHARDS MOVE",
+    arity=-5,
+    syntax="first last shard [DRYRUN] [FORCE]",
+    summary="Move the slots from first to last inclusive to a shard, and return the plan as JSON.",
+)
+async def shards_move(context: ServerContext, argv: Argv) -> Reply:
+    first, last = (_number(word, "slot", SLOTS) for word in argv[2:4])
+    target = _number(argv[4], "shard", SHARDS_MAX)
+    return await _administer(context, MoveSlots(first, last, target, **_options(argv[5:])))
+
+
+@_change_command(
+    "RAFT.SHARDS CANCEL",
+    arity=2,
+    summary="Stop the rebalance. Slots that have moved stay where they are.",
+    complexity="O(1)",
+)
+async def shards_cancel(context: ServerContext, _argv: Argv) -> Reply:
+    return await _administer(context, Cancel())
+
+
+declare_help("RAFT.SHARDS", "raft", _SINCE)

@@ -1,0 +1,41 @@
+"""Sharding at run time: what a node knows about the other shards, and how slots move between them.
+
+service         ``node.shards``, the interface for the rest of the server
+transport       carries calls over tunnels
+control         connects the parts below, none of which does I/O, so the simulator runs them too
+view, gossip    the members, leaders and slots of all shards, and how they spread
+rpc, messages   calls between shards
+administration  checks and plans an operator's changes, with ``planner`` and ``sizes``
+coordinator     takes a plan through its stages
+mover           moves slots
+spreading       spreads the leaders over the hosts
+status          ``RAFT.SHARDS STATUS``
+replica, tasks  what is passed in, and the coroutines on top of it
+"""
+
+from raftkv.server.shards.control import ShardControl
+from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
+from raftkv.server.shards.mover import outstanding
+from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
+from raftkv.server.shards.service import ShardService
+from raftkv.server.shards.transport import SERVICE
+from raftkv.server.shards.view import ShardView
+
+__all__ = [
+    "SERVICE",
+    "Add",
+    "Cancel",
+    "Change",
+    "GroupStatus",
+    "MemberView",
+    "Method",
+    "MoveSlots",
+    "Plan",
+    "Rebalance",
+    "Remove",
+    "Replica",
+    "ShardControl",
+    "ShardService",
+    "ShardView",
+    "outstanding",
+]

@@ -1,0 +1,296 @@
+"""Checks an operator's change, plans it, and logs it in the directory. Runs on the leader of shard 0.
+
+Logging the plan is all that a command does. The coordinator and the movers carry it out.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import groupby
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import BusyError, CommandError, RaftKVError
+from raftkv.machine.shards.directory import SHARDS_MAX, Directory, Shard, Transfer
+from raftkv.machine.shards.orders import Enlist, SetDirectory
+from raftkv.server.shards.coordinator import listed_members, with_shard
+from raftkv.server.shards.gossip import Gossip, name_shard
+from raftkv.server.shards.messages import (
+    CHANGE,
+    INSPECT,
+    MEASURE,
+    Add,
+    Cancel,
+    Candidate,
+    Change,
+    MoveSlots,
+    PinLeader,
+    Plan,
+    PlannedTransfer,
+    RangeSizes,
+    Rebalance,
+    Remove,
+)
+from raftkv.server.shards.mover import check_clocks
+from raftkv.server.shards.planner import balance
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.rpc import Rpc
+from raftkv.server.shards.sizes import SLOT_BYTES_MAX, measure, too_large
+from raftkv.server.shards.tasks import gather
+from raftkv.store.slots import SLOTS
+from raftkv.versions import V7
+
+MEASURE_S: Final = 20.0
+ATTEMPTS: Final = 3
+"""How often a change is planned if the directory keeps changing meanwhile."""
+_NOBODY: Final = -1
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Layout:
+    """The owner and size of each slot."""
+
+    owners: list[int] = field(default_factory=lambda: [_NOBODY] * SLOTS)
+    keys: list[int] = field(default_factory=lambda: [0] * SLOTS)
+    sizes: list[int] = field(default_factory=lambda: [0] * SLOTS)
+
+    def add(self, shard: int, ranges: list[RangeSizes]) -> None:
+        for item in ranges:
+            span = slice(item.first, item.first + len(item.keys))
+            self.owners[span], self.keys[span], self.sizes[span] = [shard] * len(item.keys), item.keys, item.bytes
+
+    def large_slots(self) -> set[int]:
+        return {slot for slot, size in enumerate(self.sizes) if size > SLOT_BYTES_MAX}
+
+    def transfers(self, planned: list[int]) -> tuple[PlannedTransfer, ...]:
+        found, first = [], 0
+        for (source, target), run in groupby(zip(self.owners, planned, strict=True)):
+            end = first + len([*run])
+            if source != target:
+                keys, size = sum(self.keys[first:end]), sum(self.sizes[first:end])
+                found.append(PlannedTransfer(first, end - 1, source, target, keys, size))
+            first = end
+        return tuple(found)
+
+
+class Administration:
+    """Serves the changes of ``RAFT.SHARDS``, and answers the questions that planning asks of every shard."""
+
+    def __init__(self, replica: Replica, rpc: Rpc, gossip: Gossip) -> None:
+        self._replica = replica
+        self._rpc = rpc
+        self._gossip = gossip
+        self._planning = False
+        rpc.register_steps(CHANGE, self._serve_change)
+        rpc.register_steps(INSPECT, lambda _request: self._serve_inspect())
+        rpc.register_steps(MEASURE, lambda _request: measure(replica))
+
+    async def _serve_change(self, change: Change) -> Plan:
+        if self._planning:
+            raise BusyError("another change of the shards is being planned; nothing was done, try again")
+        self._planning = True
+        try:
+            for _ in range(ATTEMPTS):
+                if (plan := await self._attempt(change)) is not None:
+                    return plan
+        finally:
+            self._planning = False
+        raise BusyError("the directory of shards kept changing; nothing was done, try again")
+
+    async def _attempt(self, change: Change) -> Plan | None:
+        """Plan and log a change. Return None if the directory has changed meanwhile."""
+        replica = self._replica
+        now_ms = await replica.barrier()
+        if replica.state.number:
+            raise BusyError(f"this cluster has just become shard {replica.state.number}; nothing was done, try again")
+        is_first = replica.state.number is None
+        before = self._first_directory(change, now_ms) if is_first else replica.state.directory
+        after, plan = await self._plan(change, before)
+        if change.dry_run or after == before:
+            return plan
+        after = replace(after, revision=before.revision + 1)
+        if not await replica.commit(Enlist(0, after) if is_first else SetDirectory(after)):
+            return None
+        if not isinstance(change, PinLeader):
+            slots = sum(item.last + 1 - item.first for item in plan.transfers)
+            name = type(change).__name__.lower()
+            replica.log.info("shards changed", change=name, shard=plan.shard, slots=slots, revision=after.revision)
+        return replace(plan, revision=after.revision)
+
+    def _first_directory(self, change: Change, now_ms: int) -> Directory:
+        if not isinstance(change, Add):
+            raise CommandError("this cluster is not sharded; add a shard first")
+        _check_version("this cluster", self._replica.machine.cluster_version)
+        status = self._replica.status()
+        own = Shard(0, status.cluster_id, listed_members(status.members))
+        return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}")
+
+    async def _plan(self, change: Change, directory: Directory) -> tuple[Directory, Plan]:
+        unchanged = Plan(directory.revision)
+        match change:
+            case Add():
+                return await self._add(change, directory)
+            case Remove():
+                return await self._remove(change, directory)
+            case Rebalance() if directory.plan and change.force and not directory.cancelled:
+                return replace(directory, force=True), unchanged
+            case Rebalance():
+                _require_idle(directory)
+                return _balanced(directory, await self._measure(directory), change)
+            case MoveSlots():
+                return await self._move(change, directory)
+            case Cancel():
+                return _cancelled(directory), unchanged
+            case PinLeader():
+                shard = _listed(directory, change.number)
+                return with_shard(directory, replace(shard, pinned_leader=change.node_id)), unchanged
+
+    # ------------------------------------------------------------ changes
+    async def _add(self, change: Add, directory: Directory) -> tuple[Directory, Plan]:
+        for shard in directory.live_shards:
+            if shard.cluster_id == change.cluster_id:
+                raise CommandError(
+                    f"cluster '{change.cluster_id}' is already shard {shard.number}; a new shard needs its own cluster_id"
+                )
+        _require_idle(directory)
+        number = directory.shards[-1].number + 1
+        if number >= SHARDS_MAX:
+            raise CommandError(f"all {SHARDS_MAX} shard numbers have been used")
+        clock, target = self._replica.clock, TunnelTarget(change.cluster_id, change.node_id, change.peer_address)
+        before_ms = clock.wall_ms()
+        try:
+            candidate = await self._rpc.request_group([target], INSPECT, None)
+        except RaftKVError as error:
+            raise CommandError(f"{error.message}; nothing was done") from None
+        name = f"cluster '{change.cluster_id}'"
+        _check_candidate(name, candidate, directory)
+        check_clocks(name, before_ms, candidate.now_ms, clock.wall_ms())
+        layout = await self._measure(directory)
+        added = Shard(number, change.cluster_id, listed_members(candidate.members), "joining")
+        return _balanced(replace(directory, shards=(*directory.shards, added)), layout, change, number)
+
+    async def _remove(self, change: Remove, directory: Directory) -> tuple[Directory, Plan]:
+        if change.number == 0:
+            raise CommandError("shard 0 cannot be removed, because it holds the directory of shards")
+        shard = _listed(directory, change.number)
+        _require_idle(directory)
+        if change.force:
+            retired = with_shard(directory, replace(shard, state="retired"))
+            if _NOBODY not in (await self._measure(retired, whole=False)).owners:
+                return retired, Plan(directory.revision, shard.number)
+        layout = await self._measure(directory)
+        return _balanced(with_shard(directory, replace(shard, state="draining")), layout, change, shard.number)
+
+    async def _move(self, change: MoveSlots, directory: Directory) -> tuple[Directory, Plan]:
+        if change.first > change.last:
+            raise CommandError(f"the first slot, {change.first}, is above the last, {change.last}")
+        target = _listed(directory, change.target)
+        _require_idle(directory)
+        if target.state != "active":
+            raise CommandError(f"shard {target.number} is {target.state} and cannot receive slots")
+        layout = await self._measure(directory)
+        planned = list(layout.owners)
+        planned[change.first : change.last + 1] = [target.number] * (change.last + 1 - change.first)
+        return _with_plan(directory, layout, planned, change, None)
+
+    # ------------------------------------------------------------ asking the shards
+    async def _measure(self, directory: Directory, *, whole: bool = True) -> _Layout:
+        """Ask every shard for its slots. With ``whole``, raise an error unless each slot has an owner."""
+        layout, call_later = _Layout(), self._replica.call_later
+        if self._replica.state.number is None:
+            layout.add(0, await measure(self._replica))
+            return layout
+        numbers = [shard.number for shard in directory.live_shards]
+        for number, ranges in zip(numbers, await gather(call_later, map(self._measure_shard, numbers)), strict=True):
+            if isinstance(ranges, RaftKVError):
+                error = name_shard(number, ranges)
+                raise RaftKVError(f"{error.message}; nothing was done", code=error.code)
+            layout.add(number, ranges)
+        if whole and _NOBODY in layout.owners:
+            raise BusyError(f"no shard has taken slot {layout.owners.index(_NOBODY)} yet; nothing was done, try again")
+        return layout
+
+    async def _measure_shard(self, number: int) -> list[RangeSizes]:
+        await self._gossip.describe(number)  # fails sooner if the shard does not answer
+        return await self._rpc.request(number, MEASURE, None, MEASURE_S)
+
+    async def _serve_inspect(self) -> Candidate:
+        now_ms = await self._replica.barrier()
+        machine = self._replica.machine
+        is_empty = not (machine.eventual or any(database.size for database in machine.keyspace.databases))
+        members = self._replica.status().members
+        return Candidate(members, machine.cluster_version, machine.shards.number, is_empty, now_ms)
+
+
+def _listed(directory: Directory, number: int) -> Shard:
+    shard = directory.shard(number)
+    if shard is None or shard.state == "retired":
+        known = ", ".join(str(shard.number) for shard in directory.live_shards)
+        raise CommandError(f"there is no shard {number}; the shards are: {known}")
+    return shard
+
+
+def _require_idle(directory: Directory) -> None:
+    if directory.is_busy:
+        raise CommandError("a rebalance is in progress; wait for it, or stop it with RAFT.SHARDS CANCEL")
+
+
+def _check_version(name: str, version: int) -> None:
+    if version < V7:
+        raise CommandError(
+            f"sharding needs cluster version {V7}, and {name} is at version {version}. Upgrade and start all its "
+            "members, and raise their max_cluster_version if it is set"
+        )
+
+
+def _check_candidate(name: str, candidate: Candidate, directory: Directory) -> None:
+    _check_version(name, candidate.cluster_version)
+    if candidate.number is not None:
+        raise CommandError(
+            f"{name} is or was shard {candidate.number} of a sharded cluster; start it with empty directories"
+        )
+    if not candidate.is_empty:
+        raise CommandError(f"{name} has keys or eventual databases; a new shard must start with empty directories")
+    taken = {member.node_id: shard.number for shard in directory.live_shards for member in shard.members}
+    for member in candidate.members:
+        if member.node_id in taken:
+            raise CommandError(
+                f"shard {taken[member.node_id]} already has a node '{member.node_id}'; node ids must be unique across "
+                f"shards, so start {name} anew with other ids"
+            )
+
+
+def _balanced(
+    directory: Directory, layout: _Layout, change: Change, shard: int | None = None
+) -> tuple[Directory, Plan]:
+    receivers = [item.number for item in directory.shards if item.state in ("joining", "active")]
+    planned = balance(layout.owners, layout.sizes, receivers, () if change.force else layout.large_slots())
+    return _with_plan(directory, layout, planned, change, shard)
+
+
+def _with_plan(
+    directory: Directory, layout: _Layout, planned: list[int], change: Change, shard: int | None
+) -> tuple[Directory, Plan]:
+    transfers = layout.transfers(planned)
+    blocked = [] if change.force else [slot for slot in layout.large_slots() if planned[slot] != layout.owners[slot]]
+    warnings = tuple(too_large(slot, layout.sizes[slot]) for slot in sorted(blocked))
+    if transfers:
+        steps = tuple(Transfer(item.first, item.last, item.target) for item in transfers)
+        directory = replace(directory, plan=steps, force=change.force)
+    return directory, Plan(directory.revision, shard, transfers, warnings)
+
+
+def _cancelled(directory: Directory) -> Directory:
+    """Stop the plan, and give up on a shard that has not joined. The coordinator waits for the open moves."""
+    if not directory.is_busy:
+        raise CommandError("no rebalance is in progress")
+    if directory.running or directory.cancelled:
+        return replace(directory, running=False, cancelled=True)
+    # No move has begun, so nothing needs to be confirmed by shards that may be down.
+    for shard in directory.shards:
+        if shard.state == "joining":
+            directory = with_shard(directory, replace(shard, state="retired"))
+    return replace(directory, plan=(), force=False)

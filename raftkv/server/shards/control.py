@@ -1,0 +1,141 @@
+"""Connects the parts that control sharding on one node, and runs those that its role calls for. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, TypeAlias
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import RaftKVError
+from raftkv.server.shards.administration import MEASURE_S, Administration
+from raftkv.server.shards.coordinator import Coordinator
+from raftkv.server.shards.gossip import Gossip
+from raftkv.server.shards.messages import CHANGE, DESCRIBE, Change, Description, Plan, ShardReport, ShardStatus
+from raftkv.server.shards.mover import Mover, outstanding
+from raftkv.server.shards.replica import GroupStatus, Replica
+from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
+from raftkv.server.shards.sizes import total_size
+from raftkv.server.shards.spreading import LeaderSpreader
+from raftkv.server.shards.status import cluster_status
+from raftkv.server.shards.tasks import Done, Steps, Task
+from raftkv.server.shards.view import ClusterView
+
+ELECTION_S: Final = 3.0
+"""How long a change waits for shard 0 to have a leader."""
+RETRY_S: Final = 0.1
+ERRORS_MAX: Final = 16
+"""The maximum number of errors in one shard's report."""
+
+_Loop: TypeAlias = Callable[[], Steps[None]]
+
+
+class ShardControl:
+    """One node's part in a sharded cluster. On an unsharded cluster it only answers requests.
+
+    Call :meth:`step` about ten times a second and after a change of leader, and pass requests to ``rpc.serve``.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.view = view = ClusterView(replica)
+        self.rpc = rpc = Rpc(replica, view)
+        self.gossip = Gossip(replica, view, rpc, self._report)
+        self.mover = Mover(replica, view, rpc)
+        self.coordinator = Coordinator(replica, view, rpc)
+        self.administration = Administration(replica, rpc, self.gossip)
+        self.spreader = LeaderSpreader(replica, view, rpc)
+        self._role: tuple[int, int, str] | None = None
+        self._tasks: dict[_Loop, Task] = {}
+        self._stopped = False
+        rpc.register_steps(DESCRIBE, lambda _request: self._describe())
+        replica.state.listeners.append(self._on_state_change)
+        if replica.state.number is not None:
+            view.on_state_change()
+
+    def _on_state_change(self) -> None:
+        self.view.on_state_change()
+        if self._role is None:
+            self._replica.call_later(0, self.step)
+
+    def step(self) -> None:
+        """Start the loops that this node's role calls for, or restart one that a bug has ended."""
+        number = self._replica.state.number
+        if number is None or self._stopped:
+            self._cancel()
+            return
+        status = self._replica.status()
+        self.view.learn_status(_shard_status(number, status))
+        if self._role != (role := (number, status.term, status.leader_id)):
+            self._cancel()
+            self._role = role
+        loops: list[_Loop] = [self.gossip.poll]
+        if status.is_leader:
+            loops += [self.gossip.log_updates, self.mover.run, self.gossip.report]
+            loops += [self.coordinator.run, self.spreader.run] if number == 0 else []
+        for loop in loops:
+            if loop not in self._tasks or not self._tasks[loop].running:
+                self._tasks[loop] = Task(self._replica.call_later, loop())
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._cancel()
+
+    def _cancel(self) -> None:
+        self._role = None
+        while self._tasks:
+            self._tasks.popitem()[1].cancel()
+
+    # ------------------------------------------------------------ administration
+    def status(self, done: Done) -> None:
+        """Pass ``done`` the status of all shards, as a value for JSON."""
+        Task(self._replica.call_later, cluster_status(self._replica, self.view, self.gossip), done)
+
+    def administer(self, change: Change, done: Done) -> None:
+        """Have shard 0 plan and log a change. ``done`` gets the :class:`Plan`."""
+        Task(self._replica.call_later, self._administer(change), done)
+
+    async def _administer(self, change: Change) -> Plan:
+        replica, timeout_s = self._replica, MEASURE_S + 3 * TIMEOUT_S
+        deadline = replica.clock.monotonic() + ELECTION_S
+        while True:
+            try:
+                if replica.state.number is None:
+                    status = replica.status()
+                    own = [TunnelTarget(status.cluster_id, status.node_id, "")]
+                    return await self.rpc.request_group(own, CHANGE, change, timeout_s)
+                await self.gossip.describe(0)  # finds the leader with a short timeout
+                return await self.rpc.request(0, CHANGE, change, timeout_s)
+            except RaftKVError as error:
+                if error.code != "CLUSTERDOWN" or replica.clock.monotonic() >= deadline:
+                    raise
+            await replica.sleep(RETRY_S)
+
+    # ------------------------------------------------------------ describing this shard
+    def _report(self) -> ShardReport:
+        replica, state = self._replica, self._replica.state
+        number, sessions = state.number or 0, 0
+        if (listed := state.directory.shard(number)) is not None and listed.state == "draining":
+            now_ms = replica.clock.wall_ms()
+            sessions = sum(item.used_ms + item.ttl_ms > now_ms for item in replica.machine.sessions.by_id.values())
+        errors = [error for error in (self.coordinator.error, *self.mover.errors) if error]
+        return ShardReport(
+            status=_shard_status(number, replica.status()),
+            ranges=tuple(item for item in state.map.ranges() if item.shard == number),
+            revision=state.directory.revision,
+            rebalancing=state.rebalancing,
+            remaining=sum(item.last + 1 - item.first for item in outstanding(state)),
+            move=state.outgoing,
+            sessions=sessions,
+            errors=tuple(errors[:ERRORS_MAX]) if state.rebalancing or state.directory.is_busy else (),
+            last_error=self.mover.last_error,
+        )
+
+    async def _describe(self) -> Description:
+        await self._replica.barrier()
+        state = self._replica.state
+        keys, size = total_size(self._replica.machine.keyspace)
+        return Description(self._report(), keys, size, state.directory if state.number == 0 else None)
+
+
+def _shard_status(number: int, status: GroupStatus) -> ShardStatus:
+    return ShardStatus(number, status.term, status.leader_id, status.members)

@@ -1,0 +1,188 @@
+"""The remote procedure calls between shards, with their requests and responses."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from msgspec import Struct
+
+from raftkv.machine.shards.directory import Directory, ShardNumber, Slot
+from raftkv.machine.shards.orders import Discard, Enlist, Stage, Take
+from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.machine.shards.state import Move
+from raftkv.server.shards.replica import MemberView
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+
+@dataclass(frozen=True)
+class Method(Generic[Q, R]):
+    """Declares a call. ``request`` and ``response`` are types that msgspec can decode."""
+
+    name: str
+    request: Any
+    response: Any
+    leader_only: bool = False
+    repeatable: bool = True
+    """Whether a request whose response was lost may be sent to another member."""
+
+
+# ---------------------------------------------------------------- the view
+class ShardStatus(Struct, frozen=True, array_like=True):
+    """A shard's leader and members. ``leader`` is empty if it has none or cannot be reached."""
+
+    number: ShardNumber
+    term: int
+    leader: str
+    members: tuple[MemberView, ...]
+
+
+class ShardReport(Struct, frozen=True):
+    """What a leader says about its shard. Apart from ``status`` and the errors, this is committed state."""
+
+    status: ShardStatus
+    ranges: tuple[SlotRange, ...]
+    """The slots that the shard owns."""
+    revision: int
+    """The revision of its copy of the directory."""
+    rebalancing: bool
+    remaining: int
+    """The number of slots that it must still give away under that revision's plan."""
+    move: Move | None
+    sessions: int
+    """The number of unexpired client sessions. Counted only while the shard is draining."""
+    errors: tuple[str, ...]
+    """What is holding up the plan now."""
+    last_error: str
+
+
+class Description(Struct, frozen=True):
+    """A report that was confirmed by a read barrier. Only shard 0 includes the directory."""
+
+    report: ShardReport
+    keys: int
+    bytes: int
+    directory: Directory | None
+
+
+class Cursor(Struct, frozen=True, array_like=True):
+    """How much of one leader's view has been received."""
+
+    source: str = ""
+    serial: int = 0
+
+
+class Update(Struct, frozen=True):
+    """The changes to a view since a cursor."""
+
+    cursor: Cursor
+    directory: Directory | None
+    shards: list[ShardStatus]
+    ranges: list[SlotRange]
+    connected: bool
+    """Whether the sender is in shard 0, or is itself receiving updates."""
+
+
+REPORT: Final = Method[ShardReport, None]("report", ShardReport, None, leader_only=True)
+POLL: Final = Method[Cursor, Update]("poll", Cursor, Update, leader_only=True)
+DESCRIBE: Final = Method[None, Description]("describe", None, Description, leader_only=True)
+
+# ---------------------------------------------------------------- moves
+TargetOrder: TypeAlias = Enlist | Stage | Take | Discard
+ORDER: Final = Method[TargetOrder, None]("order", TargetOrder, None)
+PREPARE: Final = Method[int, int]("prepare", int, int, leader_only=True)
+"""Asks whether the target has room for so many bytes. The response is its leader's time in ms."""
+
+
+# ---------------------------------------------------------------- planning
+class Candidate(Struct, frozen=True):
+    """A Raft group that may become a shard."""
+
+    members: tuple[MemberView, ...]
+    cluster_version: int
+    number: int | None
+    is_empty: bool
+    now_ms: int
+
+
+class RangeSizes(Struct, frozen=True, array_like=True):
+    """The number of keys and the estimated bytes of memory in each slot from ``first`` on."""
+
+    first: Slot
+    keys: list[int]
+    bytes: list[int]
+
+
+INSPECT: Final = Method[None, Candidate]("inspect", None, Candidate, leader_only=True)
+MEASURE: Final = Method[None, list[RangeSizes]]("measure", None, list[RangeSizes], leader_only=True)
+LEAD: Final = Method[str, None]("lead", str, None, leader_only=True)
+"""Asks a leader to transfer leadership to the given member."""
+
+
+# ---------------------------------------------------------------- administration
+class _Change(Struct, frozen=True, tag=True, kw_only=True):
+    dry_run: bool = False
+    force: bool = False
+
+
+class Add(_Change, frozen=True):
+    """Enlists the group of the given node as a shard, and gives it its share of the slots."""
+
+    cluster_id: str
+    node_id: str
+    peer_address: str
+
+
+class Remove(_Change, frozen=True):
+    """Moves all slots off a shard, and retires it."""
+
+    number: ShardNumber
+
+
+class Rebalance(_Change, frozen=True):
+    """Evens out the memory use of the shards."""
+
+
+class MoveSlots(_Change, frozen=True):
+    """Moves the slots from ``first`` to ``last`` inclusive."""
+
+    first: Slot
+    last: Slot
+    target: ShardNumber
+
+
+class Cancel(_Change, frozen=True):
+    """Stops the plan. Slots that have moved stay where they are."""
+
+
+class PinLeader(_Change, frozen=True):
+    """Records that an operator chose a shard's leader."""
+
+    number: ShardNumber
+    node_id: str
+
+
+class PlannedTransfer(Struct, frozen=True):
+    """A range of slots that will move, and its present size."""
+
+    first: int
+    last: int
+    source: int
+    target: int
+    keys: int
+    bytes: int
+
+
+class Plan(Struct, frozen=True):
+    """The response to a change. ``shard`` is the one that is added or removed."""
+
+    revision: int
+    shard: int | None = None
+    transfers: tuple[PlannedTransfer, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Cancel | PinLeader
+CHANGE: Final = Method[Change, Plan]("change", Change, Plan, leader_only=True, repeatable=False)

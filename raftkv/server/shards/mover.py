@@ -1,0 +1,291 @@
+"""Moves this shard's slots to where the plan wants them, one batch at a time. Runs on the leader.
+
+The steps of a move are in :mod:`raftkv.machine.shards.orders`. The mover keeps nothing that matters for safety: after
+any failure or change of leader, the open move in the replicated state says what to do. A frozen move is aborted, a
+given one is sent to the target until it confirms, and an aborted one is discarded there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv.errors import CommandError, RaftKVError
+from raftkv.machine.shards import orders
+from raftkv.machine.shards.directory import Transfer
+from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.machine.shards.state import Move, ShardState
+from raftkv.machine.shards.transfer import pack_slots
+from raftkv.server.shards.messages import ORDER, PREPARE, TargetOrder
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
+from raftkv.server.shards.sizes import SLOT_BYTES_MAX, slot_size, too_large, used_databases
+from raftkv.server.shards.tasks import Done, Operation
+from raftkv.server.shards.view import ClusterView
+
+BATCH_BYTES: Final = 512 * 1024
+BATCH_KEYS: Final = 4096
+"""A batch ends at either limit. The bytes are memory use, which is about twice the packed size of small keys."""
+SKEW_MS_MAX: Final = 1000
+"""A move is refused if the clocks differ by more, because it would change the TTL of its keys by that much."""
+STAGE_BYTES_PER_S: Final = 2 * 1024 * 1024
+"""The slowest transfer that the timeout of a part allows for."""
+GIVE_WITHIN_S: Final = 1.0
+"""How long a move waits for replies to blocked clients to be confirmed, before it is aborted."""
+GIVE_RETRY_S: Final = 0.01
+RETRY_MIN_S: Final = 0.05
+RETRY_MAX_S: Final = 2.0
+IDLE_S: Final = 1.0
+
+
+class Batch(NamedTuple):
+    """Adjacent slots that move together, and their estimated size."""
+
+    first: int
+    last: int
+    target: int
+    keys: int
+    size: int
+
+
+class _Setback(NamedTuple):
+    message: str
+    retry_at: float
+    delay_s: float
+
+
+@dataclass(slots=True)
+class MoveCounters:
+    """What this process has done as the leader of a source."""
+
+    committed: int = 0
+    aborted: int = 0
+    slots: int = 0
+    keys: int = 0
+    bytes: int = 0
+    frozen_s: float = 0.0
+
+
+def outstanding(state: ShardState) -> Iterator[Transfer]:
+    """Yield the parts of the plan that this shard must still give away."""
+    if not state.directory.plan:
+        return
+    owned = [item for item in state.map.ranges() if item.shard == state.number]
+    for transfer in state.directory.plan:
+        for item in owned if transfer.target != state.number else ():
+            if (first := max(item.first, transfer.first)) <= (last := min(item.last, transfer.last)):
+                yield Transfer(first, last, transfer.target)
+
+
+def check_clocks(name: str, before_ms: int, theirs_ms: int, after_ms: int) -> None:
+    """Raise CommandError if a time that was read between two local readings is too far from them."""
+    if (skew_ms := max(before_ms - theirs_ms, theirs_ms - after_ms)) > SKEW_MS_MAX:
+        side = "ahead" if theirs_ms > after_ms else "behind"
+        raise CommandError(
+            f"the clock of {name} is {skew_ms / 1000:.1f} s {side}, above the limit of {SKEW_MS_MAX / 1000:g} s, so "
+            "keys would expire at the wrong time. Synchronize the clocks of all hosts"
+        )
+
+
+class Mover:
+    """Drives the moves of which this shard is the source, and takes part in those of which it is the target."""
+
+    def __init__(self, replica: Replica, view: ClusterView, rpc: Rpc) -> None:
+        self._replica = replica
+        self._view = view
+        self._rpc = rpc
+        self.before_move: list[Callable[[int, Done], object]] = []
+        """Called with the target before each batch. An error postpones the batch."""
+        self.may_start_move: Callable[[], bool] = lambda: True
+        """Asked immediately before slots are frozen."""
+        self.moving = False
+        """Whether this node has begun a move that is neither committed nor given up. It may not be in the log yet."""
+        self.counters = MoveCounters()
+        self.last_error = ""
+        self._failed_targets: dict[int, _Setback] = {}
+        self._large_slots: dict[int, _Setback] = {}
+        rpc.register_steps(PREPARE, self._serve_prepare)
+        rpc.register_steps(ORDER, self._serve_order)
+
+    @property
+    def errors(self) -> list[str]:
+        """What is holding up this shard's moves."""
+        return [setback.message for setback in (*self._failed_targets.values(), *self._large_slots.values())]
+
+    # ------------------------------------------------------------ the source
+    async def run(self) -> None:
+        """Work through the plan, for as long as this node leads."""
+        replica, revision = self._replica, None
+        while True:
+            state = replica.state
+            if revision != state.directory.revision:
+                revision, self._failed_targets, self._large_slots = state.directory.revision, {}, {}
+            if (move := state.outgoing) is not None:
+                if not await self._close(move):
+                    await replica.sleep(self._failed_targets[move.target].delay_s)
+            elif (batch := self._next_batch()) is not None:
+                await self._move(batch)
+            else:
+                await self._view.changed.wait(RETRY_MIN_S if state.directory.running else IDLE_S)
+
+    def _next_batch(self) -> Batch | None:
+        state, now = self._replica.state, self._replica.clock.monotonic()
+        if not (state.directory.running and self.may_start_move()):
+            return None
+        for transfer in outstanding(state):
+            setback = self._failed_targets.get(transfer.target)
+            if (setback is None or setback.retry_at <= now) and (batch := self._batch_of(transfer, now)) is not None:
+                return batch
+        return None
+
+    def _batch_of(self, transfer: Transfer, now: float) -> Batch | None:
+        """Return the first slots of ``transfer`` that may move now."""
+        databases = used_databases(self._replica.machine.keyspace)
+        first, keys, size = transfer.first, 0, 0
+        for slot in range(transfer.first, transfer.last + 1):
+            more = self._movable_size(slot, *slot_size(databases, slot, BATCH_KEYS), now)
+            if more is None and slot == first:
+                first += 1
+            elif more is None or (slot > first and (keys + more[0] > BATCH_KEYS or size + more[1] > BATCH_BYTES)):
+                return Batch(first, slot - 1, transfer.target, keys, size)
+            else:
+                keys, size = keys + more[0], size + more[1]
+        return Batch(first, transfer.last, transfer.target, keys, size) if first <= transfer.last else None
+
+    def _movable_size(self, slot: int, keys: int, size: int, now: float) -> tuple[int, int] | None:
+        if (setback := self._large_slots.get(slot)) is not None and setback.retry_at > now:
+            return None
+        if size > SLOT_BYTES_MAX and not self._replica.state.directory.force:
+            self._set_back(self._large_slots, slot, too_large(slot, size))
+            return None
+        return keys, size
+
+    async def _move(self, batch: Batch) -> None:
+        """Take a batch as far as the commit point. :meth:`_close` does the rest, whether or not this succeeds."""
+        replica = self._replica
+        try:
+            await self._prepare(batch)
+            if not (self._is_planned(batch) and self.may_start_move()):
+                return
+            self.moving, began = True, replica.clock.monotonic()
+            move = await replica.commit(orders.Freeze(batch.first, batch.last, batch.target))
+            parts, size = await self._stage(move, batch)
+            if self._is_planned(batch):
+                await self._give(move, parts)
+                self._count(batch, size, replica.clock.monotonic() - began)
+        except RaftKVError as error:
+            self._fail(batch.target, error)
+        finally:
+            self.moving = False
+
+    def _is_planned(self, batch: Batch) -> bool:
+        directory = self._replica.state.directory
+        return directory.running and any(
+            item.first <= batch.first and batch.last <= item.last and item.target == batch.target
+            for item in directory.plan
+        )
+
+    async def _prepare(self, batch: Batch) -> None:
+        """Find what would abort the move, while its slots still accept writes."""
+        replica = self._replica
+        before_ms = replica.clock.wall_ms()
+        theirs_ms = await self._rpc.request(batch.target, PREPARE, batch.size)
+        check_clocks(f"shard {batch.target}", before_ms, theirs_ms, replica.clock.wall_ms())
+        for hook in self.before_move:
+            await Operation(partial(hook, batch.target))
+
+    async def _stage(self, move: int, batch: Batch) -> tuple[int, int]:
+        """Send the frozen keys, and return the number of parts and bytes. Other work runs while each part travels."""
+        state, keyspace = self._replica.state, self._replica.machine.keyspace
+        parts = size = 0
+        for data in pack_slots(keyspace, batch.first, batch.last):
+            size += len(data)
+            if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:  # it has grown, or the sample misled
+                raise CommandError(too_large(batch.first, size))
+            order = orders.Stage(state.number or 0, move, batch.first, batch.last, parts, data)
+            await self._order(batch.target, order, TIMEOUT_S + len(data) / STAGE_BYTES_PER_S)
+            parts += 1
+            if self._replica.machine.keyspace is not keyspace:
+                raise CommandError("the state was reloaded while its keys were being sent")
+        return parts, size
+
+    async def _give(self, move: int, parts: int) -> None:
+        replica = self._replica
+        deadline = replica.clock.monotonic() + GIVE_WITHIN_S
+        while True:
+            try:
+                await replica.commit(orders.Give(move, parts))
+            except RaftKVError as error:
+                if error.code != "TRYAGAIN" or replica.clock.monotonic() >= deadline:
+                    raise
+                await replica.sleep(GIVE_RETRY_S)
+            else:
+                return
+
+    def _count(self, batch: Batch, size: int, frozen_s: float) -> None:
+        counters = self.counters
+        counters.committed += 1
+        counters.slots += batch.last + 1 - batch.first
+        counters.keys += batch.keys
+        counters.bytes += size
+        counters.frozen_s += frozen_s
+        for slot in [slot for slot in self._large_slots if batch.first <= slot <= batch.last]:
+            del self._large_slots[slot]
+
+    async def _close(self, move: Move) -> bool:
+        """Take the open move one step towards its end, and return whether that succeeded."""
+        replica, source = self._replica, self._replica.state.number or 0
+        try:
+            if move.phase == "frozen":
+                await replica.commit(orders.Abort(move.id))
+                self.counters.aborted += 1
+                replica.log.info("move aborted", first=move.first, last=move.last, target=move.target)
+            elif move.phase == "aborted":
+                await self._order(move.target, orders.Discard(source, move.id))
+                await replica.commit(orders.Done(move.id))
+            else:
+                take = orders.Take(source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
+                await self._order(move.target, take)
+                await replica.commit(orders.Done(move.id))
+                self._view.learn_ranges([SlotRange(move.first, move.last, move.target, move.epoch)])
+                self._failed_targets.pop(move.target, None)
+        except RaftKVError as error:
+            self._fail(move.target, error)
+            return False
+        return True
+
+    async def _order(self, target: int, order: TargetOrder, timeout_s: float = TIMEOUT_S) -> None:
+        await self._rpc.request(target, ORDER, order, timeout_s)
+
+    def _fail(self, target: int, error: RaftKVError) -> None:
+        message = f"shard {self._replica.state.number} cannot move slots to shard {target}: {error.message}"
+        self._set_back(self._failed_targets, target, message)
+
+    def _set_back(self, setbacks: dict[int, _Setback], key: int, message: str) -> None:
+        earlier = setbacks.get(key)
+        delay_s = RETRY_MIN_S if earlier is None else min(2 * earlier.delay_s, RETRY_MAX_S)
+        setbacks[key] = _Setback(message, self._replica.clock.monotonic() + delay_s, delay_s)
+        self.last_error = message
+        if earlier is None:
+            self._replica.log.warning("move postponed", reason=message)
+            self._view.changed.notify()
+
+    # ------------------------------------------------------------ the target
+    async def _serve_prepare(self, size: int) -> int:
+        replica = self._replica
+        now_ms = await replica.barrier()
+        runner, free = replica.machine.runner, replica.free_bytes()
+        if runner.refusal is not None:
+            raise CommandError(runner.refusal.message, code=runner.refusal.code)
+        if runner.full or (free is not None and size > max(free, 0)):
+            raise CommandError(
+                f"shard {replica.state.number} is full: {size} more bytes do not fit under its maxmemory. Raise that "
+                "limit, delete keys, or cancel the plan",
+                code="OOM",
+            )
+        return now_ms
+
+    async def _serve_order(self, order: TargetOrder) -> None:
+        await self._replica.commit(order)

@@ -1,0 +1,90 @@
+"""Everything that the control of shards needs from its node. The server and the simulator each provide one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
+
+from msgspec import Struct
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import RaftKVError
+from raftkv.machine.batch import Group
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.orders import Order, order_group
+from raftkv.machine.shards.state import ShardState
+from raftkv.replicator import Applied, ReadReady, Report
+from raftkv.server.shards.tasks import CallLater, Done, Operation, sleep
+from raftkv.util.clock import Clock
+
+Send: TypeAlias = Callable[[TunnelTarget, bytes, float, Done], None]
+"""Sends a request to one node. The callback gets the response or an error, exactly once and within the timeout in
+seconds. The error is definite only if the request was not sent.
+"""
+TransferLeadership: TypeAlias = Callable[[str, Callable[[RaftKVError | None], None]], None]
+
+
+class MemberView(Struct, frozen=True, array_like=True):
+    """A node of a shard. ``client_address`` is empty until the node has connected to its leader."""
+
+    node_id: str
+    peer_address: str
+    client_address: str
+    voter: bool = True
+    reachable: bool = True
+
+
+class GroupStatus(NamedTuple):
+    """This node's Raft group, as this node sees it. ``leader_id`` is empty if no leader is known."""
+
+    cluster_id: str
+    node_id: str
+    leader_id: str
+    term: int
+    members: tuple[MemberView, ...]
+
+    @property
+    def is_leader(self) -> bool:
+        return self.leader_id == self.node_id
+
+
+def _no_transfer(_node_id: str, done: Callable[[RaftKVError | None], None]) -> None:
+    done(RaftKVError("this replica cannot transfer leadership"))
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    """One member of a shard: its state, clock, log and network."""
+
+    machine: StateMachine
+    clock: Clock
+    """Its wall time is that of the log's timestamps, and is read only on the leader."""
+    call_later: CallLater
+    submit: Callable[[Group, Applied], None]
+    """Commits a record through the leader, whichever node that is."""
+    read_barrier: Callable[[ReadReady], None]
+    status: Callable[[], GroupStatus]
+    send: Send
+    log: Report
+    free_bytes: Callable[[], int | None] = lambda: None
+    """Returns how much more data fits under ``maxmemory``, or None if there is no limit or keys may be evicted."""
+    transfer_leadership: TransferLeadership = _no_transfer
+
+    @property
+    def state(self) -> ShardState:
+        return self.machine.shards
+
+    async def commit(self, order: Order) -> Any:
+        """Commit an order to this shard's log, and return its result. Raises its error."""
+        result: object = await Operation(lambda done: self.submit(order_group(order), done))
+        if isinstance(result, RaftKVError):
+            raise result
+        return result
+
+    def barrier(self) -> Operation[int]:
+        """Wait until the local state is current, and return the leader's time in ms."""
+        return Operation(self.read_barrier)
+
+    def sleep(self, delay_s: float) -> Operation[None]:
+        return sleep(self.call_later, delay_s)

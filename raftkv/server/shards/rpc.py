@@ -1,0 +1,185 @@
+"""Calls from this node to a shard, and the handlers of the calls that it receives.
+
+A call goes to the shard's leader if one is known, and otherwise to each member in turn. Every response names the leader.
+A request names the shard that it is meant for, so a node that has taken over another's address cannot answer it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import msgspec
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import BusyError, ForwardedError, NoLeaderError, RaftKVError, UnknownOutcomeError
+from raftkv.server.shards.messages import Method, Q, R
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.tasks import Done, Operation, Steps, Task
+from raftkv.server.shards.view import ClusterView
+
+TIMEOUT_S: Final = 2.0
+SERVING_MAX: Final = 4096
+"""The maximum number of requests that a node works on at once. Further requests are refused."""
+
+Handler: TypeAlias = Callable[[Q, Done], object]
+
+
+class _Request(msgspec.Struct, array_like=True):
+    method: str
+    recipient: tuple[str, int] | None
+    """The id of the directory and the number of the shard, or None for a group that need not be a shard yet."""
+    body: msgspec.Raw
+
+
+class _Response(msgspec.Struct, array_like=True):
+    term: int
+    leader: str
+    leader_address: str
+    body: msgspec.Raw
+    error: tuple[str, str, bool] | None = None
+    """(code, message, definite)."""
+    refusal: str = ""
+    """Why this member did nothing, if another may be able to answer."""
+
+
+_encode: Final = msgspec.msgpack.encode
+
+
+def _decode(data: bytes | msgspec.Raw, kind: Any) -> Any:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise RaftKVError(f"a message between shards cannot be read ({error}); run the same release on all") from None
+
+
+class Rpc:
+    """Sends and serves the calls between shards. The transport is :attr:`Replica.send`."""
+
+    def __init__(self, replica: Replica, view: ClusterView) -> None:
+        self._replica = replica
+        self._view = view
+        self._handlers: dict[str, tuple[Method[Any, Any], Handler[Any]]] = {}
+        self._serving = 0
+        self.unreachable: set[str] = set()
+        """The nodes that did not answer their last request. They are tried last."""
+        self.sent = self.failed = 0
+        """The number of requests sent to other nodes, and of those that got no response."""
+
+    # ------------------------------------------------------------ calling
+    async def request(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = TIMEOUT_S) -> R:
+        """Call a shard, which may be this node's own. Raises the handler's error, or one that says why no member
+        answered.
+        """
+        recipient = (self._replica.state.directory.id, shard)
+        return await self._call(f"shard {shard}", self._view.targets(shard), recipient, method, request, timeout_s)
+
+    async def request_group(
+        self, targets: list[TunnelTarget], method: Method[Q, R], request: Q, timeout_s: float = TIMEOUT_S
+    ) -> R:
+        """Call a Raft group that need not be a shard yet, through any of the given members."""
+        name = f"cluster '{targets[0].cluster_id}'" if targets else "the cluster"
+        return await self._call(name, targets, None, method, request, timeout_s)
+
+    async def _call(
+        self,
+        name: str,
+        targets: list[TunnelTarget],
+        recipient: tuple[str, int] | None,
+        method: Method[Q, R],
+        request: Q,
+        timeout_s: float,
+    ) -> R:
+        clock, data = self._replica.clock, _encode(_Request(method.name, recipient, msgspec.Raw(_encode(request))))
+        deadline = clock.monotonic() + timeout_s
+        untried = sorted(targets, key=lambda target: target.node_id in self.unreachable)
+        problems: dict[str, str] = {}
+        in_doubt = False
+        while untried and (left_s := deadline - clock.monotonic()) > 0:
+            target = untried.pop(0)
+            if target.node_id in problems:
+                continue
+            try:
+                response = await self._exchange(target, data, left_s)
+            except RaftKVError as error:
+                problems[target.node_id], in_doubt = error.message, in_doubt or not error.definite
+                if in_doubt and not method.repeatable:
+                    break
+                continue
+            if recipient is not None and recipient[1] != self._replica.state.number and response.leader:
+                self._view.learn_leader(recipient[1], response.term, response.leader)
+            if response.error is not None:
+                raise ForwardedError(*response.error)
+            if not response.refusal:
+                result: R = _decode(response.body, method.response)
+                return result
+            problems[target.node_id] = f"{target.node_id} {response.refusal}"
+            if response.leader_address:
+                untried.insert(0, TunnelTarget(target.cluster_id, response.leader, response.leader_address))
+        message = f"{name} has no reachable leader ({'; '.join(problems.values()) or 'no member is known'})"
+        raise UnknownOutcomeError(message) if in_doubt else NoLeaderError(message)
+
+    async def _exchange(self, target: TunnelTarget, data: bytes, timeout_s: float) -> _Response:
+        status = self._replica.status()
+        reply: bytes
+        if (target.cluster_id, target.node_id) == (status.cluster_id, status.node_id):
+            reply = await Operation(lambda done: self.serve(data, lambda response: done(response, None)))
+        else:
+            self.sent += 1
+            try:
+                reply = await Operation(partial(self._replica.send, target, data, timeout_s))
+            except RaftKVError:
+                self.failed += 1
+                self.unreachable.add(target.node_id)
+                raise
+            self.unreachable.discard(target.node_id)
+        response: _Response = _decode(reply, _Response)
+        return response
+
+    # ------------------------------------------------------------ serving
+    def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:
+        """Serve a method with a function that takes the request and a callback."""
+        if method.name in self._handlers:
+            raise ValueError(f"the method {method.name!r} is already registered")
+        self._handlers[method.name] = (method, handler)
+
+    def register_steps(self, method: Method[Q, R], handler: Callable[[Q], Steps[R]]) -> None:
+        """Serve a method with a coroutine (:mod:`raftkv.server.shards.tasks`)."""
+        self.register(method, lambda request, done: Task(self._replica.call_later, handler(request), done))
+
+    def serve(self, data: bytes, reply: Callable[[bytes], None]) -> None:
+        """Handle a request from another node, and pass the response to ``reply``."""
+        try:
+            request: _Request = _decode(data, _Request)
+            if request.method not in self._handlers:
+                raise RaftKVError(f"{self._replica.status().node_id} does not support '{request.method}'; upgrade it")
+            method, handler = self._handlers[request.method]
+            body = _decode(request.body, method.request)
+            if self._serving >= SERVING_MAX:
+                raise BusyError(f"{SERVING_MAX} requests from other shards are in progress; try again")
+        except RaftKVError as error:
+            reply(self._response(None, error))
+            return
+        state = self._replica.state
+        if request.recipient is not None and request.recipient != (state.directory.id, state.number):
+            refusal = f"is not in shard {request.recipient[1]} of this cluster"
+            reply(_encode(_Response(0, "", "", msgspec.Raw(_encode(None)), refusal=refusal)))
+        elif not (status := self._replica.status()).leader_id:
+            reply(self._response(None, None, "knows no leader, so a majority of the members may be down"))
+        elif method.leader_only and not status.is_leader:
+            reply(self._response(None, None, f"follows {status.leader_id}"))
+        else:
+            self._serving += 1
+            handler(body, partial(self._served, reply))
+
+    def _served(self, reply: Callable[[bytes], None], result: object, error: RaftKVError | None) -> None:
+        self._serving -= 1
+        reply(self._response(result, error))
+
+    def _response(self, result: object, error: RaftKVError | None, refusal: str = "") -> bytes:
+        status = self._replica.status()
+        address = next((member.peer_address for member in status.members if member.node_id == status.leader_id), "")
+        failure = None if error is None else (error.code, error.message, error.definite)
+        body = msgspec.Raw(_encode(result))
+        return _encode(_Response(status.term, status.leader_id, address, body, failure, refusal))

@@ -1,0 +1,193 @@
+"""Runs the control of shards in a server, and presents it to the rest of the node as ``node.shards``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from raftkv.config import Settings
+from raftkv.consensus.node import RaftNode
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.errors import RaftKVError
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.server.client_state import PendingGroup, PendingRequest
+from raftkv.server.runtime import Component, Event, GroupEvents
+from raftkv.server.shards.control import ShardControl
+from raftkv.server.shards.messages import Method, PinLeader, Q
+from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
+from raftkv.server.shards.rpc import TIMEOUT_S, Handler
+from raftkv.server.shards.tasks import Done, Task
+from raftkv.server.shards.transport import TunnelTransport
+from raftkv.server.shards.view import ShardView
+from raftkv.server.telemetry import Logger, contain
+from raftkv.util.clock import Clock
+
+REDIRECT_TRUST_S: Final = 0.5
+"""How long a redirect overrides the slot map. By then, the shard that it named has been asked for its slots."""
+
+
+class ShardService(Component):
+    """This node's view of the shards, and its means to call them. On an unsharded cluster, shard 0 owns every slot."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        raft: RaftNode,
+        machine: StateMachine,
+        time: Clock,
+        submit: Callable[[PendingRequest], None],
+        free_bytes: Callable[[], int | None],
+        log: Logger,
+    ) -> None:
+        """``time`` is the clock with which the leader stamps entries."""
+        self._settings = settings
+        self._raft = raft
+        self._machine = machine
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._redirects: dict[int, int] = {}
+        self._announcing: Task | None = None
+        self.changed: Event[[]] = Event("listener")
+        """Emitted soon after a change of this shard's state, or of any shard's slots, members or leader."""
+        self.control = control = ShardControl(
+            Replica(
+                machine=machine,
+                clock=time,
+                call_later=self._call_later,
+                submit=lambda group, done: submit(PendingGroup(group, [], 2, done)),
+                read_barrier=raft.read_barrier,
+                status=self._status,
+                send=lambda target, *rest: self.transport.send(self._routed(target), *rest),
+                log=log,
+                free_bytes=free_bytes,
+                transfer_leadership=raft.transfer_leadership,
+            )
+        )
+        self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
+        self._view = control.view
+        self.before_move = control.mover.before_move
+
+    # ------------------------------------------------------------ the view
+    @property
+    def enabled(self) -> bool:
+        """Whether this node's group is a shard."""
+        return self._machine.shards.number is not None
+
+    @property
+    def number(self) -> int:
+        """The number of this node's shard."""
+        return self._machine.shards.number or 0
+
+    def owner(self, slot: int) -> int:
+        """Return the shard to send a slot's requests to. That is the source of a move until the move is closed."""
+        owner = self._view.owner(slot)
+        return owner if owner == self.number else self._redirects.get(slot, owner)
+
+    def ranges(self) -> list[SlotRange]:
+        """Return the owners of all slots, in order. The caller must not modify the list."""
+        return self._view.ranges()
+
+    def shards(self) -> list[ShardView]:
+        """Return the shards that are not retired, by number. The list is empty if the cluster is not sharded."""
+        return self._view.shards()
+
+    def client_address(self, shard: int) -> str:
+        """Return the client address of a shard's leader, or else of another member. It is empty if none is known."""
+        return next((member.client_address for member in self._view.members(shard) if member.client_address), "")
+
+    def targets(self, shard: int) -> list[TunnelTarget]:
+        """Return where to open tunnels to a shard's members, the leader first."""
+        return [self._routed(target) for target in self._view.targets(shard)]
+
+    def learn(self, slot: int, shard: int) -> None:
+        """Record that a redirect has named ``shard`` as the owner of ``slot``."""
+        if shard not in (self.number, self.owner(slot)) and self._view.shard(shard) is not None:
+            self._redirects[slot] = shard
+            self._call_later(REDIRECT_TRUST_S, lambda: self._redirects.pop(slot, None))
+            self.refresh(shard)
+
+    def refresh(self, shard: int | None = None) -> None:
+        """Ask a shard, or all of them, for its leader and slots, for example after a connection to it has failed."""
+        for number in [item.number for item in self.shards()] if shard is None else [shard]:
+            self.control.gossip.refresh(number)
+
+    # ------------------------------------------------------------ calls
+    def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:
+        """Serve a method with a function that takes the request and a callback."""
+        self.control.rpc.register(method, handler)
+
+    def call(self, shard: int, method: Method[Q, Any], request: Q, done: Done, timeout_s: float = TIMEOUT_S) -> None:
+        """Call a shard, which may be this node's own. ``done`` gets the response or an error."""
+        Task(self._call_later, self.control.rpc.request(shard, method, request, timeout_s), done)
+
+    def pin_leader(self, node_id: str) -> None:
+        """Record that an operator has made ``node_id`` the leader, so that leader spreading leaves it alone."""
+
+        def done(_plan: object, error: RaftKVError | None) -> None:
+            if error is not None:
+                self._log.warning("the chosen leader may be moved again", leader=node_id, reason=error.message)
+
+        if self.enabled:
+            self.control.administer(PinLeader(self.number, node_id), done)
+
+    # ------------------------------------------------------------ lifecycle
+    def attach(self, events: GroupEvents) -> None:
+        events.leader_changed.subscribe(lambda _leader: self._step_soon())
+        self._machine.shards.listeners.append(self._step_soon)
+
+    def apply_settings(self, settings: Settings) -> None:
+        self._settings = settings
+
+    def step(self) -> None:
+        if self.enabled:
+            if self._announcing is None:
+                self._announcing = Task(self._call_later, self._announce())
+            self.control.step()
+            self.transport.close_idle()
+
+    async def stop(self) -> None:
+        self.control.stop()
+        if self._announcing is not None:
+            self._announcing.cancel()
+        self.transport.close()
+
+    def _step_soon(self) -> None:
+        if self.enabled:
+            self._call_later(0, self.step)
+
+    async def _announce(self) -> None:
+        signal, seen = self._view.changed, -1
+        while True:
+            await signal.wait(60, seen)
+            if seen != signal.count:
+                seen = signal.count
+                self.changed.emit()
+
+    # ------------------------------------------------------------ the replica
+    def _call_later(self, delay_s: float, function: Callable[[], object]) -> None:
+        self._loop.call_later(delay_s, _run, function)
+
+    def _routed(self, target: TunnelTarget) -> TunnelTarget:
+        return target._replace(address=self._settings.peer_routes.get(target.node_id, target.address))
+
+    def _status(self) -> GroupStatus:
+        raft, settings = self._raft, self._settings
+        links, core, members = raft.links, raft.replica.core, []
+        for member in raft.replica.membership.latest.members:
+            if member.node_id == raft.me.node_id:
+                members.append(MemberView(member.node_id, settings.peer_advertise, settings.advertise, member.voter))
+                continue
+            info, address = links.info.get(member.node_id), next(iter(links.addresses(member.node_id)), "")
+            reachable = links.connected(member.node_id) and (not raft.is_leader or raft.is_alive(member.node_id))
+            members.append(
+                MemberView(member.node_id, address, info.client_address if info else "", member.voter, reachable)
+            )
+        leader = "" if core.halted else raft.leader_id
+        return GroupStatus(raft.me.cluster_id, raft.me.node_id, leader, core.term, tuple(members))
+
+
+def _run(function: Callable[[], object]) -> None:
+    with contain("callback"):
+        function()

@@ -1,0 +1,76 @@
+"""Estimates how much memory the keys of a slot use. Memory accounting is usually off, so this samples the keys."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from raftkv.fast import weigh
+from raftkv.server.shards.messages import RangeSizes
+from raftkv.server.shards.replica import Replica
+from raftkv.store.keyspace import Database, Keyspace
+from raftkv.store.memory import KEY_BYTES
+from raftkv.store.value_types.registry import value_type_of
+
+SLOT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A larger slot moves only with FORCE. A slot cannot be split, and its writes wait until all of it has moved."""
+KEY_SAMPLES: Final = 64
+ELEMENT_SAMPLES: Final = 8
+SLOT_SAMPLES: Final = 64
+KEYS_PER_STEP: Final = 2048
+
+
+def used_databases(keyspace: Keyspace) -> list[Database]:
+    return [database for database in keyspace.databases if database.size]
+
+
+def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) -> tuple[int, int]:
+    """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database."""
+    keys = size = 0
+    for database in databases:
+        if bucket := database.bucket(slot):
+            values = list(islice(bucket.values(), samples))
+            strings = [value for value in values if type(value) is bytes]
+            sampled = weigh(islice(bucket, samples)) + weigh(strings) + KEY_BYTES * len(values)
+            if len(strings) < len(values):
+                others = (value for value in values if type(value) is not bytes)
+                sampled += sum(value_type_of(value).measure_memory(value, ELEMENT_SAMPLES) for value in others)
+            keys, size = keys + len(bucket), size + sampled * len(bucket) // len(values)
+    return keys, size
+
+
+def total_size(keyspace: Keyspace) -> tuple[int, int]:
+    """Return the number of keys, and their bytes as extrapolated from a few slots."""
+    keys = size = 0
+    for database in used_databases(keyspace):
+        slots = list(database.used_slots())
+        sampled = [slot_size([database], slot, 16) for slot in slots[:: len(slots) // SLOT_SAMPLES + 1]]
+        keys += database.size
+        size += sum(item[1] for item in sampled) * database.size // max(1, sum(item[0] for item in sampled))
+    return keys, size
+
+
+async def measure(replica: Replica) -> list[RangeSizes]:
+    """Return the size of every slot that this shard owns. Other work runs between the steps."""
+    await replica.barrier()
+    state, found, work = replica.state, [], 0
+    databases = used_databases(replica.machine.keyspace)
+    for item in [item for item in state.map.ranges() if item.shard == (state.number or 0)]:
+        found.append(sizes := RangeSizes(item.first, [], []))
+        for slot in range(item.first, item.last + 1):
+            keys, size = slot_size(databases, slot)
+            sizes.keys.append(keys)
+            sizes.bytes.append(size)
+            work += 1 + min(keys, KEY_SAMPLES)
+            if work >= KEYS_PER_STEP:
+                work = 0
+                await replica.sleep(0)
+    return found
+
+
+def too_large(slot: int, size: int) -> str:
+    """Return the explanation for a slot that is not moved."""
+    return (
+        f"slot {slot} holds about {size / 2**20:.0f} MiB, above the limit of {SLOT_BYTES_MAX >> 20} MiB, and its writes "
+        "would wait until all of it has moved. Shrink it, or allow the pause with RAFT.SHARDS REBALANCE FORCE"
+    )

@@ -1,0 +1,181 @@
+"""Carries the calls between shards over tunnels: one per pair of nodes, opened when first needed.
+
+A frame is ``u32 length | u64 number | payload``. A response has the number of its request, and may overtake others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable
+from functools import partial
+from typing import Final, cast
+
+from raftkv.consensus.transport.messages import MAX_FRAME_BYTES
+from raftkv.consensus.transport.tunnels import TunnelError, Tunnels, TunnelTarget
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
+from raftkv.server.shards.tasks import Done
+from raftkv.server.telemetry import contain
+
+SERVICE: Final = {"service": "shards"}
+"""The request with which these tunnels are opened."""
+PENDING_MAX: Final = 1024
+UNSENT_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A tunnel accepts no further request while it has this many outstanding, or this many bytes waiting to be sent."""
+IDLE_S: Final = 60.0
+_HEADER: Final = struct.Struct("!IQ")
+
+
+class _Frames(asyncio.Protocol):
+    """One end of a tunnel."""
+
+    def __init__(
+        self, writer: asyncio.StreamWriter, on_frame: Callable[[int, bytes], None], on_close: Callable[[], None]
+    ) -> None:
+        self._writer = writer  # it would close the connection if it were freed
+        self.transport = cast("asyncio.Transport", writer.transport)
+        self._on_frame = on_frame
+        self._on_close = on_close
+        self._buffer = bytearray()
+
+    def write(self, number: int, payload: bytes) -> None:
+        if not self.transport.is_closing():
+            self.transport.writelines((_HEADER.pack(len(payload), number), payload))
+
+    def data_received(self, data: bytes) -> None:
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= _HEADER.size:
+            length, number = _HEADER.unpack_from(buffer)
+            if length > MAX_FRAME_BYTES:
+                self.transport.abort()
+                return
+            if len(buffer) < (end := _HEADER.size + length):
+                return
+            payload = bytes(memoryview(buffer)[_HEADER.size : end])
+            del buffer[:end]
+            with contain("peer"):
+                self._on_frame(number, payload)
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self._on_close()
+
+
+class _Link:
+    """The requests to one node. Those made while the tunnel is being opened wait for it."""
+
+    def __init__(self, tunnels: Tunnels, target: TunnelTarget) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._target = target
+        self._frames: _Frames | None = None
+        self._unsent: dict[int, bytes] = {}
+        self._pending: dict[int, tuple[Done, asyncio.TimerHandle]] = {}
+        self._number = self._received = 0
+        self.used_at = self._loop.time()
+        self.closed = False
+        self._opening = self._loop.create_task(self._open(tunnels))
+
+    async def _open(self, tunnels: Tunnels) -> None:
+        try:
+            _, writer = await tunnels.open(self._target, SERVICE)
+        except TunnelError as error:
+            self.close(error.message)
+            return
+        self._frames = _Frames(writer, self._on_response, self.close)
+        if self._frames.transport.is_closing():
+            self.close()
+            return
+        self._frames.transport.set_protocol(self._frames)
+        unsent, self._unsent = self._unsent, {}
+        for number, data in unsent.items():
+            self._frames.write(number, data)
+
+    def send(self, data: bytes, timeout_s: float, done: Done) -> None:
+        frames, self.used_at = self._frames, self._loop.time()
+        waiting = sum(map(len, self._unsent.values())) if frames is None else frames.transport.get_write_buffer_size()
+        if len(data) > MAX_FRAME_BYTES:
+            done(None, RaftKVError(f"a message of {len(data)} bytes exceeds the limit of {MAX_FRAME_BYTES}"))
+        elif len(self._pending) >= PENDING_MAX or waiting > UNSENT_BYTES_MAX:
+            done(None, BusyError(f"too many requests are waiting for {self._target.node_id}"))
+        else:
+            self._number += 1
+            timer = self._loop.call_later(timeout_s, self._expire, self._number, self._received, timeout_s)
+            self._pending[self._number] = (done, timer)
+            if frames is None:
+                self._unsent[self._number] = data
+            else:
+                frames.write(self._number, data)
+
+    def _on_response(self, number: int, data: bytes) -> None:
+        self._received += 1
+        if number in self._pending:
+            done, timer = self._pending.pop(number)
+            timer.cancel()
+            done(data, None)
+
+    def _expire(self, number: int, received: int, timeout_s: float) -> None:
+        self._fail(number, f"{self._target.node_id} did not answer within {timeout_s:.1f} s")
+        if self._frames is not None and received == self._received:  # the connection may be dead without having closed
+            self.close()
+
+    def _fail(self, number: int, message: str) -> None:
+        done, timer = self._pending.pop(number)
+        timer.cancel()
+        done(None, UnknownOutcomeError(message) if self._unsent.pop(number, None) is None else TunnelError(message))
+
+    def close(self, message: str = "") -> None:
+        self.closed = True
+        if self._frames is not None:
+            self._frames.transport.abort()
+        elif asyncio.current_task(self._loop) is not self._opening:
+            self._opening.cancel()
+        for number in list(self._pending):
+            self._fail(number, message or f"the connection to {self._target.node_id} was closed")
+
+
+class TunnelTransport:
+    """Implements :data:`raftkv.server.shards.replica.Send`, and passes the requests that arrive to ``serve``."""
+
+    def __init__(self, tunnels: Tunnels, serve: Callable[[bytes, Callable[[bytes], None]], None]) -> None:
+        self._tunnels = tunnels
+        self._serve = serve
+        self._links: dict[TunnelTarget, _Link] = {}
+        self._accepted: set[_Frames] = set()
+        self._closed = False
+
+    def send(self, target: TunnelTarget, data: bytes, timeout_s: float, done: Done) -> None:
+        if self._closed:
+            done(None, TunnelError("this node is stopping"))
+            return
+        link = self._links.get(target)
+        if link is None or link.closed:
+            link = self._links[target] = _Link(self._tunnels, target)
+        link.send(data, timeout_s, done)
+
+    def accept(self, writer: asyncio.StreamWriter) -> asyncio.Protocol:
+        """Return the protocol for a tunnel that another node has opened."""
+
+        def respond(number: int, response: bytes) -> None:
+            if not frames.transport.is_closing() and frames.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+                frames.transport.abort()
+            frames.write(number, response)
+
+        frames: _Frames = _Frames(
+            writer,
+            lambda number, data: self._serve(data, partial(respond, number)),
+            lambda: self._accepted.discard(frames),
+        )
+        self._accepted.add(frames)
+        return frames
+
+    def close_idle(self) -> None:
+        now = asyncio.get_running_loop().time()
+        for target in [target for target, link in self._links.items() if link.closed or now > link.used_at + IDLE_S]:
+            self._links.pop(target).close()
+
+    def close(self) -> None:
+        self._closed = True
+        while self._links:
+            self._links.popitem()[1].close()
+        while self._accepted:
+            self._accepted.pop().transport.abort()

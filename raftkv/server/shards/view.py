@@ -1,0 +1,214 @@
+"""What one node knows about all shards: their members, leaders and slots.
+
+Only the part about its own shard is certain. The rest consists of hints, which affect where requests are sent but never
+whether they are served. Changes are numbered, so that a node can pass on only what another has not seen.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftkv.consensus.transport.tunnels import TunnelTarget
+from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
+from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.server.shards.messages import Cursor, ShardReport, ShardStatus, Update
+from raftkv.server.shards.replica import MemberView, Replica
+from raftkv.server.shards.tasks import Signal
+
+RANGE_CHANGES_MAX: Final = 512
+"""How many changes to the slot map are remembered. A node that has missed more gets the whole map."""
+TERM_TRUST_S: Final = 5.0
+"""How long a status overrides those of earlier terms. A shard's term can fall when it is restored from a backup."""
+
+
+class ShardView(NamedTuple):
+    """A shard as one node sees it. ``leader`` is a node id, or empty if none is known."""
+
+    number: int
+    state: ShardPhase
+    cluster_id: str
+    leader: str
+    members: tuple[MemberView, ...]
+
+
+class ClusterView:
+    """Combines this shard's replicated state with what other shards have reported."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.changed = Signal(replica.call_later)
+        self.reports: dict[int, ShardReport] = {}
+        """The last report of each shard that reports to this node, or that this node has asked."""
+        self.heard_at: dict[int, float] = {}
+        self._directory = Directory()
+        self._statuses: dict[int, ShardStatus] = {}
+        self._hints = SlotMap()
+        self._ranges: list[SlotRange] | None = None
+        self._serial = self._directory_serial = self._forgotten_serial = 0
+        self._status_serials: dict[int, int] = {}
+        self._range_changes: deque[tuple[int, SlotRange]] = deque()
+        self._shards: dict[int, Shard] = {}
+
+    # ------------------------------------------------------------ queries
+    @property
+    def directory(self) -> Directory:
+        """The newest directory that this node has seen, which may be ahead of its shard's log."""
+        return self._directory
+
+    def owner(self, slot: int) -> int:
+        """Return the shard to send a slot's requests to. A source remains that shard until its move is closed."""
+        state, hints = self._replica.state, self._hints
+        logged, move = state.map.owners[slot], state.outgoing
+        if move is not None and move.first <= slot <= move.last:
+            return state.number or 0
+        if state.number in (logged, hints.owners[slot]) or hints.epochs[slot] <= state.map.epochs[slot]:
+            return logged
+        return hints.owners[slot]
+
+    def ranges(self) -> list[SlotRange]:
+        """Return :meth:`owner` for all slots, in order. Adjacent ranges have different owners."""
+        if self._ranges is None:
+            state = self._replica.state
+            merged = SlotMap(state.map.ranges())
+            merged.merge(self._hints.ranges(), keep=state.number)
+            if (move := state.outgoing) is not None and move.phase == "given":
+                merged.assign(SlotRange(move.first, move.last, state.number or 0, move.epoch - 1))
+            self._ranges = _coalesce(merged.ranges())
+        return self._ranges
+
+    def hints(self) -> list[SlotRange]:
+        """Return the newest known owner and epoch of every slot."""
+        return self._hints.ranges()
+
+    def shard(self, number: int) -> ShardView | None:
+        """Return a shard of the directory, even a retired one."""
+        listed, status = self._shards.get(number), self._statuses.get(number)
+        if listed is None:
+            return None
+        if status is None:
+            members = tuple(MemberView(m.node_id, m.peer_address, m.client_address) for m in listed.members)
+            return ShardView(number, listed.state, listed.cluster_id, "", members)
+        logged = {member.node_id: member.client_address for member in listed.members}
+        members = tuple(
+            member if member.client_address else replace(member, client_address=logged.get(member.node_id, ""))
+            for member in status.members
+        )
+        return ShardView(number, listed.state, listed.cluster_id, status.leader, members)
+
+    def shards(self) -> list[ShardView]:
+        """Return the shards that are not retired, by number."""
+        return [shard for shard in map(self.shard, self._shards) if shard is not None and shard.state != "retired"]
+
+    def members(self, number: int) -> list[MemberView]:
+        """Return a shard's members in the order in which to try them: the leader first, the unreachable last."""
+        shard = self.shard(number)
+        if shard is None:
+            return []
+        return sorted(shard.members, key=lambda m: (m.node_id != shard.leader, not m.reachable, not m.voter))
+
+    def targets(self, number: int) -> list[TunnelTarget]:
+        """Return the peer addresses of :meth:`members`."""
+        return [
+            TunnelTarget(self._shards[number].cluster_id, member.node_id, member.peer_address)
+            for member in self.members(number)
+            if member.peer_address
+        ]
+
+    # ------------------------------------------------------------ learning
+    def on_state_change(self) -> None:
+        """Take in a change of this shard's replicated state."""
+        self._ranges = None
+        self.learn_directory(self._replica.state.directory)
+        self.changed.notify()
+
+    def learn_directory(self, directory: Directory) -> None:
+        state = self._replica.state
+        if state.number == 0 or directory.id != state.directory.id:
+            directory = state.directory
+        if directory.revision > self._directory.revision or directory.id != self._directory.id:
+            self._directory, self._directory_serial = directory, self._advance()
+            self._shards = {shard.number: shard for shard in directory.shards}
+
+    def learn_status(self, status: ShardStatus) -> None:
+        known, now = self._statuses.get(status.number), self._replica.clock.monotonic()
+        if known is not None and status.term < known.term and now < self.heard_at[status.number] + TERM_TRUST_S:
+            return
+        self.heard_at[status.number] = now
+        if status != known:
+            self._statuses[status.number], self._status_serials[status.number] = status, self._advance()
+
+    def learn_leader(self, number: int, term: int, leader: str) -> None:
+        """Record the leader that a member of another shard has named."""
+        known, shard = self._statuses.get(number), self.shard(number)
+        if shard is not None and (known is None or term > known.term or not known.leader):
+            members = tuple(replace(m, reachable=True) if m.node_id == leader else m for m in shard.members)
+            self.learn_status(ShardStatus(number, term, leader, members))
+
+    def learn_silence(self, number: int, unreachable: set[str]) -> None:
+        """Record that no leader of another shard answers."""
+        known, shard = self._statuses.get(number), self.shard(number)
+        if shard is not None:
+            members = tuple(replace(m, reachable=m.node_id not in unreachable) for m in shard.members)
+            self.learn_status(ShardStatus(number, 0 if known is None else known.term, "", members))
+
+    def learn_ranges(self, ranges: Iterable[SlotRange]) -> None:
+        for item in ranges:
+            if self._hints.merge((item,)):
+                self._ranges = None
+                self._range_changes.append((self._advance(), item))
+                if len(self._range_changes) > RANGE_CHANGES_MAX:
+                    self._forgotten_serial, _ = self._range_changes.popleft()
+
+    def learn_report(self, report: ShardReport) -> None:
+        number = report.status.number
+        if number != self._replica.state.number:
+            self.learn_status(report.status)
+        self.learn_ranges(report.ranges)
+        known = self.reports.get(number)
+        self.reports[number] = report
+        if report != known:
+            self.changed.notify()
+
+    def learn_update(self, update: Update) -> None:
+        if update.directory is not None:
+            self.learn_directory(update.directory)
+        for status in update.shards:
+            if status.number != self._replica.state.number:
+                self.learn_status(status)
+        self.learn_ranges(update.ranges)
+
+    def _advance(self) -> int:
+        self._serial += 1
+        self.changed.notify()
+        return self._serial
+
+    # ------------------------------------------------------------ passing changes on
+    def cursor(self, source: str) -> Cursor:
+        """Return the cursor of a node that has seen everything. ``source`` names this view."""
+        return Cursor(source, self._serial)
+
+    def update(self, source: str, seen: Cursor, *, connected: bool) -> Update:
+        """Return the changes since ``seen``, or everything if that is a cursor of another view."""
+        since = seen.serial if seen.source == source else -1
+        recent = [item for serial, item in self._range_changes if serial > since]
+        return Update(
+            self.cursor(source),
+            self._directory if self._directory_serial > since else None,
+            [self._statuses[number] for number, serial in self._status_serials.items() if serial > since],
+            self._hints.ranges() if since < self._forgotten_serial else recent,
+            connected,
+        )
+
+
+def _coalesce(ranges: list[SlotRange]) -> list[SlotRange]:
+    joined = ranges[:1]
+    for item in ranges[1:]:
+        if (last := joined[-1]).shard == item.shard:
+            joined[-1] = SlotRange(last.first, item.last, item.shard, max(last.epoch, item.epoch))
+        else:
+            joined.append(item)
+    return joined
