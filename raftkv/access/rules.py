@@ -32,9 +32,7 @@ _PASSWORD: Final = re.compile(rb"(?s)(^|[\s(])[<>].*")
 _KEY_PREFIXES: Final = {READ | WRITE: b"~", READ: b"%R~", WRITE: b"%W~"}
 _IGNORED_RULES: Final = frozenset({b"", b"sanitize-payload", b"skip-sanitize-payload"})
 """Rules that are accepted and ignored, because RESTORE always validates its payload."""
-_SINCE_7_2: Final = (
-    "CLUSTER|MYSHARDID HEXPIRE HEXPIREAT HEXPIRETIME HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HTTL"
-)
+_SINCE_7_2: Final = "HEXPIRE HEXPIREAT HEXPIRETIME HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME HPTTL HTTL"
 _UNIMPLEMENTED: Final = frozenset(
     name.replace(" ", "|").lower().encode() for name in (*UNSUPPORTED, *_SINCE_7_2.split())
 )

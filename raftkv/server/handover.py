@@ -22,18 +22,31 @@ class HandoverListener:
         self._tracking = tracking
         self._pubsub = pubsub
         self._replicas = replicas
-        pubsub.serves = self._serves
+        self._owners = b""
+        """The slot map at the last search for shard channels that have left."""
+
+    def attach(self) -> None:
+        """Start listening to the state machine."""
+        self._pubsub.serves = self._serves
+        self._machine.shards.handover_listeners.append(self._handed_over)
+        # Not only at a handover, because a node that installs a snapshot sees none.
+        self._machine.shards.listeners.append(self._changed)
 
     def _serves(self, channel: bytes) -> bool:
         shards = self._machine.shards
         return shards.number is None or shards.map.owner(key_slot(channel)) == shards.number
 
     @contain("listener")
-    def handed_over(self, handover: Handover) -> None:
+    def _changed(self) -> None:
+        if (owners := self._machine.shards.map.owners.tobytes()) != self._owners:
+            self._owners = owners
+            self._pubsub.drop_foreign_channels()
+
+    @contain("listener")
+    def _handed_over(self, handover: Handover) -> None:
         slots = range(handover.first, handover.last + 1)
         if handover.given:
             self._tracking.slots_given(slots)
-            self._pubsub.drop_foreign_channels()
         if any(self._replicas):
             for number, database in enumerate(self._machine.keyspace.databases):
                 for slot in slots if database.size else ():

@@ -21,7 +21,15 @@ from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
 from raftkv.server.commands.sentinel import publish_switch_master
-from raftkv.server.connections import BatchReader, ClientListener, Connection, RelayedConnection, Routing, SocketReader
+from raftkv.server.connections import (
+    BatchReader,
+    ClientListener,
+    Connection,
+    Redirector,
+    RelayedConnection,
+    Routing,
+    SocketReader,
+)
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import YoungGenerationLimit
@@ -85,6 +93,14 @@ class ServerNode:
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))
         self.routing = Routing(settings, clock, group.raft, group.machine, group.client_address)
+        self.redirector = Redirector(
+            group.machine,
+            group.shards,
+            group.raft.read_barrier,
+            clock.monotonic,
+            asyncio.get_running_loop().call_soon,
+            metrics,
+        )
         self.batch_reader: SocketReader = BatchReader(self, group.input_round)
 
         # This is the order of settings changes, of steps and of shutdown.
@@ -95,6 +111,7 @@ class ServerNode:
             Periodic(self.history.step),
             Periodic(lambda: self.account.sampler.step(self.now)),
             self.routing,
+            self.redirector,
             FailoverAnnouncer(group.client_address, partial(publish_switch_master, group.pubsub)),
             self.supervisor,  # after access and routing, which connections consult when the settings change
             group,  # after the supervisor, so that clients are closed before the group stops

@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha1
 
 from raftkv.config import Settings
+from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.server.commands.common import host_port
 from raftkv.server.context import Node
 from raftkv.server.shards import MemberView
@@ -147,27 +148,21 @@ def _masters(found: list[Member], settings: Settings) -> set[str]:
 
 
 def _of_all_shards(node: Node) -> list[Member]:
-    slots: defaultdict[int, list[range]] = defaultdict(list)
-    epochs: defaultdict[int, int] = defaultdict(int)
-    for item in node.shards.ranges():
-        ranges = slots[item.shard]
-        first = ranges.pop().start if ranges and ranges[-1].stop == item.first else item.first
-        ranges.append(range(first, item.last + 1))
-        epochs[item.shard] = max(epochs[item.shard], item.epoch)
+    own = node.shards.number
+    groups = {
+        shard.number: [_of_another_shard(member, shard.leader) for member in shard.members if member.client_address]
+        for shard in node.shards.shards()
+    } | {own: members(node)}
+    ranges: defaultdict[int, list[SlotRange]] = defaultdict(list)
+    for item in node.shards.ranges():  # this shard stands in for one without a known address, and redirects later
+        ranges[item.shard if groups.get(item.shard) else own].append(item)
     found: list[Member] = []
-    for shard in node.shards.shards():
-        number = shard.number
-        if number == node.shards.number:
-            group = members(node)
-        elif shard.state == "retired" and not slots[number]:
-            continue
-        else:
-            group = [_of_another_shard(member, shard.leader) for member in shard.members if member.client_address]
+    for number, group in sorted(groups.items()):
         master = max(group, key=_fitness_as_master, default=None)
+        slots = tuple(range(item.first, item.last + 1) for item in ranges[number])
+        epoch = max((item.epoch for item in ranges[number]), default=0)
         found += [
-            replace(member, master=True, slots=tuple(slots[number]), shard=number, epoch=epochs[number])
-            if member is master
-            else replace(member, shard=number, epoch=epochs[number])
+            replace(member, master=member is master, slots=slots if member is master else (), shard=number, epoch=epoch)
             for member in group
         ]
     return found

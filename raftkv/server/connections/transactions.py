@@ -59,7 +59,7 @@ class _ReadOnlyTransaction(PendingRequest):
         self._done = done
 
     def complete(self, replies: Any) -> None:
-        self._done(replies, next((reply for reply in replies if isinstance(reply, SlotError)), None))
+        self._done([*replies], next((reply for reply in replies if isinstance(reply, SlotError)), None))
 
     def fail(self, error: RaftKVError) -> None:
         self._done(None, error)

@@ -19,9 +19,10 @@ from raftkv.server.group.eventual_loader import EventualLoader
 from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
+from raftkv.server.handover import HandoverListener
 from raftkv.server.memory import MemoryBudget, MemoryManager, memory_available
 from raftkv.server.process import ProcessServices
-from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub
+from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.reads import Readers
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
@@ -144,6 +145,8 @@ class RaftGroup(Component):
         for component in (self.replica_service, self._components, self.tracking):
             component.attach(self.events)
         machine.publish = self.pubsub.publish_from_entry
+        self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
+        HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
         machine.monitor = process.account.monitors
         self._apply_seconds = metrics.apply_seconds

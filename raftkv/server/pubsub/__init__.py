@@ -3,6 +3,7 @@
 from raftkv.server.pubsub.failover import FailoverAnnouncer
 from raftkv.server.pubsub.notifications import Notifications
 from raftkv.server.pubsub.peers import CHANNELS_MARK, PeerSubscriptions
+from raftkv.server.pubsub.relay import ShardRelay
 from raftkv.server.pubsub.service import PubSub
 
-__all__ = ["CHANNELS_MARK", "FailoverAnnouncer", "Notifications", "PeerSubscriptions", "PubSub"]
+__all__ = ["CHANNELS_MARK", "FailoverAnnouncer", "Notifications", "PeerSubscriptions", "PubSub", "ShardRelay"]

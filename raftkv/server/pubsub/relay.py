@@ -12,12 +12,13 @@ from functools import partial
 from typing import Final
 
 from raftkv.errors import RaftKVError
+from raftkv.machine.shards.state import ShardState
 from raftkv.server.client_state import CHANNEL
 from raftkv.server.pubsub.service import PubSub
 from raftkv.server.shards import Method, ShardService
 from raftkv.server.telemetry import Logger
 
-PUBLISH: Final = Method("publish", list[tuple[bytes, bytes]], int)
+PUBLISH: Final = Method("publish", list[tuple[bytes, bytes]], int, repeatable=False)
 QUEUED_BYTES_MAX: Final = 8 * 1024 * 1024
 """Further messages for a shard are dropped while this much is waiting for it."""
 _OVERHEAD_BYTES: Final = 100
@@ -35,20 +36,23 @@ class _Outbox:
 class ShardRelay:
     """Connects the pub/sub service of a node to those of the other shards."""
 
-    def __init__(self, pubsub: PubSub, shards: ShardService, is_leader: Callable[[], bool], log: Logger) -> None:
+    def __init__(
+        self, pubsub: PubSub, state: ShardState, shards: ShardService, is_leader: Callable[[], bool], log: Logger
+    ) -> None:
         self._pubsub = pubsub
+        self._state = state
         self._shards = shards
         self._is_leader = is_leader
         self._log = log
         self._outboxes: dict[int, _Outbox] = {}
         shards.register(PUBLISH, self._receive)
-        pubsub.relay = self._relay
 
-    def _relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
-        if not self._shards.enabled or (is_logged and not self._is_leader()):  # every member applies a logged message
+    def relay(self, channel: bytes, message: bytes, is_logged: bool) -> None:
+        """Queue a message for the other shards. ``is_logged`` says whether a log entry has published it."""
+        if self._state.number is None or (is_logged and not self._is_leader()):  # every member applies a logged message
             return
         for shard in self._state.directory.shards:
-            if shard.number == self._shards.number or shard.state == "retired":
+            if shard.number == self._state.number or shard.state == "retired":
                 continue
             outbox = self._outboxes.get(shard.number) or self._outboxes.setdefault(shard.number, _Outbox())
             if outbox.size >= QUEUED_BYTES_MAX:

@@ -174,6 +174,7 @@ class FakeMachine:
         self.memory = MemoryState(Runner())
         self.eventual: tuple[int, ...] = ()
         self.cluster_version = 3
+        self.shards = SimpleNamespace(number=None)
         self.index = 0
 
     def digest(self) -> tuple[str, int]:

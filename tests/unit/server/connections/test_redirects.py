@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.errors import NoLeaderError
-from raftkv.fast.plain import SESSION, join_batch, scan_groups
+from raftkv.fast.plain import SESSION, join_batch
 from raftkv.machine.batch import encode_group, header
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
@@ -42,7 +42,7 @@ class ShardHost(Host):
         self.readers = Readers(replica, machine, Random(0), self.soon.append, self.account, None)
         self.requests = self.forwarder = RequestQueue()
         self.tracking = Tracking(machine, self.clients, self.soon.append)
-        machine.shards.handover_listeners.append(HandoverListener(machine, self.tracking, self.pubsub, ()).handed_over)
+        HandoverListener(machine, self.tracking, self.pubsub, ()).attach()
 
     def connect(self):
         peer = super().connect()
@@ -246,10 +246,11 @@ def test_the_command_of_a_client_that_has_left_does_not_run_again(node):
 @pytest.mark.parametrize("route", ["scanned", "general", "batched", "transaction"])
 def test_a_session_request_is_redirected_even_to_this_shard(node, route):
     peer = node.connect()
-    run = f"RAFT.SESSION RUN {node.open_session(peer)} 1 0"
+    session = node.open_session(peer)
+    run = f"RAFT.SESSION RUN {session} 1 0"
     node.freeze()
     if route == "batched":
-        rows = scan_groups(resp(f"{run} INCR a"), LIMIT, None, node.routing.table)
+        rows = [(resp(f"{run} INCR a"), resp("INCR a"), 1, b"INCR", (bytes.fromhex(session), 1, 0))]
         batch = (0, 2), [peer.client.socket_state], rows, [1], SESSION, {b"INCR": 1}
         node.requests.append(SessionBatch(batch, LIMIT, node.metrics, node.account))
         node.settle()
