@@ -24,7 +24,7 @@ from raftkv.errors import AuthError, RaftKVError
 from raftkv.fast.plain import READ, WRITE
 from raftkv.machine.shards.guard import CrossSlotError
 from raftkv.protocol.replies import QUEUED, Reply
-from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve
+from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedCommand, resolve, slot_of_result
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
@@ -52,7 +52,7 @@ from raftkv.store.slots import key_slot
 _NAME: Final = itemgetter(0)
 _IMMEDIATE: Final = frozenset({"EXEC", "DISCARD", "MULTI", "WATCH", "RESET", "QUIT", SESSION_RUN, ONCE})
 """Commands that are not queued inside MULTI."""
-_FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH"})
+_FOLLOW_SLOT: Final = frozenset({"SSUBSCRIBE", "SPUBLISH", "ANALYZE", "SUGGEST-TTL"})
 """Server commands that must run on the shard that owns their slot."""
 _SPECIAL: Final[dict[str, Callable[[ReplySequencer, ResolvedCommand], Reply]]] = {
     "EXEC": exec_,
@@ -247,7 +247,7 @@ class Dispatcher(ReplySequencer):
         if self._routing.defer_if_paused(command, self.retry):
             return 0
         client.socket_state.last_command = name = command.full_name
-        if name in _FOLLOW_SLOT and self._redirects_channels(resolved):
+        if name in _FOLLOW_SLOT and self._is_for_another_shard(resolved):
             return 1
         if client.transaction is None or name in _IMMEDIATE:
             return self._execute(resolved, _SPECIAL.get(name))
@@ -257,16 +257,22 @@ class Dispatcher(ReplySequencer):
         self.reply(QUEUED)
         return 1
 
-    def _redirects_channels(self, resolved: ResolvedCommand) -> bool:
-        """Reject or redirect a command for shard channels, unless they belong here. Return whether it was taken."""
+    def _is_for_another_shard(self, resolved: ResolvedCommand) -> bool:
+        """Reject or redirect a server command, unless its keys or channels belong here. Return whether it was taken."""
         shards = self.node.machine.shards
-        if shards.number is None:
+        if shards.number is None or (self.client.eventual and resolved.command.group != "pubsub"):
             return False
         slot, *others = {*map(key_slot, resolved.command.keys_of(resolved.argv))}
         if others:
             return bool(self._reject(resolved.argv, resolved, CrossSlotError()))
         if shards.map.owner(slot) == shards.number:
             return False
+        self.suspend()
+        self._follow_slot(resolved, slot)
+        return True
+
+    def _follow_slot(self, resolved: ResolvedCommand, slot: int) -> None:
+        """Redirect the server command that has suspended the connection, or start it again if ``slot`` stays here."""
 
         def decided(verdicts: Verdicts) -> None:
             if (error := verdicts[slot]) is None:
@@ -275,9 +281,7 @@ class Dispatcher(ReplySequencer):
                 self._reject(resolved.argv, resolved, error)
             self.resume()
 
-        self.suspend()
         self.node.redirector.resolve(self, (slot,), self.node.redirector.deadline(), decided)
-        return True
 
     def _execute(
         self, resolved: ResolvedCommand, special: Callable[[ReplySequencer, ResolvedCommand], Reply] | None
@@ -328,6 +332,9 @@ class Dispatcher(ReplySequencer):
         except Exception as error:  # noqa: BLE001 -- ends this connection only
             value = self.command_failed(error)
         self._task = None
+        if resolved.command.name == "MIGRATE" and (slot := slot_of_result(value)) is not None:  # it had no effect
+            self._follow_slot(resolved, slot)
+            return
         try:
             self.finish(resolved, started, value)
         except Exception as error:  # noqa: BLE001 -- likewise

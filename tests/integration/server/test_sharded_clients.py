@@ -61,6 +61,8 @@ def test_followers_redirect_to_the_other_leader_and_the_tools_agree_on_the_map(m
             ("WATCH", key),
             ("BLPOP", key, 0),
             ("SSUBSCRIBE", key),
+            ("ANALYZE", key),
+            ("MIGRATE", "127.0.0.1", leaders[1], key, 0, 1000),
             ("RAFT.SESSION", "RUN", session, 1, 0, "INCR", key),
         ):
             assert str(connection.call(*words)) == moved, words
