@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -46,7 +46,6 @@ MEASURE_S: Final = 20.0
 ATTEMPTS: Final = 3
 """How often a change is planned if the directory keeps changing meanwhile."""
 _NOBODY: Final = -1
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -71,7 +70,7 @@ class _Layout:
             end = first + len([*run])
             if source != target:
                 keys, size = sum(self.keys[first:end]), sum(self.sizes[first:end])
-                found.append(PlannedTransfer(first, end - 1, source, target, keys, size))
+                found.append(PlannedTransfer(first, end - 1, source, target, end - first, keys, size))
             first = end
         return tuple(found)
 
@@ -110,14 +109,13 @@ class Administration:
         before = self._first_directory(change, now_ms) if is_first else replica.state.directory
         after, plan = await self._plan(change, before)
         if change.dry_run or after == before:
-            return plan
+            return replace(plan, dry_run=change.dry_run)
         after = replace(after, revision=before.revision + 1)
         if not await replica.commit(Enlist(0, after) if is_first else SetDirectory(after)):
             return None
         if not isinstance(change, PinLeader):
-            slots = sum(item.last + 1 - item.first for item in plan.transfers)
             name = type(change).__name__.lower()
-            replica.log.info("shards changed", change=name, shard=plan.shard, slots=slots, revision=after.revision)
+            replica.log.info("shards changed", change=name, shard=plan.shard, slots=plan.slots, revision=after.revision)
         return replace(plan, revision=after.revision)
 
     def _first_directory(self, change: Change, now_ms: int) -> Directory:
@@ -280,7 +278,8 @@ def _with_plan(
     if transfers:
         steps = tuple(Transfer(item.first, item.last, item.target) for item in transfers)
         directory = replace(directory, plan=steps, force=change.force)
-    return directory, Plan(directory.revision, shard, transfers, warnings)
+    slots, keys, size = (sum(getattr(item, name) for item in transfers) for name in ("slots", "keys", "bytes"))
+    return directory, Plan(directory.revision, shard, transfers, slots, keys, size, warnings)
 
 
 def _cancelled(directory: Directory) -> Directory:

@@ -171,6 +171,7 @@ class PlannedTransfer(Struct, frozen=True):
     last: int
     source: int
     target: int
+    slots: int
     keys: int
     bytes: int
 
@@ -180,8 +181,12 @@ class Plan(Struct, frozen=True):
 
     revision: int
     shard: int | None = None
-    transfers: tuple[PlannedTransfer, ...] = ()
+    plan: tuple[PlannedTransfer, ...] = ()
+    slots: int = 0
+    keys: int = 0
+    bytes: int = 0
     warnings: tuple[str, ...] = ()
+    dry_run: bool = False
 
 
 Change: TypeAlias = Add | Remove | Rebalance | MoveSlots | Cancel | PinLeader

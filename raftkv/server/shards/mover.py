@@ -34,7 +34,6 @@ STAGE_BYTES_PER_S: Final = 2 * 1024 * 1024
 """The slowest transfer that the timeout of a part allows for."""
 GIVE_WITHIN_S: Final = 1.0
 """How long a move waits for replies to blocked clients to be confirmed, before it is aborted."""
-GIVE_RETRY_S: Final = 0.01
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 2.0
 IDLE_S: Final = 1.0
@@ -89,6 +88,10 @@ def check_clocks(name: str, before_ms: int, theirs_ms: int, after_ms: int) -> No
         )
 
 
+def _unconfirmed(node_id: str) -> CommandError:
+    return CommandError(f"{node_id} has not confirmed its deliveries to blocked clients; restart or remove it")
+
+
 class Mover:
     """Drives the moves of which this shard is the source, and takes part in those of which it is the target."""
 
@@ -104,6 +107,7 @@ class Mover:
         """Whether this node has begun a move that is neither committed nor given up. It may not be in the log yet."""
         self.counters = MoveCounters()
         self.last_error = ""
+        """The last error during the current plan, even if it has passed."""
         self._failed_targets: dict[int, _Setback] = {}
         self._large_slots: dict[int, _Setback] = {}
         rpc.register_steps(PREPARE, self._serve_prepare)
@@ -122,6 +126,7 @@ class Mover:
             state = replica.state
             if revision != state.directory.revision:
                 revision, self._failed_targets, self._large_slots = state.directory.revision, {}, {}
+                self.last_error = self.last_error if state.directory.plan else ""
             if (move := state.outgoing) is not None:
                 if not await self._close(move):
                     await replica.sleep(self._failed_targets[move.target].delay_s)
@@ -190,6 +195,9 @@ class Mover:
     async def _prepare(self, batch: Batch) -> None:
         """Find what would abort the move, while its slots still accept writes."""
         replica = self._replica
+        down = {member.node_id for member in replica.status().members if not member.reachable}
+        if nodes := [node for node in replica.state.unconfirmed(batch.first, batch.last) if node in down]:
+            raise _unconfirmed(nodes[0])
         before_ms = replica.clock.wall_ms()
         theirs_ms = await self._rpc.request(batch.target, PREPARE, batch.size)
         check_clocks(f"shard {batch.target}", before_ms, theirs_ms, replica.clock.wall_ms())
@@ -198,31 +206,25 @@ class Mover:
 
     async def _stage(self, move: int, batch: Batch) -> tuple[int, int]:
         """Send the frozen keys, and return the number of parts and bytes. Other work runs while each part travels."""
-        state, keyspace = self._replica.state, self._replica.machine.keyspace
+        state = self._replica.state
         parts = size = 0
-        for data in pack_slots(keyspace, batch.first, batch.last):
+        for data in pack_slots(self._replica.machine, batch.first, batch.last):
             size += len(data)
             if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:  # it has grown, or the sample misled
                 raise CommandError(too_large(batch.first, size))
             order = orders.Stage(state.number or 0, move, batch.first, batch.last, parts, data)
             await self._order(batch.target, order, TIMEOUT_S + len(data) / STAGE_BYTES_PER_S)
             parts += 1
-            if self._replica.machine.keyspace is not keyspace:
-                raise CommandError("the state was reloaded while its keys were being sent")
         return parts, size
 
     async def _give(self, move: int, parts: int) -> None:
         replica = self._replica
         deadline = replica.clock.monotonic() + GIVE_WITHIN_S
-        while True:
-            try:
-                await replica.commit(orders.Give(move, parts))
-            except RaftKVError as error:
-                if error.code != "TRYAGAIN" or replica.clock.monotonic() >= deadline:
-                    raise
-                await replica.sleep(GIVE_RETRY_S)
-            else:
-                return
+        while nodes := replica.state.unconfirmed():
+            if replica.clock.monotonic() >= deadline:
+                raise _unconfirmed(nodes[0])
+            await self._view.changed.wait(RETRY_MIN_S)
+        await replica.commit(orders.Give(move, parts))
 
     def _count(self, batch: Batch, size: int, frozen_s: float) -> None:
         counters = self.counters

@@ -62,9 +62,9 @@ class LeaderSpreader:
             now, shards = replica.clock.monotonic(), [shard for shard in view.shards() if shard.state == "active"]
             since = {shard: since.get(shard, now) for shard in shards}
             movable = {shard.number for shard in shards if now >= since[shard] + SETTLED_S and self._may_move(shard)}
-            if not view.directory.is_busy and all(shard.leader for shard in shards):
-                if (choice := choose_transfer(shards, movable)) is not None:
-                    await self._transfer(*choice)
+            is_calm = not view.directory.is_busy and all(shard.leader for shard in shards)
+            if is_calm and (choice := choose_transfer(shards, movable)) is not None:
+                await self._transfer(*choice)
 
     def _may_move(self, shard: ShardView) -> bool:
         listed, attempted_at = self._view.directory.shard(shard.number), self._attempted_at.get(shard.number)

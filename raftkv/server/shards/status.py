@@ -9,14 +9,14 @@ from msgspec.structs import asdict
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory
-from raftkv.machine.shards.slot_map import SlotMap
+from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.machine.shards.state import Move
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import Description, ShardReport
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.sizes import total_size
 from raftkv.server.shards.tasks import gather
 from raftkv.server.shards.view import ClusterView, ShardView
-from raftkv.store.slots import SLOTS
 
 Json: TypeAlias = dict[str, Any]
 
@@ -30,75 +30,77 @@ async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip) ->
         answers.update(zip(numbers, await gather(replica.call_later, map(gossip.describe, numbers)), strict=True))
     directory, ranges = view.directory, view.ranges()
     reports = [answer.report for answer in answers.values() if isinstance(answer, Description)]
-    shards = []
-    for shard in filter(None, (view.shard(listed.number) for listed in directory.shards)):
-        slots = [[item.first, item.last] for item in ranges if item.shard == shard.number]
-        shards.append(_shard(shard, slots, answers.get(shard.number)))
+    shards = [
+        _shard(shard, ranges, answers.get(shard.number))
+        for shard in filter(None, (view.shard(listed.number) for listed in directory.shards))
+    ]
     errors = [error for report in reports for error in report.errors]
     errors += [shard["error"] for shard in shards if shard["error"] and shard["state"] in ("active", "draining")]
     errors += _duplicate_ids(view.shards())
-    return {
-        "sharded": True,
-        "shard": replica.state.number,
-        "revision": directory.revision,
-        "shards": shards,
-        "plan": _plan(directory, reports, SlotMap(ranges)),
-        "moves": [
-            {"source": report.status.number}
-            | {name: getattr(move, name) for name in ("target", "first", "last", "phase")}
-            for report in reports
-            if (move := report.move) is not None
-        ],
-        "error": errors[0] if errors else None,
-        "errors": errors,
-        "last_error": next((report.last_error for report in reports if report.last_error), None),
-    }
+    return _status(directory, shards, ranges, reports, errors)
 
 
 def _unsharded(replica: Replica) -> Json:
-    status = replica.status()
-    shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), [[0, SLOTS - 1]], None)
+    status, ranges = replica.status(), replica.state.map.ranges()
+    shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None)
     shard["keys"], shard["bytes"] = total_size(replica.machine.keyspace)
-    quiet: Json = {"plan": None, "moves": [], "error": None, "errors": [], "last_error": None}
-    return {"sharded": False, "shard": 0, "revision": 0, "shards": [shard]} | quiet
+    return _status(Directory(), [shard], ranges, [], [])
 
 
-def _shard(shard: ShardView, slots: list[list[int]], answer: Description | RaftKVError | None) -> Json:
+def _status(
+    directory: Directory, shards: list[Json], ranges: list[SlotRange], reports: list[ShardReport], errors: list[str]
+) -> Json:
+    owners, plan = SlotMap(ranges).owners, directory.plan
+    passed = [report.last_error for report in reports if report.last_error and plan]
+    return {
+        "enabled": bool(directory.shards),
+        "revision": directory.revision,
+        "phase": _phase(directory, reports),
+        "force": directory.force,
+        "shards": shards,
+        "plan": [asdict(item) for item in plan],
+        "progress": {
+            "slots_total": sum(item.last + 1 - item.first for item in plan),
+            "slots_moved": sum(owners[item.first : item.last + 1].count(item.target) for item in plan),
+        },
+        "moves": [_move(report.status.number, report.move) for report in reports if report.move is not None],
+        "errors": errors,
+        "last_error": next(iter(errors + passed), ""),
+    }
+
+
+def _shard(shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None) -> Json:
     description = answer if isinstance(answer, Description) else None
+    owned = [[item.first, item.last] for item in ranges if item.shard == shard.number]
     return {
         "number": shard.number,
         "state": shard.state,
         "cluster_id": shard.cluster_id,
-        "leader": shard.leader if shard.leader and shard.state != "retired" else None,
+        "leader": "" if shard.state == "retired" else shard.leader,
         "members": [asdict(member) for member in shard.members],
-        "slots": slots,
+        "ranges": owned,
+        "slots": sum(last + 1 - first for first, last in owned),
         "keys": description.keys if description else 0,
         "bytes": description.bytes if description else 0,
         "sessions": description.report.sessions if description else 0,
-        "error": answer.message if isinstance(answer, RaftKVError) else None,
+        "error": answer.message if isinstance(answer, RaftKVError) else "",
     }
 
 
-def _plan(directory: Directory, reports: list[ShardReport], owners: SlotMap) -> Json | None:
-    """Describe the plan, which counts as finished only once every shard that answers accepts flushes again."""
+def _move(source: int, move: Move) -> Json:
+    return {"source": source, "target": move.target, "first": move.first, "last": move.last, "phase": move.phase}
+
+
+def _phase(directory: Directory, reports: list[ShardReport]) -> str:
+    """A plan is over once every shard that answers accepts flushes again, and none is about to change its state."""
+    if directory.is_busy and not directory.cancelled:
+        return "moving" if directory.running else "preparing"
     draining = {shard.number for shard in directory.shards if shard.state == "draining"}
-    settling = any(
+    is_settling = any(
         report.rebalancing or (report.status.number in draining and (report.ranges or not report.sessions))
         for report in reports
     )
-    if not (directory.is_busy or settling):
-        return None
-    if directory.cancelled or not directory.is_busy:
-        phase = "cancelling" if directory.cancelled else "finishing"
-    else:
-        phase = "moving" if directory.running else "preparing"
-    return {
-        "phase": phase,
-        "force": directory.force,
-        "transfers": [asdict(item) for item in directory.plan],
-        "slots": sum(item.last + 1 - item.first for item in directory.plan),
-        "slots_done": sum(owners.owners[item.first : item.last + 1].count(item.target) for item in directory.plan),
-    }
+    return "finishing" if directory.cancelled or is_settling else "idle"
 
 
 def _duplicate_ids(shards: list[ShardView]) -> list[str]:
