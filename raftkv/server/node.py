@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import raftkv.commands
 import raftkv.server.commands
@@ -21,7 +21,15 @@ from raftkv.replicator import Applied
 from raftkv.server.access import AccessControl, BootstrapUsers
 from raftkv.server.client_state import Accounting, ClientRegistry
 from raftkv.server.commands.sentinel import publish_switch_master
-from raftkv.server.connections import BatchReader, ClientListener, Connection, RelayedConnection, Routing, SocketReader
+from raftkv.server.connections import (
+    BatchReader,
+    ClientListener,
+    Connection,
+    Redirector,
+    RelayedConnection,
+    Routing,
+    SocketReader,
+)
 from raftkv.server.disk import RecoveredDisk
 from raftkv.server.group import RaftGroup
 from raftkv.server.memory import YoungGenerationLimit
@@ -29,6 +37,7 @@ from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
 from raftkv.server.pubsub import FailoverAnnouncer
 from raftkv.server.runtime import ComponentSet, Housekeeper, Periodic
+from raftkv.server.shards import SERVICE
 from raftkv.server.telemetry import (
     History,
     Metrics,
@@ -84,6 +93,14 @@ class ServerNode:
         self._expose(group)
         group.events.eventual_opened.subscribe(partial(self._expose, group))
         self.routing = Routing(settings, clock, group.raft, group.machine, group.client_address)
+        self.redirector = Redirector(
+            group.machine,
+            group.shards,
+            group.raft.read_barrier,
+            clock.monotonic,
+            asyncio.get_running_loop().call_soon,
+            metrics,
+        )
         self.batch_reader: SocketReader = BatchReader(self, group.input_round)
 
         # This is the order of settings changes, of steps and of shutdown.
@@ -94,6 +111,7 @@ class ServerNode:
             Periodic(self.history.step),
             Periodic(lambda: self.account.sampler.step(self.now)),
             self.routing,
+            self.redirector,
             FailoverAnnouncer(group.client_address, partial(publish_switch_master, group.pubsub)),
             self.supervisor,  # after access and routing, which connections consult when the settings change
             group,  # after the supervisor, so that clients are closed before the group stops
@@ -128,6 +146,7 @@ class ServerNode:
         self.archiver = group.archiver
         self.integrity = group.integrity
         self.memory = group.memory
+        self.shards = group.shards
         self.disk = group.disk_monitor.state
         self.eventual = group.eventual.service
 
@@ -140,7 +159,7 @@ class ServerNode:
         await http.use(make_app(self))
         listener.clients_max = lambda: self.clients_max
         listener.open(lambda known: Connection(self, known))
-        self.tunnels.serve = partial(RelayedConnection, self)
+        self.tunnels.serve = self._serve_tunnel
         self._housekeeper.start()
         self.log.info(
             "node started",
@@ -154,6 +173,9 @@ class ServerNode:
         )
         if settings.insecure:
             self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
+
+    def _serve_tunnel(self, request: dict[str, Any], writer: asyncio.StreamWriter) -> asyncio.Protocol:
+        return self.shards.transport.accept(writer) if request == SERVICE else RelayedConnection(self, request, writer)
 
     def _step(self) -> None:
         self.now = self.clock.monotonic()

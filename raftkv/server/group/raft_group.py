@@ -19,12 +19,14 @@ from raftkv.server.group.eventual_loader import EventualLoader
 from raftkv.server.group.group_telemetry import GroupTelemetry
 from raftkv.server.group.raft_setup import make_replica
 from raftkv.server.group.replica_service import ReplicaService
+from raftkv.server.handover import HandoverListener
 from raftkv.server.memory import MemoryBudget, MemoryManager, memory_available
 from raftkv.server.process import ProcessServices
-from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub
+from raftkv.server.pubsub import Notifications, PeerSubscriptions, PubSub, ShardRelay
 from raftkv.server.reads import Readers
 from raftkv.server.redis_replicas import RedisReplicas
 from raftkv.server.runtime import Component, ComponentSet, GroupEvents, InputRound, Periodic
+from raftkv.server.shards import ShardService
 from raftkv.server.telemetry import Progress
 from raftkv.server.tracking import Tracking
 from raftkv.server.watch import LogReplayer, WatchService
@@ -109,6 +111,7 @@ class RaftGroup(Component):
         )
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, memory_available(), rng)
+        self.shards = ShardService(settings, raft, machine, self._time, submit, self._free_bytes, log)
         self.eventual = EventualLoader(
             settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit
         )
@@ -118,6 +121,7 @@ class RaftGroup(Component):
             Lineage(raft, machine, directory.path, log),
             self.forwarder,  # before blocking, which resubmits through it after a link change
             self.calls,
+            self.shards,
             self.saves,
             self.backups,
             self.replicas,
@@ -141,6 +145,8 @@ class RaftGroup(Component):
         for component in (self.replica_service, self._components, self.tracking):
             component.attach(self.events)
         machine.publish = self.pubsub.publish_from_entry
+        self.pubsub.relay = ShardRelay(self.pubsub, machine.shards, self.shards, lambda: raft.is_leader, log).relay
+        HandoverListener(machine, self.tracking, self.pubsub, self.replicas).attach()
         machine.refused = process.access.refused_in_script
         machine.monitor = process.account.monitors
         self._apply_seconds = metrics.apply_seconds
@@ -221,6 +227,10 @@ class RaftGroup(Component):
             self.calls,
             self.pubsub.publish_from_script,
         )
+
+    def _free_bytes(self) -> int | None:
+        memory = self.memory
+        return memory.limit - memory.used if memory.limit and not memory.evicts else None
 
     def _eventual_views(self) -> Mapping[int, Database]:
         return self.eventual.views()
