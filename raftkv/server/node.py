@@ -26,7 +26,6 @@ from raftkv.server.connections import (
     ClientListener,
     Connection,
     Redirector,
-    RelayedConnection,
     Routing,
     SocketReader,
 )
@@ -35,6 +34,7 @@ from raftkv.server.group import RaftGroup
 from raftkv.server.memory import YoungGenerationLimit
 from raftkv.server.monitoring import HttpServer, make_app, metrics_text
 from raftkv.server.process import ClientSupervisor, ProcessServices, TelemetrySettings
+from raftkv.server.proxy import Proxy
 from raftkv.server.pubsub import FailoverAnnouncer
 from raftkv.server.runtime import ComponentSet, Housekeeper, Periodic
 from raftkv.server.shards import SERVICE
@@ -102,6 +102,7 @@ class ServerNode:
             metrics,
         )
         self.batch_reader: SocketReader = BatchReader(self, group.input_round)
+        self.proxy = Proxy(self)
 
         # This is the order of settings changes, of steps and of shutdown.
         self._components = ComponentSet(
@@ -112,6 +113,7 @@ class ServerNode:
             Periodic(lambda: self.account.sampler.step(self.now)),
             self.routing,
             self.redirector,
+            self.proxy,
             FailoverAnnouncer(group.client_address, partial(publish_switch_master, group.pubsub)),
             self.supervisor,  # after access and routing, which connections consult when the settings change
             group,  # after the supervisor, so that clients are closed before the group stops
@@ -175,7 +177,7 @@ class ServerNode:
             self.log.warning("running with insecure=true: anyone who can reach this port can read and write everything")
 
     def _serve_tunnel(self, request: dict[str, Any], writer: asyncio.StreamWriter) -> asyncio.Protocol:
-        return self.shards.transport.accept(writer) if request == SERVICE else RelayedConnection(self, request, writer)
+        return self.shards.transport.accept(writer) if request == SERVICE else self.proxy.serve(request, writer)
 
     def _step(self) -> None:
         self.now = self.clock.monotonic()

@@ -30,6 +30,7 @@ from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_
 from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
+from raftkv.server.proxy import ProxyListener
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock, SystemClock
@@ -99,6 +100,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     access.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
+    proxy_listener = ProxyListener(settings, clients, metrics, progress, access, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
     # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(
@@ -109,6 +111,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     reporter = asyncio.create_task(report_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
         await listener.listen()
+        await proxy_listener.listen()
         await http.start(make_starting_app(settings.node_id, progress))
         api = await _start_api(settings, api_server)
         found = await _recover(settings, directory, clock, metrics, progress, stop)
@@ -117,6 +120,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         return await _run_node(
             ServerNode(settings, directory, clock, metrics, clients, *found, progress, access, bootstrap_users, tls),
             listener,
+            proxy_listener,
             http,
             api,
             stop,
@@ -125,6 +129,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
         reporter.cancel()
         watcher.cancel()
         listener.close()
+        proxy_listener.close()
         await http.stop()
         await api_server.stop()
 
@@ -185,12 +190,19 @@ async def _recover(
 
 
 async def _run_node(
-    node: ServerNode, listener: ClientListener, http: HttpServer, api: Api | None, stop: asyncio.Event
+    node: ServerNode,
+    listener: ClientListener,
+    proxy_listener: ProxyListener,
+    http: HttpServer,
+    api: Api | None,
+    stop: asyncio.Event,
 ) -> int:
     """Serve until ``stop`` is set or the disk fails, and return the exit code."""
     asyncio.get_running_loop().set_exception_handler(node.supervisor.on_loop_error)
     try:
         await node.start(listener, http)
+        proxy_listener.clients_max = listener.clients_max
+        proxy_listener.open(node.proxy.accept)
         if api is not None:
             api.node = node
         gc.collect()
@@ -203,6 +215,7 @@ async def _run_node(
             await asyncio.sleep(REPLY_GRACE_S)
     finally:
         listener.close()
+        proxy_listener.close()
         if api is not None:
             api.node = None
         await node.stop()
@@ -216,8 +229,9 @@ def _explain(settings: Settings, error: OSError) -> str:
             ("listen", settings.listen),
             ("peer_listen", settings.peer_listen),
             ("http_listen", settings.http_listen),
+            ("proxy_listen", settings.proxy_listen),
         )
-        if not _can_bind(address)
+        if address and not _can_bind(address)
     ]
     if taken:
         return f"cannot listen on {', '.join(taken)}: in use by another process or not an address of this machine"

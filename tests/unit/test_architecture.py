@@ -71,11 +71,12 @@ SERVER_MAY_IMPORT: Final = {
     "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
     "monitoring": "telemetry disk context commands shards",
     "console": "",
-    "http_api": "telemetry client_state commands connections monitoring console",
+    "proxy": "runtime telemetry client_state commands connections",
+    "http_api": "telemetry client_state commands connections monitoring console proxy",
     "process": "runtime telemetry tls analytics client_state access",
     "group": "runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover",
-    "node": "runtime telemetry tls client_state disk pubsub access memory eventual commands connections monitoring process group shards",
-    "start": "telemetry tls client_state disk access memory eventual connections monitoring http_api node",
+    "node": "runtime telemetry tls client_state disk pubsub access memory eventual commands connections monitoring proxy process group shards",
+    "start": "telemetry tls client_state disk access memory eventual connections monitoring proxy http_api node",
 }
 """The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
 IMPORTED_BY_MODULE: Final = frozenset({"commands"})

@@ -1,22 +1,33 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.batch_reader import BatchReader
+from raftkv.server.connections.blocking import _has_hung_up as has_hung_up
+from raftkv.server.connections.blocking import blocking_timeout_ms
 from raftkv.server.connections.connection import Connection
-from raftkv.server.connections.host import ConnectionHost, SocketReader
+from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
 from raftkv.server.connections.redirector import Redirector
 from raftkv.server.connections.relayed import RelayedConnection, connect_as, identity_of
-from raftkv.server.connections.routing import Routing
+from raftkv.server.connections.reply_sequencer import ReplySequencer
+from raftkv.server.connections.routing import MovedError, Routing
+from raftkv.server.connections.state import ConnectionState
 
 __all__ = [
     "BatchReader",
     "ClientListener",
     "Connection",
     "ConnectionHost",
+    "ConnectionState",
+    "MovedError",
+    "ReadPath",
     "Redirector",
     "RelayedConnection",
+    "ReplySequencer",
     "Routing",
     "SocketReader",
+    "WritePath",
+    "blocking_timeout_ms",
     "connect_as",
+    "has_hung_up",
     "identity_of",
 ]

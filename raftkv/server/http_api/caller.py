@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
-from raftkv.server.connections import identity_of
+from raftkv.server.connections import connect_as, identity_of
 from raftkv.server.http_api.connection import LocalConnection, NodeConnection, RemoteConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
-from raftkv.server.proxy import ONE_KEYSPACE
 
 REPLY_TIMEOUT_S: Final = 10.0
 
@@ -154,11 +153,8 @@ class Caller:
         for connection in self._opened:
             connection.close()
 
-    def _request(self) -> dict[str, Any]:
-        return {**identity_of(self._login.client), ONE_KEYSPACE: True}
-
     def _open_local(self) -> NodeConnection:
-        return LocalConnection(self._node, self._login.outer, self._node.proxy.serve(self._request()))
+        return LocalConnection(self._node, self._login.outer, self._node.proxy.serve(identity_of(self._login.client)))
 
     async def _open_remote(self, node_id: str) -> NodeConnection:
         self.check_member(node_id)
@@ -166,7 +162,7 @@ class Caller:
         if target is None:
             raise self._no_member(node_id)
         try:
-            return RemoteConnection(*await self._node.tunnels.open(target, self._request()))
+            return RemoteConnection(*await connect_as(self._node.tunnels, target, self._login.client))
         except RaftKVError as error:
             raise to_problem(error) from None
 

@@ -79,7 +79,8 @@ class ClientSupervisor(Component):
     def _client_limit(self) -> int:
         wanted = self._settings.maxclients
         for_api = self._settings.api_max_connections if self._settings.api_listen else 0
-        possible = max(1, clients_possible(wanted + for_api) - for_api)
+        each = 2 if self._settings.proxy_listen else 1  # the proxy opens up to one connection for each client
+        possible = max(1, (clients_possible(each * wanted + for_api) - for_api) // each)
         if possible < wanted:
             self._log.warning("fewer clients than maxclients: raise the limit of open files", clients=possible)
         return possible

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
-from raftkv.errors import CommandError, RaftKVError
+from raftkv.errors import AuthError, CommandError, RaftKVError
 from raftkv.fast.plain import ScannedGroup
 from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, Client, ResolvedCommand, SubscriptionType
@@ -26,7 +26,6 @@ from raftkv.server.connections import (
     ReplySequencer,
     blocking_timeout_ms,
     has_hung_up,
-    identity_in,
 )
 from raftkv.server.proxy.blocking import NILS, BlockedCommand
 from raftkv.server.proxy.context import Sender, sender_of
@@ -105,8 +104,10 @@ class ProxiedConnection(Connection):
 
     def _select_paths(self) -> None:
         super()._select_paths()
-        if not self._router.owners:
+        if not self.node.shards.enabled:
             return
+        if not self._router.owners:
+            self._router.reload()
         client = self.client
         paths = self._paths or self._begin_relaying()
         client.eventual = self._router.is_eventual(client.db)
@@ -155,8 +156,8 @@ class ProxiedConnection(Connection):
                 return refusal
         return None
 
-    def _redirects_channels(self, resolved: ResolvedCommand) -> bool:
-        return self._paths is None and super()._redirects_channels(resolved)
+    def _is_for_another_shard(self, resolved: ResolvedCommand) -> bool:
+        return self._paths is None and super()._is_for_another_shard(resolved)
 
     # ------------------------------------------------------------ blocking commands
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
@@ -292,7 +293,9 @@ class RelayedProxiedConnection(ProxiedConnection):
 
     def __init__(self, clients: Clients, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> None:
         """Raises AuthError if this node does not know the user."""
-        self._identified, self._stream = identity_in(clients.router.node, request), stream
+        self._identified, self._stream = (str(request.get("address")), str(request.get("user"))), stream
+        if not clients.router.node.access.effective_user(self._identified[1]).enabled:
+            raise AuthError("it does not know this user yet, or the user is disabled")
         super().__init__(clients)
 
     def _identity(self) -> tuple[str, str]:

@@ -79,7 +79,9 @@ class Pool:
                 except RaftKVError as error:
                     cause = error.message
             if node.clock.monotonic() >= deadline:
-                raise NoLeaderError(f"the proxy cannot reach shard {destination.shard}: {cause}; the command did not run")
+                raise NoLeaderError(
+                    f"the proxy cannot reach shard {destination.shard}: {cause}; the command did not run"
+                )
             node.shards.refresh(destination.shard)
             await asyncio.sleep(RETRY_S)
             patience_s = min(2 * patience_s, node.settings.request_timeout_ms / 1000 + CONNECT_S)

@@ -63,7 +63,8 @@ async def with_all_keys(router: Router, sender: Sender, info: Verbatim) -> Reply
         db, keys, expires, ttl_ms = map(int, found)
         totals[db].update(keys=keys, expires=expires, ttl_ms=ttl_ms * expires)
     lines = [
-        b"db%d:keys=%d,expires=%d,avg_ttl=%d\r\n" % (db, sums["keys"], sums["expires"], sums["ttl_ms"] // max(sums["expires"], 1))
+        b"db%d:keys=%d,expires=%d,avg_ttl=%d\r\n"
+        % (db, sums["keys"], sums["expires"], sums["ttl_ms"] // max(sums["expires"], 1))
         for db, sums in sorted(totals.items())
     ]
     if missing := sections.count(None):

@@ -6,15 +6,13 @@ import asyncio
 from typing import Any, Final, Protocol
 
 from raftkv.server.client_state import LINEARIZABLE, Client
-from raftkv.server.connections import Connection, ConnectionHost, RelayedConnection
+from raftkv.server.connections import Connection, ConnectionHost
 from raftkv.server.proxy.connection import Clients, ProxiedConnection, RelayedProxiedConnection, StandaloneConnection
 from raftkv.server.proxy.context import REQUEST_KEY, sender_of
 from raftkv.server.proxy.receiver import UpstreamReceiver
 from raftkv.server.proxy.router import Router
 from raftkv.server.runtime import Component
 
-ONE_KEYSPACE: Final = "one_keyspace"
-"""The member of a tunnel's request that asks for a connection with the keys of all shards."""
 FINISH_S: Final = 1.0
 """How long a stopping node waits for the proxy to put back the elements of its blocked clients."""
 
@@ -41,7 +39,7 @@ class Proxy(Component):
         if not self._is_stale:
             return
         self._is_stale = False
-        if node.machine.shards.number is None:
+        if not node.shards.enabled:
             return
         router.reload()
         seen = router.shards(), node.machine.shards.directory.eventual
@@ -83,10 +81,8 @@ class Proxy(Component):
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""
         if request.get(REQUEST_KEY):
             return UpstreamReceiver(self._node, request, stream)
-        if request.get(ONE_KEYSPACE):
-            self._reload()
-            return RelayedProxiedConnection(self._clients, request, stream)
-        return RelayedConnection(self._node, request, stream)
+        self._reload()
+        return RelayedProxiedConnection(self._clients, request, stream)
 
 
 class ProxyHost(ConnectionHost, Protocol):

@@ -37,7 +37,7 @@ def sharded(_running):
 
 
 @pytest.fixture
-def webs(_running, sharded):  # noqa: ARG001 -- empties the cluster
+def webs(_running, sharded):
     return _running[1]
 
 

@@ -28,7 +28,9 @@ def fill(connection):
 def wait_blocked(sharded, key):
     """Wait until the proxy's connection to the owner of the key has blocked."""
     with sharded.connect(sharded.owner(key)) as direct:
-        wait_until(lambda: b"laddr=?:0" in (found := blocked_lines(direct)) or (found and sharded.owner(key)), "blocked")
+        wait_until(
+            lambda: b"laddr=?:0" in (found := blocked_lines(direct)) or (found and sharded.owner(key)), "blocked"
+        )
 
 
 def blocked_lines(connection):

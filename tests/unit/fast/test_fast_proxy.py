@@ -30,7 +30,17 @@ value = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.binary(max_size=2), inner, max_size=2),
     max_leaves=6,
 )
-PIECES = [b"*2\r\n", b"*-1\r\n", b"%1\r\n", b"$3\r\nGET\r\n", b"$-1\r\n", b"$9\r\n", b":1\r\n", b"*9999999999\r\n", b"\n"]
+PIECES = [
+    b"*2\r\n",
+    b"*-1\r\n",
+    b"%1\r\n",
+    b"$3\r\nGET\r\n",
+    b"$-1\r\n",
+    b"$9\r\n",
+    b":1\r\n",
+    b"*9999999999\r\n",
+    b"\n",
+]
 damaged = st.lists(st.sampled_from(PIECES) | st.binary(max_size=3), max_size=8).map(b"".join)
 
 
