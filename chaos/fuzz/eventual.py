@@ -13,8 +13,8 @@ from chaos.fuzz.checks import CheckError, check_equal, check_redis_formats, chec
 from chaos.sim.variants.eventual import DATABASE, EventualSimulation, Member, Node
 from raftkv.commands.registry import Context
 from raftkv.eventual import disk_format
-from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import STRIPES
 from raftkv.machine.batch import Group, commands_in
 from raftkv.protocol.encoder import encode_many
 
@@ -48,7 +48,7 @@ def _fault(world: EventualSimulation, rng: Random) -> None:
 
 
 def _digests(store: Store) -> dict[int, bytes | None]:
-    return {shard: store.digest(shard) for shard in range(SHARDS) if store.seen[shard]}
+    return {stripe: store.digest(stripe) for stripe in range(STRIPES) if store.seen[stripe]}
 
 
 def _settle(world: EventualSimulation) -> None:
@@ -85,7 +85,7 @@ def run(steps: Sequence[Step]) -> None:
     for other in others:
         check_equal("members do not converge", sorted(first.content().items()), sorted(other.content().items()))
         check_equal("members have different digests", _digests(first.store), _digests(other.store))
-    check_equal("a shard had to be repaired", 0, sum(member.exchange.counters.repaired for member in (first, *others)))
+    check_equal("a stripe had to be repaired", 0, sum(member.exchange.counters.repaired for member in (first, *others)))
     restored = Store(b"\xff" * len(first.store.clock.replica), lambda: world.wall.ms)
     disk_format.load(restored, disk_format.dump(first.store))
     check_equal("snapshot round trip differs", _digests(first.store), _digests(restored))

@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.eventual.operations import EncodedOperation
-from raftkv.eventual.shards import SHARDS
+from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import VersionVector, advance_vector
 
 KEPT_BYTES: Final = 128 * 1024 * 1024
@@ -22,7 +22,7 @@ class ReplicationBacklog:
     """The most recent CRDT operations, local and remote, kept for sending to peers. They are in the order in which this
     node applied them.
 
-    ``floor`` has one version vector per shard (a range of hash slots). It covers the operations that are older than the
+    ``floor`` has one version vector per stripe (a range of hash slots). It covers the operations that are older than the
     backlog.
     """
 
@@ -36,13 +36,13 @@ class ReplicationBacklog:
         """The position of the next operation. Position 0 stands for all data that the node had at startup."""
         self.needed = 0
         """The oldest position that a connected peer still has to be sent."""
-        self.floor: list[VersionVector] = [{} for _ in range(SHARDS)]
+        self.floor: list[VersionVector] = [{} for _ in range(STRIPES)]
 
     def set_capacity(self, capacity: int, seen: list[VersionVector]) -> None:
         """Set how many operations the replication backlog keeps. A node without peers passes 0, which turns the backlog
         off.
 
-        Turning the backlog on or off empties it. ``seen``, the current version vector of each shard, then becomes
+        Turning the backlog on or off empties it. ``seen``, the current version vector of each stripe, then becomes
         ``floor``, which records that the operations applied so far can no longer be sent from the backlog.
         """
         if bool(capacity) != bool(self._capacity):
@@ -80,6 +80,6 @@ class ReplicationBacklog:
         while self._bytes > KEPT_BYTES or (
             (len(self.records) > self._capacity or self._bytes > self.spare_bytes) and self.first < self.needed
         ):
-            shard, stamp, raw = self.records.popleft()
+            stripe, stamp, raw = self.records.popleft()
             self._bytes -= len(raw) + OPERATION_OVERHEAD_BYTES
-            advance_vector(self.floor[shard], stamp)
+            advance_vector(self.floor[stripe], stamp)

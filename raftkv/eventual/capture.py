@@ -96,7 +96,7 @@ class Capture:
     def commit(self, number: int, stamp: Timestamp, seen: VersionVector) -> Operation | None:
         """Apply the commands' changes to the key's CRDT state, and return the operation that replicates them.
 
-        Return None if nothing changed. ``seen`` is the version vector of the key's shard.
+        Return None if nothing changed. ``seen`` is the version vector of the key's stripe.
         """
         parts = self._parts(stamp)
         context = list(seen.values()) if any(part.wiped for part in parts) else []

@@ -1,7 +1,7 @@
-"""Sends the state of a shard in chunks of bounded size, while writes to the shard continue.
+"""Sends the state of a stripe in chunks of bounded size, while writes to the stripe continue.
 
-A shard is a range of hash slots. The keys in the chunks are a fuzzy snapshot: each key, and each element of a large
-value, is read at a different time. The chunks also carry every operation that was applied to the shard meanwhile.
+A stripe is a range of hash slots. The keys in the chunks are a fuzzy snapshot: each key, and each element of a large
+value, is read at a different time. The chunks also carry every operation that was applied to the stripe meanwhile.
 Applying those operations in order to the fuzzy snapshot gives the exact state at the time of the last chunk, because an
 operation adds or removes specific writes and is idempotent.
 """
@@ -19,8 +19,8 @@ from raftkv.eventual.contents import LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, CellRow, KeyRow, encode
 from raftkv.eventual.rows import row_of
-from raftkv.eventual.shards import ShardNumber
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import StripeNumber
 from raftkv.eventual.timestamps import Timestamp
 
 CHUNKED: Final = 3
@@ -41,7 +41,7 @@ copied, and the transfer must keep up with new writes.
 
 
 class Chunk(msgspec.Struct, array_like=True, gc=False):
-    """One message of a full sync of a shard: some keys, and operations applied to the shard during the sync.
+    """One message of a full sync of a stripe: some keys, and operations applied to the stripe during the sync.
 
     The receiver starts merging only when it has the last chunk.
     """
@@ -50,16 +50,16 @@ class Chunk(msgspec.Struct, array_like=True, gc=False):
     """The sender's replica ID. A replica has at most one transfer in progress to each member."""
     number: int
     """The index of the chunk within its transfer, from 0."""
-    shard: ShardNumber
+    stripe: StripeNumber
     base: list[Timestamp]
-    """The shard's version vector when the transfer began."""
+    """The stripe's version vector when the transfer began."""
     rows: list[bytes]
     """Encoded :class:`KeyRow` records. A large value spans several; the first has its deadlines and creation
     timestamps.
     """
     operations: list[bytes]
     vector: list[Timestamp] | None = None
-    """In the last chunk only: the shard's version vector at that time."""
+    """In the last chunk only: the stripe's version vector at that time."""
 
 
 decode_chunk: Final = msgspec.msgpack.Decoder(Chunk).decode
@@ -98,17 +98,17 @@ def scan(current: Callable[[], object], kind: int) -> Iterator[tuple[bytes, Cell
         yield element, found.cell(element)
 
 
-class ShardTransfer:
-    """Produces the chunks of one outgoing full sync of a shard. ``max_cells`` limits the strings and elements per
+class StripeTransfer:
+    """Produces the chunks of one outgoing full sync of a stripe. ``max_cells`` limits the strings and elements per
     chunk.
     """
 
-    def __init__(self, store: Store, feed: ReplicationBacklog, shard: int, max_cells: int) -> None:
-        self.shard = shard
+    def __init__(self, store: Store, feed: ReplicationBacklog, stripe: int, max_cells: int) -> None:
+        self.stripe = stripe
         self.position = feed.head
         """The next backlog position to read. The transfer must restart if the backlog drops that operation."""
         self._store, self._feed, self._max_cells = store, feed, max_cells
-        self._base = list(store.seen[shard].values())
+        self._base = list(store.seen[stripe].values())
         self._rows = self._read()
         self._number = 0
         self._unsent: Chunk | None = None
@@ -130,14 +130,14 @@ class ShardTransfer:
         if self._unsent is not None:
             chunk, self._unsent = self._unsent, None
             return chunk
-        chunk = Chunk(self._store.clock.replica, self._number, self.shard, self._base, [], [])
+        chunk = Chunk(self._store.clock.replica, self._number, self.stripe, self._base, [], [])
         self._number += 1
         size = 0
-        for shard, _, raw in self._feed.since(self.position):
+        for stripe, _, raw in self._feed.since(self.position):
             if len(chunk.operations) >= OPERATIONS_PER_CELL * self._max_cells or size >= OPERATION_BYTES:
                 break
             self.position += 1
-            if shard == self.shard:
+            if stripe == self.stripe:
                 chunk.operations.append(raw)
                 size += len(raw)
         size = cells = 0
@@ -147,16 +147,16 @@ class ShardTransfer:
             if cells >= self._max_cells or size >= CHUNK_BYTES:
                 return chunk
         if self.position == self._feed.head:
-            chunk.vector = list(self._store.seen[self.shard].values())
+            chunk.vector = list(self._store.seen[self.stripe].values())
         return chunk
 
     def _read(self) -> Iterator[tuple[bytes, int]]:
-        """Yield the shard's keys as encoded :class:`KeyRow` records, each with the number of strings or
+        """Yield the stripe's keys as encoded :class:`KeyRow` records, each with the number of strings or
         elements in it.
         """
         for number, view in list(self._store.views.items()):
-            for key in list(view.entries[self.shard]):
-                mark = view.entries[self.shard].get(key)
+            for key in list(view.entries[self.stripe]):
+                mark = view.entries[self.stripe].get(key)
                 try:
                     if isinstance(mark, Entry) and cell_count(mark) > 1:
                         yield from self._split(number, key, mark)
@@ -174,7 +174,7 @@ class ShardTransfer:
         # A string sorts first and so is read before the first yield. Afterwards it may no longer have an Entry.
         for kind in sorted(entry.contents):
             cells: list[CellRow] = []
-            for element, cell in scan(lambda: view.entries[self.shard].get(key), kind):
+            for element, cell in scan(lambda: view.entries[self.stripe].get(key), kind):
                 if not cells:
                     row.parts.append((kind, cells))
                 cells.append(cell.row(element))

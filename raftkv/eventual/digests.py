@@ -1,6 +1,6 @@
 """Digests that replicas of the eventually consistent databases compare for anti-entropy.
 
-Each shard (a range of hash slots) has a digest in two parts. The first part covers the CRDT metadata: it hashes the
+Each stripe (a range of hash slots) has a digest in two parts. The first part covers the CRDT metadata: it hashes the
 timestamp of every live write, counter, container creation and TTL, and XORs the hashes. It is updated with every change
 (:meth:`CrdtValue.set_mark`, :meth:`EventualDatabase.set_mark`). The second part is computed on demand from a bounded
 sample of the values that commands see, so it also detects a value that changed without a write.
@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftkv.eventual.contents import LIST, PLAIN_TYPES, CrdtValue
 from raftkv.eventual.operations import encode
-from raftkv.eventual.shards import SHARD_BITS
+from raftkv.eventual.stripes import STRIPE_BITS
 from raftkv.eventual.view import EventualDatabase
 
 SAMPLE_KEYS: Final = 128
@@ -24,15 +24,15 @@ SAMPLE_BYTES: Final = 256
 """A sample covers only the length of a larger container, and the length and this many bytes of a longer string."""
 
 
-def sample(number: int, view: EventualDatabase, shard: int, sample_round: int) -> int:
-    """Hash the values and expiry times of a sample of the keys in ``shard`` (a range of hash slots), for anti-entropy.
+def sample(number: int, view: EventualDatabase, stripe: int, sample_round: int) -> int:
+    """Hash the values and expiry times of a sample of the keys in ``stripe`` (a range of hash slots), for anti-entropy.
 
     ``view`` is the database to sample, and ``number`` is its database number. ``sample_round`` selects the slot at
     which the sample starts, so that different rounds cover different keys.
     """
-    slots, left, total = 1 << SHARD_BITS, SAMPLE_KEYS, 0
-    for offset in range(slots if view.entries[shard] else 0):
-        bucket = view.bucket(shard * slots + (sample_round + offset) % slots)
+    slots, left, total = 1 << STRIPE_BITS, SAMPLE_KEYS, 0
+    for offset in range(slots if view.entries[stripe] else 0):
+        bucket = view.bucket(stripe * slots + (sample_round + offset) % slots)
         if bucket and len(bucket) <= left:
             left -= len(bucket)
             for key, value in bucket.items():

@@ -1,7 +1,7 @@
 """The log entry and snapshot formats of eventual databases.
 
-A log entry is a sequence of operations, shard states and chunks, in the order in which they took effect on this node. A
-snapshot is a sequence of length-prefixed shard states. Both are loaded as if a peer had sent them: a restarted node
+A log entry is a sequence of operations, stripe states and chunks, in the order in which they took effect on this node. A
+snapshot is a sequence of length-prefixed stripe states. Both are loaded as if a peer had sent them: a restarted node
 counts as a new CRDT replica, and treats what it wrote before the restart as another replica's data.
 """
 
@@ -17,9 +17,9 @@ from raftkv.errors import InvariantError
 from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, decode_chunk
 from raftkv.eventual.merging import stage
 from raftkv.eventual.operations import decode_operation
-from raftkv.eventual.shards import SHARDS
-from raftkv.eventual.states import SHARD_MARK, decode_state, merge_shard_state, state_of
+from raftkv.eventual.states import STRIPE_MARK, decode_state, merge_stripe_state, state_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import STRIPES
 
 VERSION: Final = CHUNKED
 """The newest disk format that this release reads. Each log entry and snapshot begins with its format number."""
@@ -30,7 +30,7 @@ _decode: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def encode_entry(records: list[bytes], format_version: int = VERSION) -> bytes:
-    """Encode operations, shard states and full-sync chunks (``records``) as one entry of the eventual
+    """Encode operations, stripe states and full-sync chunks (``records``) as one entry of the eventual
     databases' log.
     """
     return bytes([format_version]) + _encode(records)
@@ -41,8 +41,8 @@ def replay(store: Store, entry: bytes) -> None:
     _read_format(store, entry)
     try:
         for record in _decode(entry[1:]):
-            if record[:1] == SHARD_MARK:
-                merge_shard_state(store, decode_state(record[1:]))
+            if record[:1] == STRIPE_MARK:
+                merge_stripe_state(store, decode_state(record[1:]))
             elif record[:1] == CHUNK_MARK:
                 merge = stage(store, decode_chunk(record[1:]), _REPLAY_CELLS)
                 while merge is not None and merge.step():
@@ -63,11 +63,11 @@ def _read_format(store: Store, data: bytes) -> None:
 def dump(store: Store) -> Iterator[bytes]:
     """Yield a snapshot. Raise InvariantError if a key is quarantined: loading the snapshot would delete that key."""
     yield bytes([store.format])
-    for shard in range(SHARDS):
-        if store.seen[shard]:
-            state = state_of(store, shard)
+    for stripe in range(STRIPES):
+        if store.seen[stripe]:
+            state = state_of(store, stripe)
             if state is None:
-                raise InvariantError(f"shard {shard} of the eventual databases has a quarantined key")
+                raise InvariantError(f"stripe {stripe} of the eventual databases has a quarantined key")
             encoded = _encode(state)
             yield _LENGTH.pack(len(encoded)) + encoded
 
@@ -86,9 +86,9 @@ def load(store: Store, chunks: Iterable[bytes]) -> None:
             if len(buffer) < end:
                 break
             try:
-                merge_shard_state(store, decode_state(buffer[_LENGTH.size : end]))
+                merge_stripe_state(store, decode_state(buffer[_LENGTH.size : end]))
             except msgspec.DecodeError as error:
                 raise InvariantError(f"a snapshot of eventual databases cannot be read: {error}") from error
             del buffer[:end]
     if buffer:
-        raise InvariantError("a snapshot of eventual databases ends in the middle of a shard")
+        raise InvariantError("a snapshot of eventual databases ends in the middle of a stripe")

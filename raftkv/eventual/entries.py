@@ -31,7 +31,7 @@ class Entry:
         self.contents: dict[int, Any] = {}
         self.deadlines: dict[Timestamp, tuple[int, list[Anchor]]] = {}
         self.digest = 0
-        """The entry's contribution to the shard's digest when the entry was last stored."""
+        """The entry's contribution to the stripe's digest when the entry was last stored."""
         self.orphaned_in = 0
         """The number of the batch of tombstones in which the entry was last queued for removal as :attr:`orphaned`."""
 
@@ -45,7 +45,7 @@ class Entry:
         entry, text = cls(), CrdtString()
         entry.contents[TEXT] = text
         if isinstance(mark, Cell):
-            # A copy: the stored cell must keep its share of the shard's digest until it is replaced.
+            # A copy: the stored cell must keep its share of the stripe's digest until it is replaced.
             text.put(b"", Cell(dict(mark.writes), dict(mark.sums), queued=mark.queued))
         else:
             text.set_mark(b"", mark)
@@ -163,7 +163,7 @@ class Entry:
         )
 
     def hashed(self) -> int:
-        """Return this key's contribution to its shard's digest, which replicas compare. Tombstones are excluded.
+        """Return this key's contribution to its stripe's digest, which replicas compare. Tombstones are excluded.
 
         A string key contributes the same hash whether it is stored as a full entry or in compact form (:attr:`simple`).
         """

@@ -1,7 +1,7 @@
-"""Merges a peer's copy of a shard (a range of hash slots), received in chunks, into the local data. The merge runs in
+"""Merges a peer's copy of a stripe (a range of hash slots), received in chunks, into the local data. The merge runs in
 short steps, and clients are served between the steps.
 
-The log and the shard's version vector treat the merge as one atomic event, which happens when the last chunk arrives.
+The log and the stripe's version vector treat the merge as one atomic event, which happens when the last chunk arrives.
 In memory, keys switch to their merged value one at a time. Each switch is atomic, so a client never sees a half-merged
 value: a large merged value is built separately while clients still use the old one.
 
@@ -24,9 +24,9 @@ from raftkv.eventual.contents import LARGE, LIST
 from raftkv.eventual.entries import Entry
 from raftkv.eventual.operations import BIRTH, EncodedOperation, KeyRow, Operation, decode_operation, decode_row
 from raftkv.eventual.rows import merge_entry
-from raftkv.eventual.shards import shard_of
 from raftkv.eventual.states import merge_row
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
 
 Work: TypeAlias = Iterator[int]
@@ -37,8 +37,8 @@ def _vector(stamps: Iterable[Timestamp]) -> VersionVector:
     return {replica_of(stamp): stamp for stamp in stamps}
 
 
-def stage(store: Store, chunk: Chunk, max_cells: int) -> ShardMerge | None:
-    """Buffer one chunk of an incoming full sync. On the last chunk, return the :class:`ShardMerge` for the caller to
+def stage(store: Store, chunk: Chunk, max_cells: int) -> StripeMerge | None:
+    """Buffer one chunk of an incoming full sync. On the last chunk, return the :class:`StripeMerge` for the caller to
     run.
 
     Raise ValueError if an earlier chunk is missing.
@@ -46,23 +46,23 @@ def stage(store: Store, chunk: Chunk, max_cells: int) -> ShardMerge | None:
     if not chunk.number:
         store.staged[chunk.sender] = deque()
     if len(store.staged.get(chunk.sender, ())) != chunk.number:
-        raise ValueError(f"chunk {chunk.number} of shard {chunk.shard} is out of order")
+        raise ValueError(f"chunk {chunk.number} of stripe {chunk.stripe} is out of order")
     store.staged[chunk.sender].append(chunk)
-    return None if chunk.vector is None else ShardMerge(store, store.staged.pop(chunk.sender), max_cells)
+    return None if chunk.vector is None else StripeMerge(store, store.staged.pop(chunk.sender), max_cells)
 
 
-class ShardMerge:
-    """The incremental merge of one shard.
+class StripeMerge:
+    """The incremental merge of one stripe.
 
     Call :meth:`step` until it returns False, and pass every local operation to :meth:`record_local` meanwhile.
     """
 
     def __init__(self, store: Store, chunks: deque[Chunk], max_cells: int) -> None:
         last = chunks[-1]
-        self.shard = last.shard
+        self.stripe = last.stripe
         self._store, self._max_cells = store, max_cells
         self._local_vector, self._base, self._remote_vector = (
-            dict(store.seen[self.shard]),
+            dict(store.seen[self.stripe]),
             _vector(last.base),
             _vector(last.vector or ()),
         )
@@ -75,7 +75,7 @@ class ShardMerge:
         merge.
         """
         self._work = self._run(chunks)
-        join_vector(store.seen[self.shard], self._remote_vector.values())
+        join_vector(store.seen[self.stripe], self._remote_vector.values())
         for stamp in self._remote_vector.values():
             store.clock.observe(stamp)
         store.observed = self._observed
@@ -94,16 +94,16 @@ class ShardMerge:
         return True
 
     def record_local(self, records: list[EncodedOperation]) -> None:
-        """Remember the operations that this node's clients perform on the shard while a full sync is being merged. When
+        """Remember the operations that this node's clients perform on the stripe while a full sync is being merged. When
         a key is merged later, these operations are applied again to its merged value.
         """
-        for shard, _, raw in records:
-            if shard == self.shard:
+        for stripe, _, raw in records:
+            if stripe == self.stripe:
                 self._index_operation(decode_operation(raw), self._local)
                 self._local_writes += 1
 
     def _index_operation(self, operation: Operation, by_key: dict[tuple[int, bytes], list[Operation]]) -> None:
-        if operation.shard >= 0:
+        if operation.stripe >= 0:
             self._flushes.append(operation)
         elif (operation.database, operation.key) not in self._switched:
             by_key.setdefault((operation.database, operation.key), []).append(operation)
@@ -115,8 +115,8 @@ class ShardMerge:
         Until ``key`` itself has been merged, the vector excludes the writes that came with the full sync, because no
         client of this node has seen them.
         """
-        seen, replica = self._store.seen[shard_of(key)], self._store.clock.replica
-        if shard_of(key) != self.shard or (number, key) in self._switched:
+        seen, replica = self._store.seen[stripe_of(key)], self._store.clock.replica
+        if stripe_of(key) != self.stripe or (number, key) in self._switched:
             return seen
         return self._local_vector | ({replica: seen[replica]} if replica in seen else {})
 
@@ -136,8 +136,8 @@ class ShardMerge:
     def _local_keys(self) -> Iterator[tuple[int, bytes]]:
         for number, view in list(self._store.views.items()):
             for key in [
-                *view.entries[self.shard],
-                *(item for item in view.quarantined if shard_of(item) == self.shard),
+                *view.entries[self.stripe],
+                *(item for item in view.quarantined if stripe_of(item) == self.stripe),
             ]:
                 yield number, key
 
@@ -147,7 +147,7 @@ class ShardMerge:
         held, sent = view.quarantined.get(key), self._sent.pop(name, [])
         first = list(islice(pieces, 2))
         cost = sum(len(cells) for row in first for _, cells in row.parts) + cell_count(
-            view.entries[self.shard].get(key)
+            view.entries[self.stripe].get(key)
         )
         # The peer's state replaces a quarantined key only if the peer has every operation on that key.
         if held is None or dominates(self._remote_vector, held.vector):
@@ -183,7 +183,7 @@ class ShardMerge:
         """
         store, number, key = self._store, head.database, head.key
         view = store.views[number]
-        held, live, built = view.quarantined.get(key), store.load_entry(view, key, self.shard), Entry()
+        held, live, built = view.quarantined.get(key), store.load_entry(view, key, self.stripe), Entry()
         built.births, built.deadlines = live.births, dict(live.deadlines)
         births = [part for part in head.parts if part[0] == BIRTH]
         merge_entry(built, KeyRow(number, key, births, head.deadlines), local_vector, self._base, view.home)
@@ -210,7 +210,7 @@ class ShardMerge:
             if flush.database == number:
                 built.wipe(_vector(flush.context))
         if view.quarantined.get(key) in (None, held):
-            replaced = store.load_entry(view, key, self.shard)
+            replaced = store.load_entry(view, key, self.stripe)
             store.store_entry(number, view, key, built)
             for content in replaced.contents.values():
                 if len(content.marks) >= LARGE:
@@ -228,7 +228,7 @@ class ShardMerge:
         view, empty = self._store.views[number], Cell({}, {})
 
         def current() -> Entry:
-            return self._store.load_entry(view, key, self.shard)
+            return self._store.load_entry(view, key, self.stripe)
 
         if kind == LIST:  # in order, so that each element is appended
             ours = ((place, 0, cell) for place, cell in scan(current, kind))

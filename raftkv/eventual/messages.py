@@ -11,15 +11,15 @@ import msgspec
 
 from raftkv.errors import ProtocolError
 from raftkv.eventual.chunks import Chunk
-from raftkv.eventual.shards import ShardNumber
-from raftkv.eventual.states import ShardState
+from raftkv.eventual.states import StripeState
+from raftkv.eventual.stripes import StripeNumber
 from raftkv.eventual.timestamps import Timestamp
 
 
 class DigestProbe(msgspec.Struct, array_like=True, gc=False):
-    """An anti-entropy probe: the sender's version vector and digest of one shard."""
+    """An anti-entropy probe: the sender's version vector and digest of one stripe."""
 
-    shard: ShardNumber
+    stripe: StripeNumber
     vector: list[Timestamp]
     digest: bytes
     sample_round: int = 0
@@ -33,11 +33,11 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """The sequence number of the message on this link, from 1."""
     ack: int
     """The sequence number of the last message that the sender has received on this link."""
-    hello: dict[ShardNumber, list[Timestamp]] | None = None
+    hello: dict[StripeNumber, list[Timestamp]] | None = None
     wants_hello: bool = False
     """With ``hello``: whether the receiver must reply with its own hello."""
     operations: list[bytes] = []
-    states: list[ShardState] = []
+    states: list[StripeState] = []
     clock_ms: int = 0
     """A time on the sender's clock. The sender has now sent every operation that it had at that time. 0 if more
     operations are to come.
@@ -50,21 +50,21 @@ class Message(msgspec.Struct, array_like=True, gc=False):
     """An anti-entropy probe from an earlier release. It is ignored, because those releases compute digests
     differently.
     """
-    wanted_shards: list[ShardNumber] = []
-    """The shards whose full state the sender requests."""
+    wanted_stripes: list[StripeNumber] = []
+    """The stripes whose full state the sender requests."""
     ack_now: bool = False
     """Whether the receiver should acknowledge at once, because a client is waiting."""
-    shards: dict[ShardNumber, list[Timestamp]] = {}
-    """The sender's current version vectors of some shards."""
-    wanted_vectors: list[ShardNumber] = []
-    """The shards whose version vectors the sender requests."""
+    stripes: dict[StripeNumber, list[Timestamp]] = {}
+    """The sender's current version vectors of some stripes."""
+    wanted_vectors: list[StripeNumber] = []
+    """The stripes whose version vectors the sender requests."""
     absent: dict[str, int] = {}
     """With ``clock_ms``: the members that the sender is not connected to, and the last contact with each."""
     chunk: Chunk | None = None
-    """One chunk of a full sync of a shard. Replaces ``states`` from cluster version 4 on."""
+    """One chunk of a full sync of a stripe. Replaces ``states`` from cluster version 4 on."""
     probe: DigestProbe | None = None
     merging: bool = False
-    """Whether the sender is merging a shard. It acknowledges nothing until the merge has finished."""
+    """Whether the sender is merging a stripe. It acknowledges nothing until the merge has finished."""
 
 
 _decode: Final = msgspec.msgpack.Decoder(Message).decode

@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from raftkv.eventual.shards import shard_of
+from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, replica_of
 
 Payload: TypeAlias = bytes | float
@@ -86,7 +86,7 @@ class TtlChange(msgspec.Struct, array_like=True, gc=False):
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False):
-    """A replicated CRDT operation: the changes that one replica made to one key, or a FLUSHDB of one shard."""
+    """A replicated CRDT operation: the changes that one replica made to one key, or a FLUSHDB of one stripe."""
 
     stamp: Timestamp
     database: int
@@ -97,15 +97,15 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
     """The writer's version vector, as one timestamp per replica. Set if the operation removes all writes that it
     covers.
     """
-    shard: int = -1
-    """For FLUSHDB, which has no key: the shard in which all writes that ``context`` covers are removed. Increments
+    stripe: int = -1
+    """For FLUSHDB, which has no key: the stripe in which all writes that ``context`` covers are removed. Increments
     stay.
     """
 
     @property
-    def target_shard(self) -> int:
-        """The shard that the operation applies to."""
-        return shard_of(self.key) if self.shard < 0 else self.shard
+    def target_stripe(self) -> int:
+        """The stripe that the operation applies to."""
+        return stripe_of(self.key) if self.stripe < 0 else self.stripe
 
     @property
     def cuts(self) -> bool:
@@ -140,7 +140,7 @@ class Operation(msgspec.Struct, array_like=True, gc=False):
 
 
 EncodedOperation: TypeAlias = tuple[int, Timestamp, bytes]
-"""An operation ready for replication: its shard, its timestamp and its encoded form."""
+"""An operation ready for replication: its stripe, its timestamp and its encoded form."""
 
 
 class SumRow(msgspec.Struct, array_like=True, gc=False):

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftkv.eventual.chunks import ShardTransfer
+from raftkv.eventual.chunks import StripeTransfer
 from raftkv.eventual.timestamps import Timestamp, VersionVector, join_vector
 
 RESTORE_FIRST_S: Final = 0.5
 RESTORE_LAST_S: Final = 600.0
-"""Bounds of the doubling interval at which a node asks a member for the shards of its quarantined keys."""
+"""Bounds of the doubling interval at which a node asks a member for the stripes of its quarantined keys."""
 
 
 @dataclass(slots=True)
@@ -20,7 +20,7 @@ class Limits:
     """Tunable limits of the replication protocol."""
 
     drain_threshold: int = 10_000
-    """A peer that is missing this many operations gets a full sync of the affected shards instead."""
+    """A peer that is missing this many operations gets a full sync of the affected stripes instead."""
     drain_batch: int = 200
     drain_delay_s: float = 0.02
     drain_errors: int = 3
@@ -46,25 +46,25 @@ class Peer:
 
     up: bool = False
     known: list[VersionVector] | None = None
-    """The peer's version vector for each shard. None until its hello arrives."""
+    """The peer's version vector for each stripe. None until its hello arrives."""
     next_position: int = 0
     """The next backlog position to consider for the peer."""
     catch_up_until: int = 0
     """The backlog's head when the peer reconnected. Operations before it are sent in small, throttled batches."""
     full_sync: dict[int, VersionVector | None] = field(default_factory=dict)
-    """Shards queued for a full sync. A sync is cancelled if the peer reaches the given version vector by
+    """Stripes queued for a full sync. A sync is cancelled if the peer reaches the given version vector by
     other means.
     """
     held_back: dict[int, float] = field(default_factory=dict)
-    """Shards whose operations are not sent to the peer for now, each with a timeout.
+    """Stripes whose operations are not sent to the peer for now, each with a timeout.
 
-    This node received changes to these shards in a full sync from another member, so it cannot stream them. The peer
+    This node received changes to these stripes in a full sync from another member, so it cannot stream them. The peer
     must get those changes first, from another member or, after the timeout, by a full sync from this node.
     """
     vectors_to_send: set[int] = field(default_factory=set)
-    """The shards whose version vectors must be sent to the peer."""
-    transfer: ShardTransfer | None = None
-    """The shard transfer in progress, for one of the shards in ``full_sync``."""
+    """The stripes whose version vectors must be sent to the peer."""
+    transfer: StripeTransfer | None = None
+    """The stripe transfer in progress, for one of the stripes in ``full_sync``."""
     replica: bytes = b""
     """The replica ID in the last chunk that the peer sent."""
     vectors_sent_s: float = 0.0
@@ -89,20 +89,20 @@ class Peer:
     last_send_s: float = 0.0
     last_progress_s: float = 0.0
     checked_s: float = 0.0
-    shard: int = 0
+    stripe: int = 0
     sample_round: int = 0
-    """The number of completed anti-entropy rounds over all shards."""
+    """The number of completed anti-entropy rounds over all stripes."""
     restore_at_s: float = 0.0
     restore_gap_s: float = RESTORE_FIRST_S
 
-    def require(self, shard: int, stamps: Iterable[Timestamp]) -> None:
-        """Schedule sending a whole shard (a range of hash slots) to this peer, because the peer lacks some CRDT
+    def require(self, stripe: int, stamps: Iterable[Timestamp]) -> None:
+        """Schedule sending a whole stripe (a range of hash slots) to this peer, because the peer lacks some CRDT
         operations. ``stamps`` holds the timestamps of those operations.
 
         Repeated calls add to the set of missing operations. The transfer is cancelled if the peer gets all of them from
         another member first.
         """
-        lacks = self.full_sync.setdefault(shard, {})
+        lacks = self.full_sync.setdefault(stripe, {})
         if lacks is not None:
             join_vector(lacks, stamps)
 

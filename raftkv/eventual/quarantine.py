@@ -3,12 +3,12 @@
 A quarantined key is removed from memory, so nothing half-changed is served, replicated or written to a snapshot. Its
 operations are still logged and forwarded, so no write is lost. The quarantine ends when
 
-* a peer sends its state of the shard, and that state includes every operation on the key that this node has received;
+* a peer sends its state of the stripe, and that state includes every operation on the key that this node has received;
 * a client deletes the key, which produces a *purge* operation; or
 * the node restarts and replays its log without the exception.
 
-A missing key means "deleted" in a shard's state. So while a shard has a quarantined key, the node does not send that
-shard's state, compare its digest, or write a snapshot.
+A missing key means "deleted" in a stripe's state. So while a stripe has a quarantined key, the node does not send that
+stripe's state, compare its digest, or write a snapshot.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The sans-I/O replication protocol of eventual databases: operation streaming, full sync and anti-entropy.
 
-When a link comes up, each side sends the version vectors of its shards (``hello``). The peer then sends the missing
+When a link comes up, each side sends the version vectors of its stripes (``hello``). The peer then sends the missing
 operations from its backlog, in the order in which it applied them, which preserves causality. If the backlog does not
-reach back far enough, or too many operations are missing, it sends the full state of the shard instead. Operations from
+reach back far enough, or too many operations are missing, it sends the full state of the stripe instead. Operations from
 other nodes are relayed too, so two nodes that are partitioned from each other converge through a third.
 
-When a link is idle, the two sides compare shard digests, one shard at a time. If a shard differs, both send its full
+When a link is idle, the two sides compare stripe digests, one stripe at a time. If a stripe differs, both send its full
 state.
 """
 
@@ -20,15 +20,15 @@ import msgspec
 
 from raftkv.errors import ProtocolError
 from raftkv.eventual.backlog import ReplicationBacklog
-from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, ShardTransfer
-from raftkv.eventual.merging import ShardMerge, stage
+from raftkv.eventual.chunks import CHUNK_MARK, CHUNKED, Chunk, StripeTransfer
+from raftkv.eventual.merging import StripeMerge, stage
 from raftkv.eventual.messages import DigestProbe, Message, decode_message
 from raftkv.eventual.operations import EncodedOperation, Operation, decode_operation, encode
 from raftkv.eventual.peers import RESTORE_FIRST_S, RESTORE_LAST_S, Counters, Limits, Peer
 from raftkv.eventual.retention import Retention
-from raftkv.eventual.shards import SHARDS
-from raftkv.eventual.states import SHARD_MARK, ShardState, merge_shard_state, state_of
+from raftkv.eventual.states import STRIPE_MARK, StripeState, merge_stripe_state, state_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import VersionVector, advance_vector, covers, dominates, join_vector, ms_of, replica_of
 
 __all__ = ["EventualReplicator", "Limits"]
@@ -46,7 +46,7 @@ RETRY_S: Final = 0.02
 ACK_TIMEOUT_S: Final = 5.0
 """After this long without an acknowledgement, the session restarts with a hello."""
 HOLD_BACK_S: Final = 1.0
-"""How long a member may take to get the changes of a merged shard from other peers before this node sends the shard."""
+"""How long a member may take to get the changes of a merged stripe from other peers before this node sends the stripe."""
 STUCK_S: Final = 1.0
 """A refused send counts as an error only after this long without progress. Until then the link is merely busy."""
 HEARTBEAT_S: Final = 0.2
@@ -87,7 +87,7 @@ class EventualReplicator:
         self._send = send
         self._journal = journal
         self.retention = Retention(store, limits.retained_bytes, limits.grace_s, limits.away_s)
-        self._merge: ShardMerge | None = None
+        self._merge: StripeMerge | None = None
         self._inbox: deque[tuple[str, Peer, Message]] = deque()
         """Messages that wait for a merge to finish. They are unacknowledged, so the senders' windows bound
         the queue.
@@ -135,7 +135,7 @@ class EventualReplicator:
                 self._send_hello(name, fresh, now, greet=True)
 
     def _send_hello(self, name: str, peer: Peer, now: float, *, greet: bool) -> None:
-        vectors = {shard: list(vector.values()) for shard, vector in enumerate(self.store.seen) if vector}
+        vectors = {stripe: list(vector.values()) for stripe, vector in enumerate(self.store.seen) if vector}
         peer.sent = peer.acked = 0
         peer.in_flight.clear()
         self._send_message(name, peer, Message(0, 0, vectors, greet), now)
@@ -177,7 +177,7 @@ class EventualReplicator:
         peer.received = message.number
         if message.merging:
             peer.last_progress_s = now
-        if message.head:  # the sender has no shard left to send, so an unfinished transfer was cancelled
+        if message.head:  # the sender has no stripe left to send, so an unfinished transfer was cancelled
             self.store.staged.pop(peer.replica, None)
         if message.ack > peer.acked:
             peer.acked, peer.last_progress_s = message.ack, now
@@ -189,15 +189,15 @@ class EventualReplicator:
             peer.received -= 1
             self._inbox.appendleft((name, peer, message))
             return
-        for shard, stamps in message.shards.items():
-            join_vector(peer.known[shard], stamps)
+        for stripe, stamps in message.stripes.items():
+            join_vector(peer.known[stripe], stamps)
         peer.vectors_to_send.update(message.wanted_vectors)
         peer.head = max(peer.head, message.head)
         if message.clock_ms:
             peer.clock_ms, peer.passed = max(peer.clock_ms, message.clock_ms), max(peer.passed, message.passed)
             if self.retention.note_caught_up(name, message.clock_ms, message.absent, now) == "abandoned":
                 self._force_full_sync(now)
-        peer.full_sync |= {shard: None for shard in message.wanted_shards if shard not in self.store.withheld}
+        peer.full_sync |= {stripe: None for stripe in message.wanted_stripes if stripe not in self.store.withheld}
         if message.probe is not None:
             self._compare(name, peer, message.probe, now)
         if message.ack_now or peer.received - peer.ack_sent >= WINDOW // 4:
@@ -205,8 +205,8 @@ class EventualReplicator:
 
     def _on_hello(self, name: str, peer: Peer, message: Message, now: float) -> None:
         hello = message.hello or {}
-        peer.known = [{replica_of(stamp): stamp for stamp in hello.get(shard, ())} for shard in range(SHARDS)]
-        peer.full_sync, peer.transfer = self._shards_below_floor(peer.known), None
+        peer.known = [{replica_of(stamp): stamp for stamp in hello.get(stripe, ())} for stripe in range(STRIPES)]
+        peer.full_sync, peer.transfer = self._stripes_below_floor(peer.known), None
         self.store.staged.pop(peer.replica, None)
         lacks = self._missing_positions(peer.known)
         peer.next_position, peer.catch_up_until = next(lacks, self.backlog.head), self.backlog.head
@@ -254,7 +254,7 @@ class EventualReplicator:
                 self.counters.ahead += 1
                 self._restart_session(peer, now)
                 break
-            if operation.missing_dependency(store.seen[operation.target_shard]) is not None:
+            if operation.missing_dependency(store.seen[operation.target_stripe]) is not None:
                 self._restart_session(peer, now)
                 break
             cost = store.cost(operation)
@@ -262,21 +262,21 @@ class EventualReplicator:
             self._applied += cost if is_new else DUPLICATE_COST
             if is_new:
                 raws.append(raw)
-                self.backlog.add([(operation.target_shard, operation.stamp, raw)])
+                self.backlog.add([(operation.target_stripe, operation.stamp, raw)])
             if peer.known is not None:
-                advance_vector(peer.known[operation.target_shard], operation.stamp)
+                advance_vector(peer.known[operation.target_stripe], operation.stamp)
         message.operations = operations[at:]  # states and chunks come in messages without operations
         for state in message.states:
             self.merge_state(state)
-            self._announce_floor(state.shard, now, peer)
-            raws.append(SHARD_MARK + encode(state))
+            self._announce_floor(state.stripe, now, peer)
+            raws.append(STRIPE_MARK + encode(state))
             if peer.known is not None:
-                join_vector(peer.known[state.shard], state.vector)
+                join_vector(peer.known[state.stripe], state.vector)
         if message.chunk is not None:
             self._receive_chunk(peer, message.chunk, now, raws)
 
     def _receive_chunk(self, peer: Peer, chunk: Chunk, now: float, raws: list[bytes]) -> None:
-        store, before = self.store, dict(self.store.seen[chunk.shard])
+        store, before = self.store, dict(self.store.seen[chunk.stripe])
         store.format, peer.replica = max(store.format, CHUNKED), chunk.sender
         try:
             self._merge = stage(store, chunk, self.limits.chunk_cells)
@@ -285,11 +285,11 @@ class EventualReplicator:
             return
         raws.append(CHUNK_MARK + encode(chunk))
         if chunk.vector is not None:
-            if store.seen[chunk.shard] != before:
-                join_vector(self.backlog.floor[chunk.shard], chunk.vector)
-            self._announce_floor(chunk.shard, now, peer)
+            if store.seen[chunk.stripe] != before:
+                join_vector(self.backlog.floor[chunk.stripe], chunk.vector)
+            self._announce_floor(chunk.stripe, now, peer)
             if peer.known is not None:
-                join_vector(peer.known[chunk.shard], chunk.vector)
+                join_vector(peer.known[chunk.stripe], chunk.vector)
             self._continue_merge()
 
     def _continue_merge(self) -> None:
@@ -310,48 +310,48 @@ class EventualReplicator:
                 if message.chunk is not None or self._applied >= APPLY_BUDGET:
                     return
 
-    def _announce_floor(self, shard: int, now: float, source: Peer | None = None) -> None:
-        """Notify peers that a shard has changes that are not in the replication backlog and so cannot be streamed. This
+    def _announce_floor(self, stripe: int, now: float, source: Peer | None = None) -> None:
+        """Notify peers that a stripe has changes that are not in the replication backlog and so cannot be streamed. This
         happens after merging a full sync, for example.
 
-        Streaming of the shard is paused for each peer that lacks those changes. ``source`` is the peer that sent the
+        Streaming of the stripe is paused for each peer that lacks those changes. ``source`` is the peer that sent the
         changes.
         """
         for other in self.peers.values():
-            if other.transfer is not None and other.transfer.shard == shard:
+            if other.transfer is not None and other.transfer.stripe == stripe:
                 # Restart the transfer. It sends later changes as operations, and this change has none.
                 other.transfer = None
             if other is source:
                 continue
-            if other.known is not None and not dominates(other.known[shard], self.backlog.floor[shard]):
-                other.held_back.setdefault(shard, now + HOLD_BACK_S)
-            other.vectors_to_send.add(shard)
+            if other.known is not None and not dominates(other.known[stripe], self.backlog.floor[stripe]):
+                other.held_back.setdefault(stripe, now + HOLD_BACK_S)
+            other.vectors_to_send.add(stripe)
 
     def _force_full_sync(self, now: float) -> None:
-        """Make every peer run a full sync from this node. To trigger that, advance each shard's version vector without
+        """Make every peer run a full sync from this node. To trigger that, advance each stripe's version vector without
         creating an operation that could be streamed.
 
         This is needed when a long-absent member returns after this node has dropped the tombstones of deleted counters.
         Other peers may have applied the returning member's increments to those counters. The full sync removes those
         increments from the peers too.
         """
-        for shard, seen in enumerate(self.store.seen):
+        for stripe, seen in enumerate(self.store.seen):
             if seen:
                 stamp = self.store.clock.next()
                 advance_vector(seen, stamp)
-                advance_vector(self.backlog.floor[shard], stamp)
-                self._announce_floor(shard, now)
+                advance_vector(self.backlog.floor[stripe], stamp)
+                self._announce_floor(stripe, now)
 
-    def merge_state(self, state: ShardState) -> None:
-        """Merge a peer's full state of a shard.
+    def merge_state(self, state: StripeState) -> None:
+        """Merge a peer's full state of a stripe.
 
         The merged changes are not in the backlog, so record in ``backlog.floor`` that they cannot be streamed to other
         peers.
         """
         vector = {replica_of(stamp): stamp for stamp in state.vector}
-        if not dominates(self.store.seen[state.shard], vector):
-            join_vector(self.backlog.floor[state.shard], state.vector)
-        merge_shard_state(self.store, state)
+        if not dominates(self.store.seen[state.stripe], vector):
+            join_vector(self.backlog.floor[state.stripe], state.vector)
+        merge_stripe_state(self.store, state)
 
     def _restart_session(self, peer: Peer, now: float) -> None:
         """Restart replication with ``peer``: after a pause, both sides exchange version vectors again.
@@ -412,7 +412,7 @@ class EventualReplicator:
                     self._restart_session(peer, now)
                 continue
             self._send_next(name, peer, now)
-            self._request_quarantined_shards(name, peer, now)
+            self._request_quarantined_stripes(name, peer, now)
         self.backlog.needed = min(
             (peer.needed for peer in self.peers.values() if peer.known is not None), default=self.backlog.head
         )
@@ -425,17 +425,17 @@ class EventualReplicator:
             if peer.up and peer.known is not None and now >= max(peer.last_send_s + HEARTBEAT_S, peer.not_before):
                 self._send_message(name, peer, Message(0, 0, merging=True), now)
 
-    def _request_quarantined_shards(self, name: str, peer: Peer, now: float) -> None:
-        """Ask a peer for a full sync of each shard that has keys quarantined after an internal error. Merging the
+    def _request_quarantined_stripes(self, name: str, peer: Peer, now: float) -> None:
+        """Ask a peer for a full sync of each stripe that has keys quarantined after an internal error. Merging the
         peer's copy restores those keys.
 
         Requests back off exponentially, because the merge may fail every time.
         """
-        shards = self.store.withheld
-        if not shards:
+        stripes = self.store.withheld
+        if not stripes:
             peer.restore_at_s, peer.restore_gap_s = now + RESTORE_FIRST_S, RESTORE_FIRST_S
         elif now >= peer.restore_at_s and self._send_message(
-            name, peer, Message(0, 0, wanted_shards=sorted(shards)), now
+            name, peer, Message(0, 0, wanted_stripes=sorted(stripes)), now
         ):
             peer.restore_gap_s = min(2 * peer.restore_gap_s, RESTORE_LAST_S)
             peer.restore_at_s = now + peer.restore_gap_s
@@ -453,21 +453,21 @@ class EventualReplicator:
         return min(waits, default=None)
 
     def _send_next(self, name: str, peer: Peer, now: float) -> None:
-        """Send the peer's next message: shard state, operations, or a heartbeat if there is nothing to send."""
+        """Send the peer's next message: stripe state, operations, or a heartbeat if there is nothing to send."""
         assert peer.known is not None
         if peer.next_position < self.backlog.first:
             self._switch_to_full_sync(peer)
         if (peer.held_back or peer.vectors_to_send) and now >= peer.vectors_sent_s + RETRY_S:
             self._exchange_vectors(name, peer, peer.known, now)
-        if peer.full_sync and self._send_shard(name, peer, peer.known, now):
-            # Operations wait for the full sync, unless the backlog might drop them. If it did, the shards that were
+        if peer.full_sync and self._send_stripe(name, peer, peer.known, now):
+            # Operations wait for the full sync, unless the backlog might drop them. If it did, the stripes that were
             # already sent would have to be sent again.
             piling_up = self.pending(peer) > self.limits.drain_threshold or self.backlog.half_full
             if now < peer.not_before or not piling_up:
                 return
         behind = peer.next_position < peer.catch_up_until
         found, at = self._missing(peer, self.limits.drain_batch if behind else 1 << 30)
-        # Shards still queued for a full sync have not arrived, so the peer must not conclude that it is caught up.
+        # Stripes still queued for a full sync have not arrived, so the peer must not conclude that it is caught up.
         caught_up = at == self.backlog.head and not peer.full_sync
         if found or (caught_up and (peer.ack_requested or now - peer.last_send_s >= HEARTBEAT_S)):
             head = 0 if peer.full_sync else at
@@ -481,112 +481,114 @@ class EventualReplicator:
                 return
             peer.in_flight.append((peer.sent, head or peer.acked_position))
             peer.ack_requested = peer.ack_requested and not caught_up
-            for shard, stamp, _ in found:
-                advance_vector(peer.known[shard], stamp)
+            for stripe, stamp, _ in found:
+                advance_vector(peer.known[stripe], stamp)
             if behind:
                 self.counters.drained += len(found)
                 peer.not_before = now + self.limits.drain_delay_s
         elif at < self.backlog.head:
-            peer.not_before = now + RETRY_S  # a shard's operations are being held back
+            peer.not_before = now + RETRY_S  # a stripe's operations are being held back
         peer.next_position = at
 
-    def _send_shard(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> bool:
-        """Send the peer the next part of a queued full sync: a chunk of a shard, or a whole shard.
+    def _send_stripe(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> bool:
+        """Send the peer the next part of a queued full sync: a chunk of a stripe, or a whole stripe.
 
-        Return False if no shard can be sent. A shard is skipped while it has a key that is quarantined after an
+        Return False if no stripe can be sent. A stripe is skipped while it has a key that is quarantined after an
         internal error.
         """
         if peer.transfer is not None:
-            lacks = peer.full_sync[peer.transfer.shard]
-            if lacks is None or not dominates(known[peer.transfer.shard], lacks):
+            lacks = peer.full_sync[peer.transfer.stripe]
+            if lacks is None or not dominates(known[peer.transfer.stripe], lacks):
                 self._send_chunk(name, peer, peer.transfer, known, now)
                 return True
             peer.transfer = None  # the peer got the changes from another member
-        for shard, lacks in list(peer.full_sync.items()):
-            if lacks is not None and dominates(known[shard], lacks):
-                del peer.full_sync[shard]
-            elif shard not in self.store.withheld and self.store.format >= CHUNKED:
+        for stripe, lacks in list(peer.full_sync.items()):
+            if lacks is not None and dominates(known[stripe], lacks):
+                del peer.full_sync[stripe]
+            elif stripe not in self.store.withheld and self.store.format >= CHUNKED:
                 self._send_chunk(
-                    name, peer, ShardTransfer(self.store, self.backlog, shard, self.limits.chunk_cells), known, now
+                    name, peer, StripeTransfer(self.store, self.backlog, stripe, self.limits.chunk_cells), known, now
                 )
                 return True
-            elif shard not in self.store.withheld and (state := state_of(self.store, shard)) is not None:
+            elif stripe not in self.store.withheld and (state := state_of(self.store, stripe)) is not None:
                 if self._send_message(name, peer, Message(0, 0, states=[state]), now):
-                    del peer.full_sync[shard]
-                    join_vector(known[shard], self.store.seen[shard].values())
+                    del peer.full_sync[stripe]
+                    join_vector(known[stripe], self.store.seen[stripe].values())
                 return True
         return False
 
-    def _send_chunk(self, name: str, peer: Peer, export: ShardTransfer, known: list[VersionVector], now: float) -> None:
-        """Send the peer the next chunk of a shard's full sync. If the transfer cannot continue, the shard stays queued,
+    def _send_chunk(
+        self, name: str, peer: Peer, export: StripeTransfer, known: list[VersionVector], now: float
+    ) -> None:
+        """Send the peer the next chunk of a stripe's full sync. If the transfer cannot continue, the stripe stays queued,
         so its full sync starts again later.
         """
         peer.transfer = None
         if export.position < self.backlog.first:
             return
         chunk = export.next()
-        if export.shard in self.store.withheld:
+        if export.stripe in self.store.withheld:
             return
         if not self._send_message(name, peer, Message(0, 0, chunk=chunk), now):
             export.put_back(chunk)
         if chunk.vector is None:
             peer.transfer = export
         else:
-            peer.full_sync.pop(export.shard, None)
-            join_vector(known[export.shard], chunk.vector)
+            peer.full_sync.pop(export.stripe, None)
+            join_vector(known[export.stripe], chunk.vector)
 
     def _exchange_vectors(self, name: str, peer: Peer, known: list[VersionVector], now: float) -> None:
-        """Exchange version vectors with a peer, to decide for which shards operation streaming can resume.
+        """Exchange version vectors with a peer, to decide for which stripes operation streaming can resume.
 
-        Changes that this node received by full sync cannot be streamed. So streaming of a shard to the peer is paused
+        Changes that this node received by full sync cannot be streamed. So streaming of a stripe to the peer is paused
         (``peer.held_back``) until the peer is known to have those changes too. If the peer still lacks the changes
-        after a timeout, a full sync of the shard is queued.
+        after a timeout, a full sync of the stripe is queued.
         """
-        for shard, until in list(peer.held_back.items()):
-            floor = self.backlog.floor[shard]
-            if until <= now or dominates(known[shard], floor):
-                del peer.held_back[shard]
-                if not dominates(known[shard], floor):
-                    peer.require(shard, floor.values())
+        for stripe, until in list(peer.held_back.items()):
+            floor = self.backlog.floor[stripe]
+            if until <= now or dominates(known[stripe], floor):
+                del peer.held_back[stripe]
+                if not dominates(known[stripe], floor):
+                    peer.require(stripe, floor.values())
         peer.vectors_sent_s = now
-        vectors = {shard: list(self.store.seen[shard].values()) for shard in peer.vectors_to_send}
+        vectors = {stripe: list(self.store.seen[stripe].values()) for stripe in peer.vectors_to_send}
         if (vectors or peer.held_back) and self._send_message(
-            name, peer, Message(0, 0, shards=vectors, wanted_vectors=list(peer.held_back)), now
+            name, peer, Message(0, 0, stripes=vectors, wanted_vectors=list(peer.held_back)), now
         ):
             peer.vectors_to_send.clear()
 
-    def _shards_below_floor(self, known: list[VersionVector]) -> dict[int, VersionVector | None]:
-        """Return the shards that streaming cannot bring up to date on a peer, because the peer lacks changes that are
+    def _stripes_below_floor(self, known: list[VersionVector]) -> dict[int, VersionVector | None]:
+        """Return the stripes that streaming cannot bring up to date on a peer, because the peer lacks changes that are
         not in the replication backlog. ``known`` holds the peer's version vectors.
 
-        Each shard maps to the version vector that the peer must reach before streaming is enough.
+        Each stripe maps to the version vector that the peer must reach before streaming is enough.
         """
         floor = self.backlog.floor
-        return {shard: dict(floor[shard]) for shard in range(SHARDS) if not dominates(known[shard], floor[shard])}
+        return {stripe: dict(floor[stripe]) for stripe in range(STRIPES) if not dominates(known[stripe], floor[stripe])}
 
     def _missing_positions(self, known: list[VersionVector]) -> Iterator[int]:
         """Yield the backlog positions of the operations that the version vectors ``known`` do not cover."""
-        for number, (shard, stamp, _) in enumerate(self.backlog.records, self.backlog.first):
-            if not covers(known[shard], stamp):
+        for number, (stripe, stamp, _) in enumerate(self.backlog.records, self.backlog.first):
+            if not covers(known[stripe], stamp):
                 yield number
 
     def _switch_to_full_sync(self, peer: Peer) -> None:
-        """Stop streaming to a peer that is too far behind, and queue a full sync of the affected shards."""
+        """Stop streaming to a peer that is too far behind, and queue a full sync of the affected stripes."""
         assert peer.known is not None
         self.counters.skipped += 1
         waiting = {
-            shard
-            for number, (shard, stamp, _) in enumerate(self.backlog.records, self.backlog.first)
-            if number >= peer.next_position and not covers(peer.known[shard], stamp)
+            stripe
+            for number, (stripe, stamp, _) in enumerate(self.backlog.records, self.backlog.first)
+            if number >= peer.next_position and not covers(peer.known[stripe], stamp)
         }
-        # Start at a shard that depends on the replica ID, so that two members syncing the same peer start at different
-        # shards.
+        # Start at a stripe that depends on the replica ID, so that two members syncing the same peer start at different
+        # stripes.
         begin = self.store.clock.replica[-1]
         order = sorted(
-            {*waiting, *peer.full_sync, *self._shards_below_floor(peer.known)},
-            key=lambda shard: (shard - begin) % SHARDS,
+            {*waiting, *peer.full_sync, *self._stripes_below_floor(peer.known)},
+            key=lambda stripe: (stripe - begin) % STRIPES,
         )
-        peer.full_sync = {shard: dict(self.store.seen[shard]) for shard in order}
+        peer.full_sync = {stripe: dict(self.store.seen[stripe]) for stripe in order}
         peer.next_position = peer.catch_up_until = self.backlog.head
 
     def _missing(self, peer: Peer, limit: int) -> tuple[list[EncodedOperation], int]:
@@ -599,16 +601,16 @@ class EventualReplicator:
         for item in self.backlog.since(at):
             if len(found) >= limit or size >= MESSAGE_BYTES:
                 break
-            shard, stamp, raw = item
-            if shard in peer.held_back:
-                if not dominates(peer.known[shard], self.backlog.floor[shard]):
+            stripe, stamp, raw = item
+            if stripe in peer.held_back:
+                if not dominates(peer.known[stripe], self.backlog.floor[stripe]):
                     break
-                del peer.held_back[shard]
+                del peer.held_back[stripe]
             at += 1
-            if covers(peer.known[shard], stamp):
+            if covers(peer.known[stripe], stamp):
                 continue
-            if shard in peer.full_sync:
-                peer.require(shard, [stamp])  # it will arrive as part of the shard's state
+            if stripe in peer.full_sync:
+                peer.require(stripe, [stamp])  # it will arrive as part of the stripe's state
             else:
                 found.append(item)
                 size += len(raw)
@@ -619,29 +621,29 @@ class EventualReplicator:
         if now - peer.checked_s < self.limits.check_s:
             return None
         peer.checked_s = now
-        for _ in range(SHARDS):
-            peer.shard = (peer.shard + 1) % SHARDS
-            peer.sample_round += not peer.shard
-            if self.store.seen[peer.shard]:
-                vector = sorted(self.store.seen[peer.shard].values())
-                digest = self.store.digest(peer.shard, peer.sample_round)
-                return None if digest is None else DigestProbe(peer.shard, vector, digest, peer.sample_round)
+        for _ in range(STRIPES):
+            peer.stripe = (peer.stripe + 1) % STRIPES
+            peer.sample_round += not peer.stripe
+            if self.store.seen[peer.stripe]:
+                vector = sorted(self.store.seen[peer.stripe].values())
+                digest = self.store.digest(peer.stripe, peer.sample_round)
+                return None if digest is None else DigestProbe(peer.stripe, vector, digest, peer.sample_round)
         return None
 
     def _compare(self, name: str, peer: Peer, check: DigestProbe, now: float) -> None:
-        """Compare a peer's digest of a shard with the local digest, and schedule a full sync in both directions if they
+        """Compare a peer's digest of a stripe with the local digest, and schedule a full sync in both directions if they
         differ.
 
         The comparison is skipped unless the two version vectors are equal, because otherwise the digests are expected
         to differ.
         """
-        shard = check.shard
-        if sorted(self.store.seen[shard].values()) != check.vector:
+        stripe = check.stripe
+        if sorted(self.store.seen[stripe].values()) != check.vector:
             return
-        if self.store.digest(shard, check.sample_round) not in (None, check.digest):
+        if self.store.digest(stripe, check.sample_round) not in (None, check.digest):
             self.counters.repaired += 1
-            peer.full_sync[shard] = None
-            self._send_message(name, peer, Message(0, 0, wanted_shards=[shard]), now)
+            peer.full_sync[stripe] = None
+            self._send_message(name, peer, Message(0, 0, wanted_stripes=[stripe]), now)
 
     # ------------------------------------------------------------ garbage collection
     def collect_garbage(self, now: float) -> bool:

@@ -8,13 +8,13 @@ from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
 from raftkv.eventual.conflicts import Conflict
 from raftkv.eventual.contents import HASH, LIST, SORTED_SET, TEXT
-from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import stripe_of
 
 
 def key_digest(store: Store, database: int, key: bytes) -> bytes:
     """Return a hash of the writes, increments and TTL that make up a key. It is all zeros for a missing key."""
-    return b"%016x" % (store.views[database].key_digest(shard_of(key), key) if _exists(store, database, key) else 0)
+    return b"%016x" % (store.views[database].key_digest(stripe_of(key), key) if _exists(store, database, key) else 0)
 
 
 def state_of(store: Store, conflict: Conflict) -> Literal["restorable", "current", "unrestorable"]:
@@ -58,4 +58,4 @@ def _visible(store: Store, conflict: Conflict) -> Any:
     """Return the CRDT value that commands see at the conflict's key, or None."""
     if not _exists(store, conflict.database, conflict.key):
         return None
-    return store.load_entry(store.views[conflict.database], conflict.key, shard_of(conflict.key)).shown
+    return store.load_entry(store.views[conflict.database], conflict.key, stripe_of(conflict.key)).shown

@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from typing import Final, Literal, Protocol, TypeAlias
 
 from raftkv.eventual.operations import FOREVER, EncodedOperation
-from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.timestamps import COUNT_BITS, ms_of
 
 EXPIRED_PER_STEP: Final = 50
@@ -214,7 +214,7 @@ class Retention:
         """
         view = self._store.views[number]
         self._expired_bytes -= self._expired.pop((number, key), 0)
-        origins = self._store.load_entry(view, key, shard_of(key)).identity
+        origins = self._store.load_entry(view, key, stripe_of(key)).identity
         if origins and ms_of(min(origins)) > horizon_ms:
             return False
         size = self._expired[number, key] = EXPIRED_BYTES + view.weigh(key, view.raw(key))

@@ -1,4 +1,4 @@
-"""The full CRDT state of a shard, as sent to a peer that is far behind and as stored in snapshots."""
+"""The full CRDT state of a stripe, as sent to a peer that is far behind and as stored in snapshots."""
 
 from __future__ import annotations
 
@@ -9,61 +9,61 @@ import msgspec
 
 from raftkv.eventual.operations import KeyRow, decode_row, encode
 from raftkv.eventual.rows import merge_entry, row_of
-from raftkv.eventual.shards import ShardNumber, shard_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import StripeNumber, stripe_of
 from raftkv.eventual.timestamps import Timestamp, VersionVector, covers, dominates, join_vector, replica_of
 from raftkv.eventual.view import EventualDatabase
 
-SHARD_MARK: Final = b"S"
-"""The prefix of a shard state in the log. An operation is a MessagePack array, so it cannot begin with this byte."""
+STRIPE_MARK: Final = b"S"
+"""The prefix of a stripe state in the log. An operation is a MessagePack array, so it cannot begin with this byte."""
 
 
-class ShardState(msgspec.Struct, array_like=True, gc=False):
-    """A shard's version vector and the encoded state of all its keys."""
+class StripeState(msgspec.Struct, array_like=True, gc=False):
+    """A stripe's version vector and the encoded state of all its keys."""
 
-    shard: ShardNumber
+    stripe: StripeNumber
     vector: list[Timestamp]
     rows: list[bytes]
 
 
-decode_state: Final = msgspec.msgpack.Decoder(ShardState).decode
+decode_state: Final = msgspec.msgpack.Decoder(StripeState).decode
 
 
-def state_of(store: Store, shard: int) -> ShardState | None:
-    """Return the current state of a shard, or None while one of its keys is quarantined."""
-    rows = rows_of(store, shard)
-    return None if rows is None else ShardState(shard, list(store.seen[shard].values()), rows)
+def state_of(store: Store, stripe: int) -> StripeState | None:
+    """Return the current state of a stripe, or None while one of its keys is quarantined."""
+    rows = rows_of(store, stripe)
+    return None if rows is None else StripeState(stripe, list(store.seen[stripe].values()), rows)
 
 
-def merge_shard_state(store: Store, state: ShardState) -> None:
-    """Merge a shard state from a peer or from an earlier incarnation of this node."""
-    merge(store, state.shard, map(decode_row, state.rows), {replica_of(stamp): stamp for stamp in state.vector})
+def merge_stripe_state(store: Store, state: StripeState) -> None:
+    """Merge a stripe state from a peer or from an earlier incarnation of this node."""
+    merge(store, state.stripe, map(decode_row, state.rows), {replica_of(stamp): stamp for stamp in state.vector})
 
 
-def rows_of(store: Store, shard: int) -> list[bytes] | None:
-    """Return the encoded state of each key in a shard, or None if one of its keys is quarantined."""
+def rows_of(store: Store, stripe: int) -> list[bytes] | None:
+    """Return the encoded state of each key in a stripe, or None if one of its keys is quarantined."""
     found = []
     for number, view in store.views.items():
-        for key, mark in list(view.entries[shard].items()):
+        for key, mark in list(view.entries[stripe].items()):
             try:
                 found.append(encode(row_of(number, view, key, mark)))
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 store.quarantine(number, key, error)
-    return None if shard in store.withheld else found
+    return None if stripe in store.withheld else found
 
 
-def merge(store: Store, shard: int, rows: Iterable[KeyRow], remote_vector: VersionVector) -> None:
-    """Merge a peer's state of all keys in a shard (``rows``), and join the peer's version vector into the
+def merge(store: Store, stripe: int, rows: Iterable[KeyRow], remote_vector: VersionVector) -> None:
+    """Merge a peer's state of all keys in a stripe (``rows``), and join the peer's version vector into the
     local vector.
     """
-    local_vector = store.seen[shard]
+    local_vector = store.seen[stripe]
     found = {(row.database, row.key): row for row in rows}
     for number, view in store.views.items():
-        for key, mark in list(view.entries[shard].items()):
+        for key, mark in list(view.entries[stripe].items()):
             if (number, key) not in found and (type(mark) is not bytes or covers(remote_vector, mark)):
                 found[number, key] = KeyRow(number, key, [])
         for key in view.quarantined:
-            if shard_of(key) == shard:
+            if stripe_of(key) == stripe:
                 found.setdefault((number, key), KeyRow(number, key, []))
     for (number, key), row in found.items():
         view = store.open(number)
@@ -88,16 +88,16 @@ def merge_row(
 ) -> None:
     """Merge a peer's CRDT state of one key (``row``) into the local database, all at once rather than incrementally."""
     number, key = row.database, row.key
-    shard = shard_of(key)
-    known = view.entries[shard].get(key)
+    stripe = stripe_of(key)
+    known = view.entries[stripe].get(key)
     if type(known) is bytes and row == row_of(number, view, key, known):
         return
     if known is None and (alone := row.plain) is not None:
         stamp, value = alone
         if not covers(local_vector, stamp):
-            view.set_mark(shard, key, stamp)
+            view.set_mark(stripe, key, stamp)
             view.put(key, value, 0)
         return
-    entry = store.load_entry(view, key, shard)
+    entry = store.load_entry(view, key, stripe)
     merge_entry(entry, row, local_vector, remote_vector, view.home)
     store.store_entry(number, view, key, entry)

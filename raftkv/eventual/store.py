@@ -1,7 +1,7 @@
 """The eventual databases of one node, changed by local commands and by operations from peers.
 
-Delivery is idempotent: each shard's version vector records which operations have been applied. Missing changes arrive
-as operations or as full shard states, and both lead to the same result.
+Delivery is idempotent: each stripe's version vector records which operations have been applied. Missing changes arrive
+as operations or as full stripe states, and both lead to the same result.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.eventual.fast_writes import capture_fast
 from raftkv.eventual.operations import BIRTH, KEY_TTLS, EncodedOperation, KeyRow, Operation, Part, database_of, encode
 from raftkv.eventual.quarantine import Quarantined, Report, reraise
 from raftkv.eventual.rows import merge_entry, row_of
-from raftkv.eventual.shards import SHARD_BITS, SHARDS, shard_of
+from raftkv.eventual.stripes import STRIPE_BITS, STRIPES, stripe_of
 from raftkv.eventual.timestamps import (
     COUNT_BITS,
     TIME_BYTES,
@@ -51,7 +51,7 @@ If the last item is None, it stands for the creation timestamps and deadlines th
 
 
 class Store:
-    """Holds the CRDT state of all eventual databases on a node. ``seen`` has each shard's version vector.
+    """Holds the CRDT state of all eventual databases on a node. ``seen`` has each stripe's version vector.
 
     An unexpected exception while a key is changed or read is passed to ``report``, and the key is quarantined.
     """
@@ -64,14 +64,14 @@ class Store:
         It rises with the cluster version, or when data in a newer format shows that another node has already switched.
         """
         self.withheld: Counter[int] = Counter()
-        """The number of quarantined keys in each shard that has any."""
+        """The number of quarantined keys in each stripe that has any."""
         self.failed_captures = 0
         """How often the change that a command made to a key could not be logged, and was discarded."""
         self.clock = HybridClock(replica, wall_ms)
         self.keyspace = Keyspace()
         self.keyspace.local = True
         self.views: dict[int, EventualDatabase] = {}
-        self.seen: list[VersionVector] = [{} for _ in range(SHARDS)]
+        self.seen: list[VersionVector] = [{} for _ in range(STRIPES)]
         self.conflicts = ConflictLog()
         self.tombstones: deque[tuple[int, Tombstone]] = deque()
         """Tombstones that await garbage collection, oldest first, each with the number of the batch in which it was
@@ -155,8 +155,8 @@ class Store:
         before: dict[bytes, bytes | None] | None,
     ) -> EncodedOperation | None:
         slot = key_slot(key)
-        shard = slot >> SHARD_BITS
-        value, mark = view.bucket(slot).get(key), view.entries[shard].get(key)
+        stripe = slot >> STRIPE_BITS
+        value, mark = view.bucket(slot).get(key), view.entries[stripe].get(key)
         part = None
         if isinstance(mark, Cell | Entry) and key not in view.expiries:
             part = capture_fast(mark, value, before, self.clock.upcoming)
@@ -164,15 +164,15 @@ class Store:
             operation = self._capture_general(number, view, key, mark, written=written, before=before)
         else:
             stamp = self.clock.next()
-            view.set_mark(shard, key, mark)
+            view.set_mark(stripe, key, mark)
             operation = Operation(stamp, number, key, [part]) if part.changes else None
             if part.kind == LIST:
                 self._remember_popped(part, cast("CrdtList", value), stamp)
         if operation is None:
             return None
         record = encode(operation)
-        self.seen[shard][self.clock.replica] = operation.stamp
-        return shard, operation.stamp, record
+        self.seen[stripe][self.clock.replica] = operation.stamp
+        return stripe, operation.stamp, record
 
     def _capture_general(
         self,
@@ -194,7 +194,7 @@ class Store:
         stamp = self.clock.next()  # later than the positions of a list's new elements
         elements = mark.contents.get(LIST)
         operation = change.commit(
-            number, stamp, self.observed(number, key) if self.observed else self.seen[shard_of(key)]
+            number, stamp, self.observed(number, key) if self.observed else self.seen[stripe_of(key)]
         )
         if operation is None:
             return None
@@ -215,33 +215,33 @@ class Store:
         """
         view.flushed = False
         found: list[EncodedOperation] = []
-        for shard, entries in enumerate(view.entries):
-            counted = list(view.counted[shard])
+        for stripe, entries in enumerate(view.entries):
+            counted = list(view.counted[stripe])
             others = len(entries) - len(counted)
             for key in counted:
                 one = self._capture_or_quarantine(number, view, key, written=False, before=None)
                 if one is not None:
                     found.append(one)
             if others:
-                seen = self.seen[shard]
-                operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), shard=shard)
-                view.drop_uncounted(shard)
+                seen = self.seen[stripe]
+                operation = Operation(self.clock.next(), number, b"", [], context=list(seen.values()), stripe=stripe)
+                view.drop_uncounted(stripe)
                 self._flush_quarantined(view, operation)
                 advance_vector(seen, operation.stamp)
-                found.append((shard, operation.stamp, encode(operation)))
+                found.append((stripe, operation.stamp, encode(operation)))
         return found
 
     def _flush(self, view: EventualDatabase, operation: Operation) -> None:
         context = {replica_of(stamp): stamp for stamp in operation.context}
-        entries = view.entries[operation.shard]
+        entries = view.entries[operation.stripe]
         for key, mark in list(entries.items()):
             try:
                 if type(mark) is not bytes:
-                    entry = self.load_entry(view, key, operation.shard)
+                    entry = self.load_entry(view, key, operation.stripe)
                     entry.wipe(context)
                     self.store_entry(operation.database, view, key, entry)
                 elif covers(context, mark):
-                    view.set_mark(operation.shard, key, None)
+                    view.set_mark(operation.stripe, key, None)
                     view.put(key, None, 0)
             except Exception as error:  # noqa: BLE001 -- a bug must cost one key, not the node
                 self.quarantine(operation.database, key, error)
@@ -249,7 +249,7 @@ class Store:
 
     def _flush_quarantined(self, view: EventualDatabase, operation: Operation) -> None:
         for key, held in view.quarantined.items():
-            if shard_of(key) == operation.shard:
+            if stripe_of(key) == operation.stripe:
                 held.track_operation(operation)
 
     # ------------------------------------------------------------ remote operations
@@ -260,18 +260,18 @@ class Store:
         """
         view = self.open(operation.database)
         key, stamp = operation.key, operation.stamp
-        shard = operation.target_shard
-        seen = self.seen[shard]
+        stripe = operation.target_stripe
+        seen = self.seen[stripe]
         if covers(seen, stamp):
             return False
         self.clock.observe(stamp)
-        if operation.shard >= 0:
+        if operation.stripe >= 0:
             self._flush(view, operation)
         elif key in view.quarantined:
             self._defer(view.quarantined[key], operation)
         else:
             try:
-                entry = self.load_entry(view, key, shard)
+                entry = self.load_entry(view, key, stripe)
                 self._detect_double_pops(operation, entry)
                 entry.apply(operation, view.home)
                 self._detect_conflicts(operation, entry)
@@ -284,8 +284,8 @@ class Store:
     def cost(self, operation: Operation) -> int:
         """Estimate how many keys or elements :meth:`receive` would touch, so that the caller can pace itself."""
         view = self.views.get(operation.database)
-        if operation.shard >= 0 and view is not None:
-            return 1 + len(view.entries[operation.shard])
+        if operation.stripe >= 0 and view is not None:
+            return 1 + len(view.entries[operation.stripe])
         return 1 + sum([len(part.changes) for part in operation.parts])
 
     def receive_strings(
@@ -316,9 +316,9 @@ class Store:
         view.size += grown
         return at, found
 
-    def load_entry(self, view: EventualDatabase, key: bytes, shard: int) -> Entry:
+    def load_entry(self, view: EventualDatabase, key: bytes, stripe: int) -> Entry:
         """Return the CRDT state of a key. A caller that changes this state must then pass it to :meth:`store_entry`."""
-        mark = view.entries[shard].get(key)
+        mark = view.entries[stripe].get(key)
         if isinstance(mark, Entry):
             return mark
         return Entry() if mark is None else Entry.from_string(mark, view.raw(key), view.expiries.get(key, 0))
@@ -330,12 +330,12 @@ class Store:
         Any new tombstones are queued for garbage collection.
         """
         entry.prune()
-        shard, shown = shard_of(key), entry.shown
+        stripe, shown = stripe_of(key), entry.shown
         view.put(key, None if shown is None else shown.value if shown.kind == TEXT else shown, entry.at_ms)
         if not (entry.contents or entry.births or entry.deadlines):
-            view.set_mark(shard, key, None)
+            view.set_mark(stripe, key, None)
             return
-        view.set_mark(shard, key, entry.simple or entry)
+        view.set_mark(stripe, key, entry.simple or entry)
         if self.format < KEY_TTLS and entry.needs_key_ttls:
             self.format = KEY_TTLS
         for kind, content in entry.contents.items():
@@ -351,8 +351,8 @@ class Store:
         """Report ``error`` and take the key out of service."""
         self.report(error, number, key)
         view = self.views[number]
-        self.withheld[shard_of(key)] += key not in view.quarantined
-        held = view.quarantined[key] = Quarantined(number, key, self.seen[shard_of(key)])
+        self.withheld[stripe_of(key)] += key not in view.quarantined
+        held = view.quarantined[key] = Quarantined(number, key, self.seen[stripe_of(key)])
         mark = view.drop(key)
         with suppress(Exception):  # the metadata may be broken too; anti-entropy removes sums that a purge misses
             held.track_metadata(mark)
@@ -364,7 +364,7 @@ class Store:
     def release(self, held: Quarantined) -> None:
         """End the quarantine of a key, because it has been restored from a peer or deleted."""
         del self.views[held.database].quarantined[held.key]
-        self.withheld -= Counter([shard_of(held.key)])
+        self.withheld -= Counter([stripe_of(held.key)])
 
     def _defer(self, held: Quarantined, operation: Operation) -> None:
         """Handle a CRDT operation on a quarantined key, that is, a key taken out of service after an internal error.
@@ -387,19 +387,19 @@ class Store:
 
     def purge(self, number: int, key: bytes) -> EncodedOperation:
         """Delete a quarantined key on every node."""
-        held, shard = self.views[number].quarantined[key], shard_of(key)
-        operation = held.purge(self.clock.next(), self.seen[shard])
+        held, stripe = self.views[number].quarantined[key], stripe_of(key)
+        operation = held.purge(self.clock.next(), self.seen[stripe])
         record = encode(operation)
         self._defer(held, operation)
-        advance_vector(self.seen[shard], operation.stamp)
-        return shard, operation.stamp, record
+        advance_vector(self.seen[stripe], operation.stamp)
+        return stripe, operation.stamp, record
 
     def rebuild(self, number: int, key: bytes) -> None:
         """Recreate a container, such as a hash, from the CRDT state of its elements. This is needed because an
         interrupted command may have left the container's internal indexes inconsistent.
         """
         view = self.views[number]
-        mark = view.entries[shard_of(key)].get(key)
+        mark = view.entries[stripe_of(key)].get(key)
         if isinstance(mark, Entry):
             try:
                 fresh = Entry()
@@ -447,25 +447,25 @@ class Store:
         The timestamps that record when a container, such as a hash, was created at the key are left out.
         """
         view = self.views[number]
-        mark = view.entries[shard_of(key)].get(key)
+        mark = view.entries[stripe_of(key)].get(key)
         if mark is None:
             return None
         row = row_of(number, view, key, mark)
         row.parts = [part for part in row.parts if part[0] != BIRTH]
         return row if row.parts else None
 
-    def digest(self, shard: int, sample_round: int = 0) -> bytes | None:
-        """Return a shard's digest, or None if one of its keys is quarantined.
+    def digest(self, stripe: int, sample_round: int = 0) -> bytes | None:
+        """Return a stripe's digest, or None if one of its keys is quarantined.
 
         Replicas that have applied the same operations have the same digest. ``sample_round`` selects the sample of
-        values (:mod:`raftkv.eventual.digests`). The cost does not grow with the shard.
+        values (:mod:`raftkv.eventual.digests`). The cost does not grow with the stripe.
         """
-        if shard in self.withheld:
+        if stripe in self.withheld:
             return None
         writes = values = 0
         for number, view in self.views.items():
-            writes += view.digests[shard] * (2 * number + 1)
-            values ^= sample(number, view, shard, sample_round)
+            writes += view.digests[stripe] * (2 * number + 1)
+            values ^= sample(number, view, stripe, sample_round)
         return (writes % (1 << 64) << 64 | values).to_bytes(16, "big")
 
     # ------------------------------------------------------------ garbage collection
@@ -488,7 +488,7 @@ class Store:
                 left -= 1
                 if keep(number, key):
                     continue
-                mark = view.entries[shard_of(key)].get(key)
+                mark = view.entries[stripe_of(key)].get(key)
                 setter = max(mark.deadlines, default=b"") if isinstance(mark, Entry) else mark
                 replica = replica_of(setter) if type(setter) is bytes else b""
                 if replica == self.clock.replica:
@@ -559,10 +559,10 @@ class Store:
 
     def _collect(self, tombstone: Tombstone, queued_in: int, horizon_ms: int) -> EncodedOperation | None:
         number, key, kind, dead = tombstone
-        view, shard = self.views[number], shard_of(key)
-        if isinstance(view.entries[shard].get(key), bytes | None):
+        view, stripe = self.views[number], stripe_of(key)
+        if isinstance(view.entries[stripe].get(key), bytes | None):
             return None
-        entry = self.load_entry(view, key, shard)
+        entry = self.load_entry(view, key, stripe)
         if dead is None and entry.orphaned and entry.orphaned_in <= queued_in:
             if all(ms_of(stamp) > horizon_ms for stamp in (*entry.births, *entry.deadlines)):
                 return self._capture(number, view, key, written=False, before=None)

@@ -15,7 +15,7 @@ from raftkv.eventual.cells import Cell
 from raftkv.eventual.contents import LARGE, PLAIN_TYPES, ValueContext
 from raftkv.eventual.entries import Entry, KeyMetadata
 from raftkv.eventual.garbage import BATCH, drain
-from raftkv.eventual.shards import SHARDS, shard_of
+from raftkv.eventual.stripes import STRIPES, stripe_of
 from raftkv.eventual.timestamps import HybridClock
 from raftkv.fast import murmur
 from raftkv.store.keyspace import Database, Keyspace
@@ -50,7 +50,7 @@ class OverdueKeys:
 
 
 class EventualDatabase(Database):
-    """An eventually consistent database as commands see it. ``entries`` holds each key's CRDT metadata, shard by shard.
+    """An eventually consistent database as commands see it. ``entries`` holds each key's CRDT metadata, stripe by stripe.
 
     The metadata is a timestamp for a plain string, a :class:`Cell` for a counter or a concurrently written string, and
     an :class:`Entry` otherwise.
@@ -65,11 +65,11 @@ class EventualDatabase(Database):
     def __init__(self, keyspace: Keyspace, clock: HybridClock) -> None:
         super().__init__(keyspace)
         self.home = ValueContext(clock)
-        self.entries: list[dict[bytes, KeyMetadata]] = [{} for _ in range(SHARDS)]
-        self.digests = array("Q", [0] * SHARDS)
-        """For each shard, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
-        self.counted: list[dict[bytes, None]] = [{} for _ in range(SHARDS)]
-        """For each shard, the keys that have per-replica increment totals, including cancelled ones."""
+        self.entries: list[dict[bytes, KeyMetadata]] = [{} for _ in range(STRIPES)]
+        self.digests = array("Q", [0] * STRIPES)
+        """For each stripe, the XOR of the digests of its keys. :mod:`raftkv.fast` updates it for plain strings."""
+        self.counted: list[dict[bytes, None]] = [{} for _ in range(STRIPES)]
+        """For each stripe, the keys that have per-replica increment totals, including cancelled ones."""
         self.changed_keys: dict[bytes, bool] = {}
         """The keys that commands have changed, each with whether a new value was stored."""
         self.overdue: dict[bytes, OverdueKeys] = {}
@@ -141,7 +141,7 @@ class EventualDatabase(Database):
         """Estimate the memory of a key, including its CRDT metadata."""
         size = super().weigh(key, value, samples)
         if type(value) not in PLAIN_TYPES:
-            return size + _CELL_BYTES * (type(self.entries[shard_of(key)].get(key, b"")) is not bytes)
+            return size + _CELL_BYTES * (type(self.entries[stripe_of(key)].get(key, b"")) is not bytes)
         marks = value.marks
         stamps = len(marks) - len(value.counted or ())
         return size + _ENTRY_BYTES + getsizeof(marks) + _STAMP_BYTES * stamps + _CELL_BYTES * (len(marks) - stamps)
@@ -158,37 +158,37 @@ class EventualDatabase(Database):
         return [*islice(self._expires, unindexed), *super().sample_expiring(count - unindexed, rng)]
 
     # ------------------------------------------------------------ metadata
-    def set_mark(self, shard: int, key: bytes, mark: KeyMetadata | None) -> None:
+    def set_mark(self, stripe: int, key: bytes, mark: KeyMetadata | None) -> None:
         """Store the metadata of a key. Every change to ``entries`` goes through here, to keep the digest current."""
-        entries = self.entries[shard]
+        entries = self.entries[stripe]
         change = _stored_digest(entries.get(key))
         if isinstance(mark, Cell | Entry):
             mark.digest = mark.hashed(b"") if isinstance(mark, Cell) else mark.hashed()
         if isinstance(mark, Cell | Entry) and mark.counted:
-            self.counted[shard][key] = None
+            self.counted[stripe][key] = None
         else:
-            self.counted[shard].pop(key, None)
+            self.counted[stripe].pop(key, None)
         if mark is None:
             entries.pop(key, None)
         else:
             entries[key] = mark
-        self.digests[shard] ^= change ^ _stored_digest(mark)
+        self.digests[stripe] ^= change ^ _stored_digest(mark)
 
-    def key_digest(self, shard: int, key: bytes) -> int:
-        """Return a key's share of its shard's digest, which changes with every write to the key."""
-        return _stored_digest(self.entries[shard].get(key))
+    def key_digest(self, stripe: int, key: bytes) -> int:
+        """Return a key's share of its stripe's digest, which changes with every write to the key."""
+        return _stored_digest(self.entries[stripe].get(key))
 
-    def drop_uncounted(self, shard: int) -> None:
-        """Drop the CRDT metadata of a shard's keys after :meth:`clear` has flushed the database.
+    def drop_uncounted(self, stripe: int) -> None:
+        """Drop the CRDT metadata of a stripe's keys after :meth:`clear` has flushed the database.
 
         Keys that have been incremented, as by INCR, keep their metadata, because it holds each replica's total of
         increments.
         """
-        old = self.entries[shard]
-        self.entries[shard] = {key: old.pop(key) for key in self.counted[shard]}
-        self.digests[shard] = 0
-        for mark in self.entries[shard].values():
-            self.digests[shard] ^= _stored_digest(mark)
+        old = self.entries[stripe]
+        self.entries[stripe] = {key: old.pop(key) for key in self.counted[stripe]}
+        self.digests[stripe] = 0
+        for mark in self.entries[stripe].values():
+            self.digests[stripe] ^= _stored_digest(mark)
         self.home.garbage.add(_drained_marks(old))
 
     # ------------------------------------------------------------ changes that are not captured
@@ -228,8 +228,8 @@ class EventualDatabase(Database):
         self._drop_deadline(key)
         if self.ledger is not None:
             self.ledger.forget(key)
-        mark = self.entries[shard_of(key)].get(key)
-        self.set_mark(shard_of(key), key, None)
+        mark = self.entries[stripe_of(key)].get(key)
+        self.set_mark(stripe_of(key), key, None)
         return mark
 
     def due(self, until_ms: int) -> Iterator[tuple[int, bytes]]:

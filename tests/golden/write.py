@@ -47,7 +47,7 @@ from raftkv.eventual.chunks import CHUNK_MARK, Chunk
 from raftkv.eventual.disk_format import dump, encode_entry, load, replay
 from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
-from raftkv.eventual.states import SHARD_MARK, ShardState
+from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
 from raftkv.machine.batch import (
     ALARM,
@@ -297,7 +297,7 @@ def write_eventual(path: Path) -> None:
     snapshot = b"".join(dump(store))
     runner.run(Context(store.keyspace, 1, 0), [[b"FLUSHDB"]])
     runner.finish(1)
-    records.insert(0, SHARD_MARK + encode(ShardState(0, [], [])))
+    records.insert(0, STRIPE_MARK + encode(StripeState(0, [], [])))
     records.insert(0, CHUNK_MARK + encode(Chunk(bytes(6), 0, 0, [], [], [], [])))
     path.write_text(f"{encode_entry(records).hex()}\n{snapshot.hex()}\n", encoding="ascii")
 

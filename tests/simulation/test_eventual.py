@@ -55,7 +55,7 @@ def test_simulator_profiles_find_no_violation_in_a_soak(profile, nodes):
     assert [result.violation for result in found if result.violation] == []
 
 
-@pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
+@pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-stripes", "operations"])
 @pytest.mark.parametrize("seed", [seed if seed in CONVERGENCE_SEEDS else in_soak(seed) for seed in range(12)])
 def test_replicas_converge(seed, threshold):
     world = EventualSimulation(seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
@@ -79,7 +79,7 @@ def test_replicas_converge(seed, threshold):
         assert copy.digests() == member.digests()
 
 
-@pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-shards", "operations"])
+@pytest.mark.parametrize("threshold", [3, 10_000], ids=["whole-stripes", "operations"])
 @pytest.mark.parametrize("seed", soak_after(1, range(6)))
 def test_counters_equal_the_sum_of_all_increments(seed, threshold):
     world = EventualSimulation(100 + seed, drain_threshold=threshold, drain_batch=2, drain_delay_s=0.01)
@@ -137,12 +137,12 @@ def test_expired_key_is_kept_until_all_members_could_have_extended_it():
     [
         Message(1, 0, {256: []}),
         Message(1, 0, {-1: []}),
-        Message(2, 0, shards={999: []}),
+        Message(2, 0, stripes={999: []}),
         Message(2, 0, wanted_vectors=[256]),
-        Message(2, 0, wanted_shards=[-1]),
+        Message(2, 0, wanted_stripes=[-1]),
     ],
 )
-def test_invalid_shard_number_is_refused(bad):
+def test_invalid_stripe_number_is_refused(bad):
     world = EventualSimulation(6)
     with pytest.raises(ProtocolError, match="cannot be read"):
         world.members["n1"].exchange.receive("n2", encode(bad), 0.0)

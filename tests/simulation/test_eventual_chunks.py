@@ -14,7 +14,7 @@ from raftkv.eventual.disk_format import replay
 from raftkv.eventual.messages import decode_message
 from raftkv.eventual.replication import APPLY_BUDGET
 from raftkv.eventual.retention import EXPIRED_PER_STEP
-from raftkv.eventual.shards import shard_of
+from raftkv.eventual.stripes import stripe_of
 from raftkv.fast import plain
 from tests.repetition import soak_after
 
@@ -91,7 +91,7 @@ def test_a_rename_during_a_merge_spares_the_elements_that_it_did_not_see():
         assert (elements(member, b"moved"), elements(member)) == (list(range(20)), list(range(20, SIZE)))
 
 
-def test_below_cluster_version_4_a_shard_is_sent_as_one_state():
+def test_below_cluster_version_4_a_stripe_is_sent_as_one_state():
     world = behind("set", form=1)
     for _ in range(20):
         world.step()
@@ -175,9 +175,9 @@ def test_queued_full_sync_includes_the_writes_that_were_skipped_for_it():
     first, _, third = world.members.values()
     for a, b in list(world.links):
         world.sever(a, b)
-    early, late = sorted((b"a", b"b"), key=shard_of)
+    early, late = sorted((b"a", b"b"), key=stripe_of)
     begin = first.store.clock.replica[-1]
-    if shard_of(early) < begin <= shard_of(late):
+    if stripe_of(early) < begin <= stripe_of(late):
         early, late = late, early
     first.run("SADD", early, *range(2 * SIZE))
     for number in range(5):

@@ -138,7 +138,7 @@ def test_remote_writes_applied_in_later_steps_are_not_counted_as_local():
     caches.assert_full()
 
 
-@pytest.mark.parametrize("drain_threshold", [50, 10_000], ids=["shards", "operations"])
+@pytest.mark.parametrize("drain_threshold", [50, 10_000], ids=["stripes", "operations"])
 def test_a_healed_partition_is_bounded_and_brings_no_evicted_key_back(drain_threshold):
     caches = Caches(drain_threshold=drain_threshold, drain_batch=20)
     world = caches.world

@@ -14,8 +14,8 @@ from raftkv.eventual.capture import Capture
 from raftkv.eventual.cells import Cell
 from raftkv.eventual.disk_format import dump, load, replay
 from raftkv.eventual.entries import Entry
-from raftkv.eventual.shards import shard_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import stripe_of
 from raftkv.eventual.view import EventualDatabase
 from raftkv.store.zset import ZSet
 from tests.repetition import in_soak, scaled
@@ -209,7 +209,7 @@ def test_a_snapshot_with_a_key_that_cannot_be_merged_loads(monkeypatch, reports)
     assert copy.content() == {b"{k}other": (("string", b"kept"), None)}
 
 
-def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):
+def test_stripe_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, reports):
     world = EventualSimulation(1, nodes=2, drain_threshold=1)
     member, two = world.members.values()
     member.run("SET", "k", "old")
@@ -219,7 +219,7 @@ def test_shard_with_a_quarantined_key_is_withheld_from_a_full_sync(monkeypatch, 
         member.run("SET", key, "new")
     with monkeypatch.context() as patch:
         inject(patch, states, "row_of", lambda _number, view, key, _mark: key == b"k")
-        assert states.rows_of(member.store, shard_of(b"k")) is None
+        assert states.rows_of(member.store, stripe_of(b"k")) is None
         assert None in member.digests()
     written_ms = world.wall.ms
     world.settle(0.2)

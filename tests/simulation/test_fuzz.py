@@ -257,7 +257,7 @@ def test_an_operation_that_a_member_drops_is_found(monkeypatch):
 
     monkeypatch.setattr(Store, "receive", without_sets)
     # Anti-entropy may have repaired the difference before the end; that is a failure too.
-    assert first_failure("eventual")[1].kind in {"members do not converge", "a shard had to be repaired"}
+    assert first_failure("eventual")[1].kind in {"members do not converge", "a stripe had to be repaired"}
 
 
 # ------------------------------------------------------------------ reports

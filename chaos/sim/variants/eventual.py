@@ -22,8 +22,8 @@ from raftkv.eventual.disk_format import VERSION, encode_entry, replay
 from raftkv.eventual.operations import EncodedOperation
 from raftkv.eventual.replication import EventualReplicator, Limits
 from raftkv.eventual.runner import EventualRunner
-from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import STRIPES
 from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import type_name
 
@@ -106,8 +106,8 @@ class Node:
         return {key: (plain(view.get(key)), view.expire_at(key)) for key in list(view.keys())}
 
     def digests(self) -> list[bytes | None]:
-        """Return the digest of each shard (a range of hash slots) that has ever held data."""
-        return [self.store.digest(shard) for shard in range(SHARDS) if self.store.seen[shard]]
+        """Return the digest of each stripe (a range of hash slots) that has ever held data."""
+        return [self.store.digest(stripe) for stripe in range(STRIPES) if self.store.seen[stripe]]
 
 
 def plain(value: Any) -> tuple[str, Any]:
@@ -383,7 +383,7 @@ class _Run:
         repaired = sum(member.exchange.counters.repaired for member in self.world.members.values())
         if repaired:
             raise Violation(
-                "repaired", f"{repaired} shards differed although both sides had received the same operations"
+                "repaired", f"{repaired} stripes differed although both sides had received the same operations"
             )
         member = next(iter(self.world.members.values()))
         total, added = (

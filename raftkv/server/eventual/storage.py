@@ -16,9 +16,9 @@ from raftkv.config import Settings
 from raftkv.consensus.snapshots.fork import ForkedWriter
 from raftkv.errors import RaftKVError
 from raftkv.eventual.disk_format import dump
-from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.states import rows_of
 from raftkv.eventual.store import Store
+from raftkv.eventual.stripes import STRIPES
 from raftkv.eventual.timestamps import REPLICA_BYTES
 from raftkv.offline.eventual import LOG, SNAPSHOTS, TERM, recover
 from raftkv.server.telemetry import internal_errors, logs
@@ -41,7 +41,7 @@ class EventualStorage:
     directory: str
     pending_snapshot_index: int = 0
     unchecked: int = 0
-    """After a failed snapshot: how many shards have yet to be searched for a key that cannot be encoded."""
+    """After a failed snapshot: how many stripes have yet to be searched for a key that cannot be encoded."""
 
     def maintain(self, log_bytes_max: int) -> bool:
         """Start a snapshot when the log has grown, and compact the log once the snapshot is written.
@@ -50,14 +50,14 @@ class EventualStorage:
         """
         if self.unchecked:
             self.unchecked -= 1
-            # Encoding the shard quarantines and reports any key that cannot be encoded. The forked child that writes
+            # Encoding the stripe quarantines and reports any key that cannot be encoded. The forked child that writes
             # snapshots cannot do that.
             rows_of(self.store, self.unchecked)
         if self.writer.running:
             written = self.writer.poll()
             if written is False and not self.unchecked:
                 _log.error("a snapshot of eventual databases failed", reason=str(self.writer.failure))
-                self.unchecked = SHARDS
+                self.unchecked = STRIPES
             if written:
                 self.snapshot_index = self.pending_snapshot_index
                 self.log.compact_to(self.snapshot_index)  # one entry stays: an empty log would count from 1 again

@@ -116,14 +116,14 @@ def test_a_backup_omits_only_the_quarantined_key(make_cluster, tmp_path):
     cluster.wait_until(lambda: cluster.status(0)["cluster_version"] == str(LATEST), "the latest cluster version")
     (client,), file = clients(cluster), tmp_path / "backup"
     clients(cluster, 0)[0].set("order", 1)
-    client.incr("{unloggable}same shard")
+    client.incr("{unloggable}same stripe")
     with pytest.raises(redis.ResponseError, match="internal error"):
         client.sadd("unloggable", "x")
 
     assert "lack 1 key(s) quarantined on n1" in run("backup", *address_flags(cluster, 0), "-o", file).stderr
     assert as_json("backup", "verify", file)["eventual"]["quarantined"] == 1
     databases = from_backup(str(file)).databases
-    assert (set(databases[0].keys()), set(databases[1].keys())) == ({b"order"}, {b"served", b"{unloggable}same shard"})
+    assert (set(databases[0].keys()), set(databases[1].keys())) == ({b"order"}, {b"served", b"{unloggable}same stripe"})
     with pytest.raises(redis.ResponseError, match="quarantined"):
         client.smembers("unloggable")
 

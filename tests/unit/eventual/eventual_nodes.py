@@ -8,8 +8,8 @@ from chaos.sim.variants import eventual as sim
 from chaos.sim.variants.eventual import DATABASE, WallClock, plain
 from raftkv.commands.registry import Context
 from raftkv.eventual.operations import decode_operation, decode_row, encode
-from raftkv.eventual.shards import SHARDS
 from raftkv.eventual.states import merge, rows_of
+from raftkv.eventual.stripes import STRIPES
 from raftkv.protocol.encoder import encode_command
 
 __all__ = ["DATABASE", "Node", "WallClock", "assert_digests_are_current", "plain"]
@@ -47,7 +47,7 @@ class Node(sim.Node):
                 return
             copy = decode_operation(encode(operation))
             assert copy == operation
-            if operation.missing_dependency(self.store.seen[operation.target_shard]) is not None:
+            if operation.missing_dependency(self.store.seen[operation.target_stripe]) is not None:
                 assert other.partial, "an operation must follow the writes that it supersedes"
                 continue
             if self.apply_operation(copy):
@@ -64,16 +64,16 @@ class Node(sim.Node):
 
     partial = False
 
-    def copy_shards(self, other, shards=range(SHARDS)):
-        """Merge the full shard states of ``other``, instead of its operations."""
-        for shard in shards:
-            if other.store.seen[shard]:
-                rows = [decode_row(row) for row in rows_of(other.store, shard)]
-                merge(self.store, shard, rows, dict(other.store.seen[shard]))
+    def copy_stripes(self, other, stripes=range(STRIPES)):
+        """Merge the full stripe states of ``other``, instead of its operations."""
+        for stripe in stripes:
+            if other.store.seen[stripe]:
+                rows = [decode_row(row) for row in rows_of(other.store, stripe)]
+                merge(self.store, stripe, rows, dict(other.store.seen[stripe]))
 
 
 def assert_digests_are_current(node):
     """Assert that the incremental digests equal those of a store rebuilt from the node's state."""
     copy = Node(node.wall)
-    copy.copy_shards(node)
+    copy.copy_stripes(node)
     assert copy.store.views[DATABASE].digests == node.store.views[DATABASE].digests

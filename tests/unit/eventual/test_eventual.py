@@ -139,7 +139,7 @@ def play(nodes, wall, events):
             case ("hear", other, most):
                 node.replicate_from(nodes[other], most)
             case ("copy", other):
-                node.copy_shards(nodes[other])
+                node.copy_stripes(nodes[other])
             case ("wait", ms):
                 wall.ms += ms
             case _:
@@ -152,7 +152,7 @@ def settle(nodes):
         for node in nodes:
             for other in nodes:
                 if node is not other:
-                    node.copy_shards(other)
+                    node.copy_stripes(other)
 
 
 @for_all(steps, examples=35, soak=scaled(150))

@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from chaos.sim.variants.eventual import EventualSimulation
-from raftkv.eventual.shards import shard_of
+from raftkv.eventual.stripes import stripe_of
 from tests.unit.eventual.eventual_nodes import DATABASE, Node, WallClock, assert_digests_are_current
 
 FILL = {
@@ -74,7 +74,7 @@ def test_a_change_costs_the_same_at_ten_times_the_size(kind, commands):
             two.replicate_from(one)
             for node in (one, two):
                 node.store.collect(node.store.next_generation(), 1)
-                node.store.digest(shard_of(b"k"))
+                node.store.digest(stripe_of(b"k"))
 
         count = calls(change)
         for node in (one, two):
@@ -139,7 +139,7 @@ def test_a_counter_that_is_deleted_again_and_again_loses_its_old_tombstones():
         one.run("INCR", "k")
         one.run("DEL", "k")
         one.store.collect(passed, 10)
-    assert len(one.store.views[DATABASE].entries[shard_of(b"k")][b"k"].sums) == 1
+    assert len(one.store.views[DATABASE].entries[stripe_of(b"k")][b"k"].sums) == 1
 
 
 def test_digests_notice_a_lost_element_and_a_corrupt_value():
@@ -152,9 +152,9 @@ def test_digests_notice_a_lost_element_and_a_corrupt_value():
     one.log[-1].parts[0].changes[0].element = b"x"
     two.replicate_from(one)
     assert one.run("SCARD", "k") == two.run("SCARD", "k")
-    assert one.store.digest(shard_of(b"k")) != two.store.digest(shard_of(b"k"))
+    assert one.store.digest(stripe_of(b"k")) != two.store.digest(stripe_of(b"k"))
     two.store.views[DATABASE].put(b"s", b"w", 0)
-    assert one.store.digest(shard_of(b"s")) != two.store.digest(shard_of(b"s"))
+    assert one.store.digest(stripe_of(b"s")) != two.store.digest(stripe_of(b"s"))
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ function link(from, to) {
   const busy = sent.pending > 0 || sent.whole_shards_waiting > 0;
   const details = [
     sent.pending > 0 && `≤ ${plural(sent.pending, "operation")} waiting`,
-    sent.whole_shards_waiting > 0 && `full sync of ${plural(sent.whole_shards_waiting, "shard")}`,
+    sent.whole_shards_waiting > 0 && `full sync of ${plural(sent.whole_shards_waiting, "stripe")}`,
     lag >= LAG_SHOWN_MS && `${duration(Math.round(lag / 1000) * 1000)} behind`,
     ["excused", "abandoned"].includes(sent.retention) && sent.retention,
   ].filter(Boolean);
