@@ -24,7 +24,8 @@ def fuzz(
             "--mode",
             metavar="NAME",
             help="replicated: three replicas of one log; single: one command at a time; eventual: an eventual database; "
-            "mixed: those three in turn; process: against a process without the C extension; release: against --release.",
+            "mixed: those three in turn; sharded: two shards with moving slots; "
+            "process: against a process without the C extension; release: against --release.",
         ),
     ] = "mixed",
     release: Annotated[

@@ -8,13 +8,13 @@ from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
-from chaos.fuzz import eventual, processes, replicated, single
+from chaos.fuzz import eventual, processes, replicated, sharded, single
 from chaos.fuzz.cases import CaseGenerator, Step
 from chaos.fuzz.checks import CheckError
 from raftkv.store.value_types.registry import NOT_EVENTUAL_GROUPS
-from raftkv.versions import V3
+from raftkv.versions import LATEST, V3
 
-MODES: Final = ("replicated", "single", "eventual", "process", "release")
+MODES: Final = ("replicated", "single", "eventual", "sharded", "process", "release")
 MIXED: Final = "mixed"
 """A pseudo-mode in which the seed selects one of the in-process modes."""
 _MIX: Final = ("single", "replicated", "eventual", "replicated")
@@ -49,6 +49,8 @@ class Case(NamedTuple):
             return CaseGenerator(rng, without=tuple(NOT_EVENTUAL_GROUPS)).pipelines(self.length, fault_share=0.1)
         if self.mode == "single":
             return CaseGenerator(rng).pipelines(self.length, fault_share=0.005)
+        if self.mode == "sharded":
+            return sharded.with_hash_tags(CaseGenerator(rng).log(self.length, LATEST), rng)
         return CaseGenerator(rng).log(self.length, V3 if self.mode == "release" else None)
 
     def failure(self, steps: Sequence[Step]) -> Failure | None:
@@ -57,7 +59,9 @@ class Case(NamedTuple):
             if self.mode in {"process", "release"}:
                 processes.run(steps, self.release, self.python)
             else:
-                {"replicated": replicated, "single": single, "eventual": eventual}[self.mode].run(steps)
+                {"replicated": replicated, "single": single, "eventual": eventual, "sharded": sharded}[self.mode].run(
+                    steps
+                )
         except CheckError as error:
             return Failure(error.kind, str(error))
         except Exception as error:  # noqa: BLE001 -- any exception of the code under test is a failure

@@ -18,9 +18,11 @@ from chaos.fuzz.shrink import shrink
 from chaos.sim.variants.eventual import EventualSimulation
 from raftkv import fast
 from raftkv.commands.registry import TABLE, Command, Context, lookup
+from raftkv.commands.scripts.script_slot import ScriptSlot
 from raftkv.errors import CommandError
 from raftkv.eventual.store import Store
-from raftkv.machine import runner
+from raftkv.machine import memory, runner
+from raftkv.machine.shards import transfer
 from raftkv.store.consumers import Group
 from raftkv.store.keyspace import Database, Keyspace
 from raftkv.store.value_types.lists import LIST
@@ -58,6 +60,11 @@ def release(tmp_path_factory):
 @pytest.mark.parametrize("seed", soak_after(3, range(1, 17)))
 def test_generated_commands_pass_all_checks(seed):
     assert_passes(Case.of(MIXED, seed, LENGTH))
+
+
+@pytest.mark.parametrize("seed", soak_after(1, range(1, 9)))
+def test_generated_commands_pass_all_checks_while_slots_move(seed):
+    assert_passes(Case("sharded", seed, LENGTH))
 
 
 def test_a_process_without_c_and_with_another_hash_seed_agrees():
@@ -258,6 +265,29 @@ def test_an_operation_that_a_member_drops_is_found(monkeypatch):
     monkeypatch.setattr(Store, "receive", without_sets)
     # Anti-entropy may have repaired the difference before the end; that is a failure too.
     assert first_failure("eventual")[1].kind in {"members do not converge", "a stripe had to be repaired"}
+
+
+def test_a_move_that_loses_deadlines_is_found(monkeypatch):
+    items = transfer._items
+    monkeypatch.setattr(transfer, "_items", lambda table: table.deadlines.clear() or items(table))
+    assert first_failure("sharded")[1].kind in {"a move changed a reply", "a move changed the data"}
+
+
+def test_an_eviction_from_a_frozen_slot_is_found(monkeypatch):
+    monkeypatch.setattr(memory, "key_slot", lambda _key: -1)
+    assert first_failure("sharded")[1].kind == "a frozen slot has changed"
+
+
+@needs_c
+def test_a_script_that_leaves_its_slot_only_in_c_is_found(monkeypatch):
+    begin = ScriptSlot.begin
+
+    def serve_every_slot(slot, keys):
+        begin(slot, keys)
+        slot.states[:] = bytes(len(slot.states))
+
+    monkeypatch.setattr(ScriptSlot, "begin", serve_every_slot)
+    assert "differ" in first_failure("sharded")[1].kind
 
 
 # ------------------------------------------------------------------ reports

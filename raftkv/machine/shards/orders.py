@@ -7,10 +7,10 @@ their move, so each may be repeated or arrive late. Unless stated otherwise, the
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group
@@ -20,6 +20,8 @@ from raftkv.machine.shards.slot_map import SlotRange
 
 SHARDS: Final = b"shards"
 """The name under which this component's state is stored (:mod:`raftkv.machine.components`)."""
+Timestamp: TypeAlias = Annotated[int, Meta(ge=0, lt=1 << 48)]
+"""A time in milliseconds that a shard can adopt, with room to count on from there."""
 
 
 class _Order(Struct, frozen=True, tag=True):
@@ -79,7 +81,7 @@ class Take(_Order, frozen=True):
     first: Slot
     last: Slot
     epoch: Natural
-    stamp_ms: Natural
+    stamp_ms: Timestamp
     parts: Natural
 
 

@@ -14,6 +14,7 @@ from raftkv.machine.modes import modes_group
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.server.memory.eviction import EvictionSelector
+from raftkv.store.digest import digest_of
 from raftkv.store.slots import key_slot
 from raftkv.store.usage import MemoryUsage
 from raftkv.versions import V6
@@ -79,12 +80,36 @@ def test_packing_fails_if_the_state_is_replaced_between_two_parts(source):
         next(parts)
 
 
-def test_accounting_and_indexes_follow_the_keys(source, target):
+def test_accounting_indexes_and_digests_follow_the_keys(source, target):
     for shard in (source, target):
         shard.machine.keyspace.databases[0].ledger = MemoryAccounting(1)
-    source.run("SET a 1", "SET b 1", "HSET {a}h f v")
+        shard.run("JSON.INDEX ADD c $.n PREFIX j")
+    source.run("SET a 1 PX 900", "HSET {a}h f v", *(f"""JSON.SET j{{{tag}}} $ '{{"n":1}}'""" for tag in "ab"))
+
+    def used(shard):
+        usage = MemoryUsage(shard.machine.keyspace.databases[0], 1)
+        usage.update_sizes(1000)
+        return usage.ledger.total
+
+    before = used(source)
+    source.machine.digest(), target.machine.digest()  # fill the caches
     source.move(target)
-    assert [len(shard.machine.keyspace.databases[0].ledger) for shard in (source, target)] == [1, 2]
+    assert [len(shard.machine.keyspace.databases[0].ledger) for shard in (source, target)] == [1, 3]
+    assert used(source) + used(target) == before
+    for shard, key in ((source, b"j{b}"), (target, b"j{a}")):
+        (collection,) = shard.machine.keyspace.databases[0].collections.by_name.values()
+        assert ([*collection.keys], [len([*index.entries]) for index in collection.indexes]) == ([key], [1])
+        assert shard.machine.digest()[0] == digest_of(shard.machine.keyspace)
+
+
+def test_a_restored_shard_keeps_its_slots_and_resumes_its_move(source, target):
+    source.run("RPUSH a x y")
+    block(source, 1, "BLPOP a 0")
+    source.freeze()
+    source.machine.reset_for_new_cluster()
+    assert source.run("LPOP a") == ["WRONGSHARD"]
+    source.finish(target, source.stage(target))  # the blocked client's node is gone, and confirms nothing
+    assert target.read("LLEN a") == 1
 
 
 def test_sort_may_look_up_only_keys_of_its_own_slot(source):

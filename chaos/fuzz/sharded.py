@@ -1,0 +1,224 @@
+"""Runs a case on two shards while its slots move between them.
+
+* :class:`_Cluster` gives every entry to both shards, each a set of replicas that must agree, and adds the next order of
+  a move. So most commands meet owned, frozen and foreign slots.
+* :func:`_compare_with_one_shard` sends each command to the owner of its keys, and expects the replies and data of a
+  cluster in which nothing moves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from random import Random
+from typing import Final
+
+from chaos.fuzz.cases import Step, group_of
+from chaos.fuzz.checks import CheckError, check_equal
+from chaos.fuzz.replicated import Replicas
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import Argv
+from raftkv.commands.slots import data_command, slot_keys
+from raftkv.machine import batch
+from raftkv.machine.batch import Group, commands_in
+from raftkv.machine.idempotency import RECEIPTS
+from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards import orders
+from raftkv.machine.shards.directory import Directory, Shard
+from raftkv.machine.shards.guard import SlotError
+from raftkv.machine.shards.transfer import pack_slots
+from raftkv.protocol.encoder import encode, encode_commands
+from raftkv.protocol.parser import parse_commands
+from raftkv.store.slots import FOREIGN, key_slot
+from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import LATEST
+
+_TAGS: Final = (b"{a}", b"{b}")
+_SLOTS: Final = tuple(map(key_slot, _TAGS))
+_DIRECTORY: Final = Directory(1, (Shard(0, "c0"), Shard(1, "c1")))
+_STRAY_SHARE: Final = 0.02
+"""The share of keys that do not get the hash tag of their request."""
+
+
+# ------------------------------------------------------------------ generation
+def with_hash_tags(steps: Sequence[Step], rng: Random) -> list[Step]:
+    """Return the case with its keys in two slots, nearly always one for each request."""
+
+    def tagged(commands: Sequence[Argv], tag: bytes) -> list[Argv]:
+        found = []
+        for argv in commands:
+            script = unwrap_script(argv)
+            keys = slot_keys(data_command(script), script)
+            names = {key: _in_slot(key, rng.choice(_TAGS) if rng.random() < _STRAY_SHARE else tag) for key in keys}
+            found.append([argv[0], *(names.get(word, word) for word in argv[1:])])
+        return found
+
+    def request(group: Group, tag: bytes) -> Group:
+        commands = commands_in(group)
+        if group.kind in {batch.PLAIN, batch.TXN}:
+            commands = tagged(commands, tag)
+        elif group.kind == batch.WAITING:
+            commands[1:] = tagged(commands[1:], tag)
+        elif group.kind == batch.WATCH:
+            commands = [[_in_slot(key, tag) for key in commands[0]]]
+        elif group.kind == batch.ORDER and commands[0][0] == RECEIPTS:
+            commands[0][-1] = encode_commands(tagged(parse_commands(commands[0][-1]), tag))
+        elif group.kind == batch.ORDER and commands[0][1] == b"EVICT":
+            commands[0][4:] = [_in_slot(key, tag) for key in commands[0][4:]]
+        watches = tuple(replace(watched, key=_in_slot(watched.key, tag)) for watched in group.watches)
+        return group._replace(data=encode_commands(commands), watches=watches)
+
+    opening, fixtures = steps[0].groups
+    return [
+        steps[0]._replace(groups=[opening, *(request(fixtures, tag) for tag in _TAGS)]),
+        *(
+            step._replace(
+                groups=[request(group, rng.choice(_TAGS)) for group in step.groups],
+                reads=tagged(step.reads, rng.choice(_TAGS)),
+            )
+            for step in steps[1:]
+        ),
+    ]
+
+
+def _in_slot(key: bytes, tag: bytes) -> bytes:
+    return key.replace(b"{", b"(") + tag  # at the end, so that the prefixes of JSON indexes still match
+
+
+def _next_orders(machines: Sequence[StateMachine], rng: Random) -> Iterator[tuple[int, orders.Order]]:
+    """Yield the orders that advance, abort or begin each shard's move, with the shard that must apply them."""
+    for number, machine in enumerate(machines):
+        move, other = machine.shards.outgoing, 1 - number
+        if move is None:
+            slot = rng.choice(_SLOTS)
+            if rng.random() < 0.3:  # refused unless this shard owns the slot
+                yield number, orders.Freeze(slot, slot, other)
+            continue
+        known = machines[other].shards.incoming.get(number)
+        staged = known.parts if known is not None and known.move == move.id else None
+        if move.phase != "frozen" and staged == []:
+            yield number, orders.Done(move.id)
+        elif move.phase == "given":
+            yield other, orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
+        elif move.phase == "aborted":
+            yield other, orders.Discard(number, move.id)
+        elif rng.random() < 0.1:
+            yield number, orders.Abort(move.id)
+        else:
+            parts = [*pack_slots(machine, move.first, move.last)]
+            if staged is not None and len(staged) >= len(parts):
+                yield number, orders.Give(move.id, len(staged))
+            else:
+                for at, part in enumerate(parts):
+                    yield other, orders.Stage(number, move.id, move.first, move.last, at, part)
+
+
+def _contents(machine: StateMachine, slots: Sequence[int], now_ms: int) -> dict[tuple[int, bytes], tuple[bytes, int]]:
+    """Return the packed value and the deadline, or 0, of each key of ``slots`` that is alive at ``now_ms``."""
+    return {
+        (number, key): (value_type_of(value).pack(value), database.expiries.get(key, 0))
+        for number, database in enumerate(machine.keyspace.databases)
+        for slot in slots
+        for key, value in database.bucket(slot).items()
+        if database.expiries.get(key, now_ms + 1) > now_ms
+    }
+
+
+# ------------------------------------------------------------------ replicas of two shards
+class _Cluster:
+    def __init__(self) -> None:
+        self.shards = [Replicas(), Replicas()]
+
+    def apply(self, step: Step) -> None:
+        rng = Random(step.position)  # noqa: S311 -- seeded on purpose
+        machines = [shard.leader for shard in self.shards]
+        pending = [*_next_orders(machines, rng)]
+        for number, (shard, machine) in enumerate(zip(self.shards, machines, strict=True)):
+            mine = [order for applier, order in pending if applier == number]
+            at = rng.randrange(len(step.groups)) if step.groups else 0  # never last, where an alarm must be
+            if machine.shards.number is None:  # after the session is opened, so that its ID is the same on both shards
+                mine, at = [orders.Enlist(number, _DIRECTORY)], sum(group.kind == batch.OPEN for group in step.groups)
+            groups = [*step.groups[:at], *map(orders.order_group, mine), *step.groups[at:]]
+            move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
+            now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
+            before = _contents(machine, frozen, now_ms)
+            shard.apply(step._replace(groups=groups))
+            if machine.shards.outgoing == move:
+                check_equal("a frozen slot has changed", before, _contents(machine, frozen, now_ms))
+            _check_no_foreign_keys(machine)
+        for slot in _SLOTS:
+            if all(machine.shards.map.owner(slot) == machine.shards.number for machine in machines):
+                raise CheckError("a slot has two owners", str(slot))
+
+
+def _check_no_foreign_keys(machine: StateMachine) -> None:
+    states = machine.keyspace.slot_states
+    for database in machine.keyspace.databases:
+        if states is not None and database.size and any(states[slot] == FOREIGN for slot in database.used_slots()):
+            raise CheckError("a shard holds keys of another")
+
+
+# ------------------------------------------------------------------ moving changes nothing
+class _Log:
+    """Applies entries to several machines with one counter, so that a command can have the same index on two."""
+
+    def __init__(self) -> None:
+        self.index = self.now_ms = 0
+
+    def apply(self, machine: StateMachine, group: Group, *, advance: bool = True) -> object:
+        self.index += advance
+        return machine.apply(self.index, batch.header(self.now_ms, LATEST) + batch.encode_group(group))[0]
+
+    def step_moves(self, machines: Sequence[StateMachine], rng: Random) -> None:
+        for number, order in [*_next_orders(machines, rng)]:
+            self.apply(machines[number], orders.order_group(order))
+
+
+def _compare_with_one_shard(steps: Sequence[Step]) -> None:
+    log, unmoved, machines = _Log(), StateMachine(), [StateMachine(), StateMachine()]
+    for number, machine in ((0, unmoved), *enumerate(machines)):
+        log.apply(machine, orders.order_group(orders.Enlist(number, _DIRECTORY)))
+    for step in steps:
+        rng = Random(step.position)  # noqa: S311 -- seeded on purpose
+        log.now_ms = max(log.now_ms, step.timestamp_ms)
+        for database, argv in _keyed_commands(step):
+            if rng.random() < 0.1:
+                log.step_moves(machines, rng)
+            group = group_of(batch.PLAIN, database, [argv])
+            while (found := _run_on_owner(log, machines, group)) is None:
+                log.step_moves(machines, rng)
+            check_equal("a move changed a reply", encode(log.apply(unmoved, group, advance=False), 3), found)
+    while any(machine.shards.outgoing and machine.shards.outgoing.phase == "given" for machine in machines):
+        log.step_moves(machines, Random(log.index))  # noqa: S311 -- seeded on purpose
+    moved = _contents(machines[0], _SLOTS, log.now_ms) | _contents(machines[1], _SLOTS, log.now_ms)
+    check_equal(
+        "a move changed the data", sorted(_contents(unmoved, _SLOTS, log.now_ms).items()), sorted(moved.items())
+    )
+
+
+def _run_on_owner(log: _Log, machines: Sequence[StateMachine], group: Group) -> bytes | None:
+    for machine in machines:
+        replies = log.apply(machine, group)
+        assert isinstance(replies, list)
+        if not isinstance(replies[0], SlotError):
+            return encode(replies, 3)
+    return None
+
+
+def _keyed_commands(step: Step) -> Iterator[tuple[int, Argv]]:
+    """Yield the commands whose effect depends on their keys alone, with their database."""
+    for group in step.groups:
+        for argv in commands_in(group) if group.kind in {batch.PLAIN, batch.TXN} else ():
+            command = data_command(argv)
+            if command is not None and command.group != "scripting" and command.keys_of(argv):
+                yield group.database, argv
+
+
+def run(steps: Sequence[Step]) -> None:
+    """Run the steps on two shards. Raises CheckError if a check fails."""
+    cluster = _Cluster()
+    for step in steps:
+        cluster.apply(step)
+    for shard in cluster.shards:
+        shard.check_round_trips(shard.leader)
+    _compare_with_one_shard(steps)
