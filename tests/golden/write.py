@@ -70,6 +70,10 @@ from raftkv.machine.idempotency import idempotent_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.memory import evict_group, full_group, settings_group
 from raftkv.machine.modes import modes_group
+from raftkv.machine.shards import orders
+from raftkv.machine.shards.directory import Directory, Shard, ShardMember, Transfer
+from raftkv.machine.shards.slot_map import SlotRange
+from raftkv.machine.shards.transfer import pack_slots
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, members
@@ -80,7 +84,7 @@ from raftkv.protocol.encoder import encode_command, encode_commands
 from raftkv.server.access import files
 from raftkv.store.rdb.rebuild import index_commands
 from raftkv.store.value_types.registry import newest_snapshot_version
-from raftkv.versions import V4
+from raftkv.versions import V4, V7
 
 HERE = Path(__file__).parent
 STAMP_MS = 1_700_000_000_000
@@ -246,6 +250,47 @@ def write_entries(path: Path) -> None:
     path.write_bytes(writer.finish()[1])
 
 
+def shard_orders() -> list[orders.Order]:
+    """Return an order of every kind. Applied in turn, they leave a new shard with moves in both directions."""
+    members = (ShardMember("n1", "h1:1", "h1:2"),)
+    shards = (Shard(0, "c0", members), Shard(1, "c1", state="joining"))
+    directory = Directory(1, shards, id="sharded")
+    source = StateMachine()
+    keys = plain_group(*(row.encode().split() for row in (*STREAM, DOCUMENTS[0], "SET text value PX 9000", "SADD s 1")))
+    named = idempotent_group(b"ada", b"n", b"p", [[b"INCR", b"n"]], database=2, proto=2, window_ms=9000, capacity=999)
+    groups = (keys, named, orders.order_group(orders.Enlist(0, directory)))
+    source.apply(1, header(STAMP_MS, V7) + b"".join(map(encode_group, groups)))
+    (taken,), (staged,) = pack_slots(source, 0, 9999), pack_slots(source, 10000, 16383)
+    return [
+        orders.Enlist(1, directory),
+        orders.SetDirectory(Directory(2, shards, (Transfer(0, 16383, 1),), force=True, running=True, id="sharded")),
+        orders.Learn((SlotRange(16000, 16383, 2, 5),)),
+        orders.Stage(0, 7, 0, 9999, 0, taken),
+        orders.Take(0, 7, 0, 9999, 1, STAMP_MS, 1),
+        orders.Discard(2, 3),
+        orders.Stage(0, 8, 10000, 16383, 0, staged),
+        orders.Freeze(0, 9, 0),
+        orders.Abort(STAMP_MS),
+        orders.Done(STAMP_MS),
+        orders.Freeze(0, 19, 0),
+        orders.Give(STAMP_MS + 1, 1),
+    ]
+
+
+def write_shard_orders(path: Path) -> None:
+    groups = map(orders.order_group, shard_orders())
+    path.write_bytes(header(STAMP_MS, V7) + b"".join(map(encode_group, groups)))
+
+
+def write_shard_snapshot(path: Path) -> None:
+    machine = StateMachine()
+    write_shard_orders(path)
+    machine.apply(10, path.read_bytes())
+    writer = SnapshotStore(str(path.parent)).begin(SnapshotMeta(10, 4, wrap(MEMBERS, b"\x01")))
+    writer.write(b"".join(machine.dump()))
+    (path.parent / writer.commit().name).rename(path)
+
+
 def write_batch(path: Path, version: int) -> None:
     """Write one batch entry with commands that are allowed from ``version`` on."""
     if version == 4:
@@ -353,6 +398,7 @@ def read_snapshot(path: Path) -> Any:
             for strikes in machine.quarantine.strikes.values()
         ],
         "origins": machine.origins.last,
+        "shards": _shard_state(machine),
         "functions": [[name.decode(), text.decode()] for name, text in functions],
     }
     return {
@@ -366,6 +412,24 @@ def read_snapshot(path: Path) -> Any:
         "alarms": [list(alarm) for alarm in machine.alarms.active],
         "keys": list(as_json(loaded.keyspace)),
     } | {name: value for name, value in found.items() if value}
+
+
+def read_shard_orders(path: Path) -> Any:
+    """Apply the orders to a new shard, and describe the result."""
+    machine = StateMachine()
+    return {
+        "results": machine.apply(10, path.read_bytes()),
+        "shards": _shard_state(machine),
+        "keys": list(as_json(machine.keyspace)),
+        "receipts": {name.hex(): item.hex() for name, item in machine.idempotency.by_name.items()},
+    }
+
+
+def _shard_state(machine: StateMachine) -> Any:
+    state = machine.shards
+    if state.number is None:
+        return None
+    return msgspec.to_builtins([state.number, state.directory, state.map.ranges(), state.outgoing, state.incoming])
 
 
 def _users(roster: UserTable) -> Any:
@@ -455,6 +519,7 @@ READERS = {
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
     "progress": read_progress,
+    "orders": read_shard_orders,
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
 """The reader for each golden file, keyed by the first word of its name."""
@@ -500,6 +565,8 @@ def current() -> Iterator[tuple[str, Any]]:
         b"ada", b"name", b"print", [[b"LPOP", b"list"]], database=0, proto=2, window_ms=600_000, capacity=1 << 20
     )
     yield "snapshot-1-state-5-receipts", lambda path: write_snapshot(path, named)
+    yield "snapshot-1-state-6-shards", write_shard_snapshot
+    yield f"orders-{V7}", write_shard_orders
     kinds = ("1", "1-log", "1-moving", "1-without-disk", str(persistence.directory.FORMAT_VERSION), "2-aside")
     for kind in kinds:
         yield f"identity-{kind}", lambda path, item=kind: write_identity(path, item)

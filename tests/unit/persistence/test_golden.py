@@ -111,6 +111,7 @@ def test_what_is_written_today_is_the_same(name, tmp_path):
         "batch-4",
         "eventual-2",
         "eventual-3",
+        "orders-7",
         "log-1",
         "log-2",
         "identity-1",
