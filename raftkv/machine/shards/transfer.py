@@ -19,11 +19,22 @@ from raftkv.machine.idempotency import IdempotencyCache, belongs_to
 from raftkv.machine.modes import EventualPlaceholder
 from raftkv.store.keyspace import DATABASES, Database, Keyspace
 from raftkv.store.slots import key_slot
+from raftkv.store.value_types.base import ContainerType
 from raftkv.store.value_types.registry import BY_NUMBER, value_type_of
 
 PART_BYTES: Final = 256 * 1024
 PART_KEYS: Final = 4096
 """A part ends at either limit, so that packing or installing it takes a few milliseconds."""
+_UNREADABLE: Final = (
+    msgspec.DecodeError,
+    struct.error,
+    ValueError,
+    LookupError,
+    OverflowError,
+    RecursionError,
+    InvariantError,
+    CommandError,
+)
 
 
 class _Table(msgspec.Struct, array_like=True):
@@ -97,11 +108,14 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range) -> None:
     """Raise CommandError unless :func:`install_part` would succeed, with data of the given slots only."""
     try:
         part = msgspec.msgpack.decode(data, type=_Part)
-        keys = [key for table in part.tables for key, _ in _items(table)]
-    except (msgspec.DecodeError, struct.error, ValueError, LookupError, RecursionError, InvariantError, CommandError):
+        items = [item for table in part.tables for item in _items(table)]
+    except _UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
+    if any(isinstance(value_type_of(value), ContainerType) and not len(value) for _, value in items):
+        raise CommandError("a staged key is an empty container")
     if not (
-        all(key_slot(key) in slots for key in keys) and all(belongs_to(item, slots) for item in part.records.values())
+        all(key_slot(key) in slots for key, _ in items)
+        and all(belongs_to(item, slots) for item in part.records.values())
     ):
         raise CommandError("the staged keys do not belong to the slots of their move")
     if any(isinstance(keyspace.databases[table.database], EventualPlaceholder) for table in part.tables):

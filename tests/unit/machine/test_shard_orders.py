@@ -1,5 +1,6 @@
 """Orders that are lost, repeated, late, senseless or damaged never halt a shard or give a slot two owners."""
 
+from collections import deque
 from random import Random
 
 import msgspec
@@ -17,6 +18,8 @@ from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.store.slots import SLOTS
+from raftkv.store.value_types.lists import LIST
+from raftkv.store.value_types.streams import STREAM
 from tests.repetition import soak_after
 from tests.unit.machine.shard_machines import DIRECTORY, SLOT, ShardMachine, group_of
 from tests.unit.persistence.test_decoders_fuzz import FUZZ, mutated, mutations
@@ -151,6 +154,16 @@ def test_a_damaged_part_is_refused_or_can_be_taken(part, mutation):
     if isinstance(target.order(orders.Stage(0, 1, *EVERY_SLOT, 0, mutated(part, mutation))), int):
         assert isinstance(target.order(orders.Take(0, 1, *EVERY_SLOT, 1, 1000, 1)), int)
         assert_survives_a_restart(target)
+
+
+@pytest.mark.parametrize(
+    ("number", "packed"),
+    [(LIST.number, LIST.pack(deque())), (STREAM.number, OVERFLOW), (99, b"")],
+    ids=["empty", "huge length", "unknown type"],
+)
+def test_a_part_with_an_impossible_value_is_refused(number, packed):
+    data = msgspec.msgpack.encode([[[0, [b"a"], [number], [packed]]]])
+    assert isinstance(ShardMachine(1).order(orders.Stage(0, 1, SLOT, SLOT, 0, data)), CommandError)
 
 
 @FUZZ
