@@ -19,8 +19,6 @@ Address = tuple[str, int]
 REQUEST_TIMEOUT_S: Final = 1.0
 POLL_S: Final = 0.05
 """Polling interval while waiting for a leader."""
-PROBE_KEY: Final = "raftkv:probe"
-"""A key that is only ever read: a successful linearizable GET of any key proves that a leader is serving."""
 
 
 def status(
@@ -40,7 +38,7 @@ def serves(address: Address, *, password: str = "", user: str = "", timeout_s: f
     try:
         with Connection(*address, timeout_s=timeout_s) as connection:
             connection.handshake(password=password, user=user)
-            return not isinstance(connection.call("GET", PROBE_KEY), ErrorText)
+            return not isinstance(connection.call("DBSIZE"), ErrorText)
     except (OSError, RaftKVError):
         return False
 

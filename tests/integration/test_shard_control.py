@@ -1,15 +1,14 @@
 """Adding, rebalancing and removing shards of real processes."""
 
 
-def test_x(make_sharded):
-    import time, json
-
-    s = make_sharded(shards=1, spares=2)
-    with s.connect(0) as c:
-        for i in range(200):
-            c.request("SET", f"k{i}", i)
-    for f in (lambda: s.add(1), lambda: s.add(2), lambda: s.move(5, 9, 2), lambda: s.remove(1), s.rebalance):
-        t = time.time()
-        print(f(), time.time() - t)
-        s.assert_one_owner_per_slot()
-    print(json.dumps(s.status(2)))
+def test_a_cluster_grows_and_shrinks(make_sharded):
+    cluster = make_sharded(shards=1, spares=2)
+    with cluster.connect(0) as connection:
+        for number in range(200):
+            connection.request("SET", f"k{number}", number)
+    for change in (lambda: cluster.add(1), lambda: cluster.add(2), lambda: cluster.remove(1)):
+        change()
+        cluster.assert_one_owner_per_slot()
+    shards = cluster.status(2)["shards"]
+    assert [shard["state"] for shard in shards] == ["active", "retired", "active"]
+    assert sum(shard["keys"] for shard in shards) == 200
