@@ -1,0 +1,112 @@
+"""Builds the reply to ``RAFT.SHARDS STATUS`` by asking every shard, so it works on any node and without shard 0."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any, TypeAlias
+
+from msgspec.structs import asdict
+
+from raftkv.errors import RaftKVError
+from raftkv.machine.shards.directory import Directory
+from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.machine.shards.state import Move
+from raftkv.server.shards.gossip import Gossip
+from raftkv.server.shards.messages import Description, ShardReport
+from raftkv.server.shards.replica import Replica
+from raftkv.server.shards.sizes import total_size
+from raftkv.server.shards.tasks import gather
+from raftkv.server.shards.view import ClusterView, ShardView
+
+Json: TypeAlias = dict[str, Any]
+
+
+async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip) -> Json:
+    if replica.state.number is None:
+        return _unsharded(replica)
+    answers: dict[int, Description | RaftKVError] = {}
+    # Shard 0's answer may list shards that this node did not know.
+    while numbers := [shard.number for shard in view.shards() if shard.number not in answers]:
+        answers.update(zip(numbers, await gather(replica.call_later, map(gossip.describe, numbers)), strict=True))
+    directory, ranges = view.directory, view.ranges()
+    reports = [answer.report for answer in answers.values() if isinstance(answer, Description)]
+    shards = [
+        _shard(shard, ranges, answers.get(shard.number))
+        for shard in filter(None, (view.shard(listed.number) for listed in directory.shards))
+    ]
+    errors = [error for report in reports for error in report.errors]
+    errors += [shard["error"] for shard in shards if shard["error"] and shard["state"] in ("active", "draining")]
+    errors += _duplicate_ids(view.shards())
+    return _status(directory, shards, ranges, reports, errors)
+
+
+def _unsharded(replica: Replica) -> Json:
+    status, ranges = replica.status(), replica.state.map.ranges()
+    shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None)
+    shard["keys"], shard["bytes"] = total_size(replica.machine.keyspace)
+    return _status(Directory(), [shard], ranges, [], [])
+
+
+def _status(
+    directory: Directory, shards: list[Json], ranges: list[SlotRange], reports: list[ShardReport], errors: list[str]
+) -> Json:
+    owners, plan = SlotMap(ranges).owners, directory.plan
+    passed = [report.last_error for report in reports if report.last_error and plan]
+    return {
+        "enabled": bool(directory.shards),
+        "revision": directory.revision,
+        "phase": _phase(directory, reports),
+        "force": directory.force,
+        "shards": shards,
+        "plan": [asdict(item) for item in plan],
+        "progress": {
+            "slots_total": sum(item.last + 1 - item.first for item in plan),
+            "slots_moved": sum(owners[item.first : item.last + 1].count(item.target) for item in plan),
+        },
+        "moves": [_move(report.status.number, report.move) for report in reports if report.move is not None],
+        "errors": errors,
+        "last_error": next(iter(errors + passed), ""),
+    }
+
+
+def _shard(shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None) -> Json:
+    description = answer if isinstance(answer, Description) else None
+    owned = [[item.first, item.last] for item in ranges if item.shard == shard.number]
+    return {
+        "number": shard.number,
+        "state": shard.state,
+        "cluster_id": shard.cluster_id,
+        "leader": "" if shard.state == "retired" else shard.leader,
+        "members": [asdict(member) for member in shard.members],
+        "ranges": owned,
+        "slots": sum(last + 1 - first for first, last in owned),
+        "keys": description.keys if description else 0,
+        "bytes": description.bytes if description else 0,
+        "sessions": description.report.sessions if description else 0,
+        "error": answer.message if isinstance(answer, RaftKVError) else "",
+    }
+
+
+def _move(source: int, move: Move) -> Json:
+    return {"source": source, "target": move.target, "first": move.first, "last": move.last, "phase": move.phase}
+
+
+def _phase(directory: Directory, reports: list[ShardReport]) -> str:
+    """A plan is over once every shard that answers accepts flushes again, and none is about to change its state."""
+    if directory.is_busy and not directory.cancelled:
+        return "moving" if directory.running else "preparing"
+    draining = {shard.number for shard in directory.shards if shard.state == "draining"}
+    is_settling = any(
+        report.rebalancing or (report.status.number in draining and (report.ranges or not report.sessions))
+        for report in reports
+    )
+    return "finishing" if directory.cancelled or is_settling else "idle"
+
+
+def _duplicate_ids(shards: list[ShardView]) -> list[str]:
+    counts = Counter(member.node_id for shard in shards for member in shard.members)
+    return [
+        f"several shards have a node '{node_id}', which cluster clients cannot tell apart; replace one of them"
+        for node_id, count in counts.items()
+        if count > 1
+    ]
