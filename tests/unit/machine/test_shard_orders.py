@@ -18,6 +18,7 @@ from raftkv.machine.shards.directory import Directory
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
 from raftkv.machine.shards.transfer import pack_slots
 from raftkv.store.slots import SLOTS
+from raftkv.store.stream import Stream
 from raftkv.store.value_types.lists import LIST
 from raftkv.store.value_types.streams import STREAM
 from tests.repetition import soak_after
@@ -156,9 +157,15 @@ def test_a_damaged_part_is_refused_or_can_be_taken(part, mutation):
         assert_survives_a_restart(target)
 
 
+def stream_of_length(length):
+    stream = Stream()
+    stream._counts[:8] = length.to_bytes(8)
+    return STREAM.pack(stream)
+
+
 @pytest.mark.parametrize(
     ("number", "packed"),
-    [(LIST.number, LIST.pack(deque())), (STREAM.number, OVERFLOW), (99, b"")],
+    [(LIST.number, LIST.pack(deque())), (STREAM.number, stream_of_length((1 << 64) - 1)), (99, b"")],
     ids=["empty", "huge length", "unknown type"],
 )
 def test_a_part_with_an_impossible_value_is_refused(number, packed):
