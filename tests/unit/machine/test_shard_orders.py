@@ -157,15 +157,15 @@ def test_a_damaged_part_is_refused_or_can_be_taken(part, mutation):
         assert_survives_a_restart(target)
 
 
-def stream_of_length(length):
+def stream_with_huge_counts():
     stream = Stream()
-    stream._counts[:8] = length.to_bytes(8)
+    stream._counts[:] = b"\xff" * len(stream._counts)
     return STREAM.pack(stream)
 
 
 @pytest.mark.parametrize(
     ("number", "packed"),
-    [(LIST.number, LIST.pack(deque())), (STREAM.number, stream_of_length((1 << 64) - 1)), (99, b"")],
+    [(LIST.number, LIST.pack(deque())), (STREAM.number, stream_with_huge_counts()), (99, b"")],
     ids=["empty", "huge length", "unknown type"],
 )
 def test_a_part_with_an_impossible_value_is_refused(number, packed):
