@@ -53,17 +53,20 @@ class BlockedCommand:
                 async for _ in router.attempts():
                     began = self._loop.time()
                     reply = await self._wait_at(shard, argv, is_resent=is_resent)
-                    if (redirect := router.redirect_in(reply)) is None:
-                        return reply
-                    shard, is_resent = redirect.shard, True
-                    if self._loop.time() - began > UNBLOCK_S:  # it was blocked there, so this is another move
+                    if reply is not None:
+                        if (redirect := router.redirect_in(reply)) is None:
+                            return reply
+                        shard = redirect.shard
+                    is_resent = True
+                    if self._loop.time() - began > UNBLOCK_S:  # it was blocked there, so this is another move or failure
                         break
                 else:
                     raise BusyError(STILL_MOVING)
         except RaftKVError as error:
             return encode(error, 2)
 
-    async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes:
+    async def _wait_at(self, shard: int, argv: Argv, *, is_resent: bool) -> bytes | None:
+        """Return the shard's reply, or None if the connection was lost and the command only reads."""
         pool = self._router.pool
         upstream = self._upstream = await pool.lease(Destination(shard, self._sender.user))
         upstream.is_patient = True
@@ -78,9 +81,9 @@ class BlockedCommand:
             if self._timer is not None:
                 self._timer.cancel()
             pool.release(upstream)
-        if cause:
-            raise lost(shard, cause, writes=self._resolved.command.write)
-        return reply
+        if cause and self._resolved.command.write:
+            raise lost(shard, cause, writes=True)
+        return None if cause else reply
 
     async def _pin_last_ids(self) -> Argv:
         """Replace each ``$`` of XREAD by the stream's last id. After a move, ``$`` would skip entries."""

@@ -115,7 +115,8 @@ class ProxiedConnection(Connection):
         self.reader = self.writer = paths
 
     def _select_raft_paths(self) -> None:
-        self.reader = self.node.readers.linearizable  # the base class keeps a reader of the same consistency
+        if self._paths is not None and self.reader is self._paths:
+            self.reader = self._paths.local[0]  # the base class keeps a reader of the same consistency
         super()._select_raft_paths()
 
     def _begin_relaying(self) -> ShardPaths:

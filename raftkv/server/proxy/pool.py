@@ -146,7 +146,9 @@ class Pool:
         node = self._node
         # A member answers within two timeouts: one for a move of the slot, and one for the command.
         limit_s = 2 * node.settings.request_timeout_ms / 1000 + GRACE_S
-        down = {item.node_id for shard in node.shards.shards() for item in shard.members if not item.reachable}
+        views = node.shards.shards()
+        down = {item.node_id for view in views for item in view.members if not item.reachable}
+        down -= {view.leader for view in views}
         for upstream in list(self._open):
             if upstream.writer is None or node.now - upstream.since < limit_s:
                 continue

@@ -53,10 +53,10 @@ class UpstreamReceiver(RelayedConnection):
         if (found := decode_frame(data)) is None:
             self._frame = data
             return b""
-        self._adopt(found[0])
+        self._enter_context(found[0])
         return found[1]
 
-    def _adopt(self, context: Context) -> None:
+    def _enter_context(self, context: Context) -> None:
         client = self.client
         client.db, client.proto, client.name, client.address = context.db, context.proto, context.name, context.address
         client.consistency = LINEARIZABLE if context.consistency == LINEARIZABLE else context.consistency

@@ -176,7 +176,8 @@ class _Feed:
         commands = [[_PREFIXES[kind] + b"UNSUBSCRIBE", name] for kind, name in dropped]
         commands += ([_PREFIXES[kind] + b"SUBSCRIBE", name] for kind, name in added)
         if commands:
-            context = sender_of(self._client, LINEARIZABLE).but(proto=3).context
+            # The client's own node checks its permissions, and disconnects it if they are withdrawn.
+            context = sender_of(self._client, LINEARIZABLE).but(proto=3, unrestricted=True).context
             self.upstream.write(context, encode_commands(commands))
         self._awaited += len(added)
         if self._awaited:

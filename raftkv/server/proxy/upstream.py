@@ -63,7 +63,8 @@ class Upstream(asyncio.Protocol):
         """Send commands without waiting for replies."""
         if context is not self.context and context != self.context:
             data = encode_frame(context) + data
-            self.context = None if context.multi else context  # a transaction changes the other end's state
+            # The other end leaves these states by itself: at EXEC, and when the user's rules change.
+            self.context = None if context.multi or context.unrestricted else context
         self.transport.write(data)
 
     def abort(self, cause: str = "the proxy closed the connection") -> None:

@@ -73,6 +73,24 @@ def test_growing_from_an_unsharded_cluster_is_invisible(make_sharded):
         assert subscriber.read() == [b"smessage", b"a", b"hello"]
 
 
+def test_clients_that_share_batches_follow_moves(sharded):
+    clients, rounds = [sharded.connect_proxy() for _ in range(20)], iter(range(1, 10**9))
+    names = [b"{a}%d" % at if at % 2 else NAMES[at] for at in range(len(clients))]
+
+    def increment():
+        count = next(rounds)
+        for verb, expected in (("INCR", count), ("GET", b"%d" % count)):
+            for client, name in zip(clients, names, strict=True):
+                client.send(encode((verb, name)))
+            assert [client.read() for client in clients] == [expected] * len(clients)
+
+    with repeating(increment):
+        for _ in range(6):
+            sharded.move_key("a", 1 - sharded.owner("a"))
+    for client in clients:
+        client.close()
+
+
 def test_an_unanswered_write_is_not_sent_again(make_sharded):
     sharded = make_sharded(2, proxy=True, request_timeout_ms=500)
     here, there = sharded.key_in(0), sharded.key_in(1)
@@ -94,7 +112,11 @@ def test_an_unanswered_write_is_not_sent_again(make_sharded):
 def test_a_shard_fails_over(make_sharded):
     sharded = make_sharded(2, nodes=3, proxy=True, fsync="no")
     key, outcomes = sharded.key_in(1), []
-    with sharded.connect_proxy() as proxy:
+    stream = sharded.key_in(1, "stream").encode()
+    with sharded.connect_proxy() as proxy, sharded.connect_proxy() as reader:
+        reader.send(encode(("XREAD", "BLOCK", 0, "STREAMS", stream, "$")))
+        with sharded.connect(1) as direct:
+            wait_until(lambda: b"blocked_clients:1" in direct.request("INFO", "clients"), "the reader has blocked")
         with repeating(lambda: outcomes.append(proxy.call("INCR", key))):
             wait_until(lambda: outcomes, "the first write")
             sharded[1].kill(sharded[1].leader())
@@ -104,3 +126,5 @@ def test_a_shard_fails_over(make_sharded):
         unknown = sum(str(item).startswith("UNKNOWN") for item in outcomes)
         assert counts == sorted(set(counts))
         assert len(counts) <= int(proxy.request("GET", key)) <= len(counts) + unknown
+        proxy.request("XADD", stream, "1-0", "field", "value")
+        assert reader.read() == [[stream, [[b"1-0", [b"field", b"value"]]]]]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 
 import pytest
@@ -26,15 +27,10 @@ def fill(connection):
 
 
 def wait_blocked(sharded, key):
-    """Wait until the proxy's connection to the owner of the key has blocked."""
+    """Wait until a proxy's connection to the owner of the key has blocked."""
     with sharded.connect(sharded.owner(key)) as direct:
-        wait_until(
-            lambda: b"laddr=?:0" in (found := blocked_lines(direct)) or (found and sharded.owner(key)), "blocked"
-        )
-
-
-def blocked_lines(connection):
-    return b"".join(line for line in connection.request("CLIENT", "LIST").splitlines() if b" flags=b " in line)
+        upstream = rb"laddr=(?!127.0.0.1:%d ).* flags=b " % sharded.proxy_ports[0][0]
+        wait_until(lambda: re.search(upstream, direct.request("CLIENT", "LIST")), "the command has blocked")
 
 
 def test_a_pipeline_is_split_and_answered_in_order(sharded, proxy, other):
