@@ -36,12 +36,12 @@ def run_blocking(
     client, node, argv = connection.client, connection.node, resolved.argv
     connection.suspend()
     client.blocked_command = argv
-    had_hung_up, started = _has_hung_up(connection), node.clock.monotonic()
+    had_hung_up, started = has_hung_up(connection), node.clock.monotonic()
     client.socket_state.last_command = resolved.command.full_name
 
     def done(reply: EncodedReply | None, error: RaftKVError | None) -> bool:
         try:
-            if client.closing or (client.blocked and _has_hung_up(connection)):
+            if client.closing or (client.blocked and has_hung_up(connection)):
                 return False
             client.blocked, client.blocked_command = False, None
             value = error if reply is None else _reply(reply[client.proto - 2])
@@ -79,7 +79,7 @@ def run_blocking(
     node.blocked_clients.block(client.id, BlockedRequest(argv, client.db, timeout_ms, done, on_blocked, run))
 
 
-def _has_hung_up(connection: ReplySequencer) -> bool:
+def has_hung_up(connection: ReplySequencer) -> bool:
     """Return whether the peer has closed the connection, even if the event loop has not noticed yet."""
     if connection.transport.is_closing():
         return True
