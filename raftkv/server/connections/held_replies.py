@@ -35,7 +35,7 @@ class HoldingConnection(Redirected, Protocol):
 class HeldRequest(PendingRequest):
     """A request whose encoded replies stay with it until its connection sends them."""
 
-    __slots__ = ("reply",)
+    __slots__ = ("counts", "reply")
 
     reply: bytes | None
 
@@ -112,10 +112,14 @@ class HeldReplies:
                 verdicts[slot] = self._redirector.for_session(self._connection, slot, verdicts[slot])
         for outcome in self._outcomes:
             self._replace(outcome, verdicts)
-        self._repeated = outcome = next((outcome for outcome in self._outcomes if outcome.refused), None)
-        if outcome is None:
+        self._repeated = next((outcome for outcome in self._outcomes if outcome.refused), None)
+        if self._repeated is None:
             self._finish()
-            return
+        else:
+            self._repeat(self._repeated)
+
+    def _repeat(self, outcome: _Outcome) -> None:
+        """Run the refused commands of a request again. The statistics have counted them already."""
         request = outcome.request
         request.reply = None
         if request.group is None:

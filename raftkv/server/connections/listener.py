@@ -66,9 +66,9 @@ class ClientListener:
         self.loading_clients: set[LoadingConnection] = set()
         """The connections that currently get ``-LOADING``."""
 
-    async def listen(self) -> None:
-        """Start listening. Raises OSError if the address is in use."""
-        host, port = split_address(self.settings.listen)
+    async def listen(self, address: str = "") -> None:
+        """Listen on ``address``, by default the setting ``listen``. Raises OSError if the address is in use."""
+        host, port = split_address(address or self.settings.listen)
         self._server = await asyncio.get_running_loop().create_server(
             self._accept, listening_hosts(host), port, backlog=self.settings.tcp_backlog, reuse_address=True
         )

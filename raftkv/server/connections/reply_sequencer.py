@@ -387,7 +387,7 @@ class ReplySequencer(ReplyWriter):
 class PendingPipeline(HeldRequest):
     """A pending request for the commands of one pipeline."""
 
-    __slots__ = ("_connection", "client", "counts", "mute")
+    __slots__ = ("_connection", "client", "mute")
 
     encoded = True
 

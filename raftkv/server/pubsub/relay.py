@@ -18,7 +18,7 @@ from raftkv.server.pubsub.service import PubSub
 from raftkv.server.shards import Method, ShardService
 from raftkv.server.telemetry import Logger
 
-PUBLISH: Final = Method("publish", list[tuple[bytes, bytes]], int, repeatable=False)
+PUBLISH: Final = Method[list[tuple[bytes, bytes]], int]("publish", list[tuple[bytes, bytes]], int, repeatable=False)
 QUEUED_BYTES_MAX: Final = 8 * 1024 * 1024
 """Further messages for a shard are dropped while this much is waiting for it."""
 _OVERHEAD_BYTES: Final = 100
