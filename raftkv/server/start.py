@@ -30,7 +30,6 @@ from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_
 from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
-from raftkv.server.proxy import ProxyListener
 from raftkv.server.telemetry import AbandonedError, LogFile, Metrics, Progress, logs, report_progress
 from raftkv.server.tls import NodeTls
 from raftkv.util.clock import Clock, SystemClock
@@ -100,7 +99,7 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     access.replace_users(bootstrap_users.cached.users | bootstrap_users.initial_users)
     tls = NodeTls(settings, logs.get_logger("raftkv.tls"), clock.monotonic)
     listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
-    proxy_listener = ProxyListener(settings, clients, metrics, progress, access, tls.port("clients"))
+    proxy_listener = ClientListener(settings, clients, metrics, progress, access, tls.port("clients"))
     http = HttpServer(settings.http_listen, tls.port("http"))
     # The API shares the client port's TLS settings, so it cannot be used to bypass client certificates.
     api_server = HttpServer(
@@ -111,7 +110,8 @@ async def _serve(settings: Settings, directory: DataDirectory) -> int:
     reporter = asyncio.create_task(report_progress(progress, logs.get_logger("raftkv.server"), terminal))
     try:
         await listener.listen()
-        await proxy_listener.listen()
+        if settings.proxy_listen:
+            await proxy_listener.listen(settings.proxy_listen)
         await http.start(make_starting_app(settings.node_id, progress))
         api = await _start_api(settings, api_server)
         found = await _recover(settings, directory, clock, metrics, progress, stop)
@@ -192,7 +192,7 @@ async def _recover(
 async def _run_node(
     node: ServerNode,
     listener: ClientListener,
-    proxy_listener: ProxyListener,
+    proxy_listener: ClientListener,
     http: HttpServer,
     api: Api | None,
     stop: asyncio.Event,

@@ -76,7 +76,7 @@ SERVER_MAY_IMPORT: Final = {
     "process": "runtime telemetry tls analytics client_state access",
     "group": "runtime telemetry analytics faults writes reads disk redis_replicas pubsub watch tracking access blocking memory eventual process shards handover",
     "node": "runtime telemetry tls client_state disk pubsub access memory eventual commands connections monitoring proxy process group shards",
-    "start": "telemetry tls client_state disk access memory eventual connections monitoring proxy http_api node",
+    "start": "telemetry tls client_state disk access memory eventual connections monitoring http_api node",
 }
 """The same for the packages inside ``raftkv.server``, which import each other only through ``__init__``."""
 IMPORTED_BY_MODULE: Final = frozenset({"commands"})

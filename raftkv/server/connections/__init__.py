@@ -1,8 +1,7 @@
 """Client connections: the listener, command dispatch and reply ordering."""
 
 from raftkv.server.connections.batch_reader import BatchReader
-from raftkv.server.connections.blocking import _has_hung_up as has_hung_up
-from raftkv.server.connections.blocking import blocking_timeout_ms
+from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener

@@ -58,7 +58,9 @@ class BlockedCommand:
                             return reply
                         shard = redirect.shard
                     is_resent = True
-                    if self._loop.time() - began > UNBLOCK_S:  # it was blocked there, so this is another move or failure
+                    if (
+                        self._loop.time() - began > UNBLOCK_S
+                    ):  # it was blocked there, so this is another move or failure
                         break
                 else:
                     raise BusyError(STILL_MOVING)
