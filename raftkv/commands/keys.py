@@ -13,6 +13,7 @@ from raftkv.commands.args import parse_int, syntax_error
 from raftkv.commands.events import GENERIC, emits, no_events
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Event, Growth, Removes, Write, always, has_option
+from raftkv.documents.indexes import definitions_of
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.store.keyspace import Database, type_name
@@ -323,6 +324,10 @@ def move(ctx: Context, argv: Argv) -> Reply:
 def swapdb(ctx: Context, argv: Argv) -> Reply:
     first = parse_int(argv[1], "invalid first DB index", low=_INT32_MIN, high=_INT32_MAX)
     second = parse_int(argv[2], "invalid second DB index", low=_INT32_MIN, high=_INT32_MAX)
+    if ctx.keyspace.slot_states is not None:
+        one, other = (set(definitions_of(ctx.keyspace[number].collections)) for number in (first, second))
+        if one != other:  # they would swap with the keys, on this shard alone
+            raise CommandError("a sharded cluster can swap only databases that have the same JSON indexes")
     ctx.keyspace.swap(first, second)
     return OK
 

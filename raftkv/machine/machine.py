@@ -39,6 +39,7 @@ from raftkv.machine.batch import (
 )
 from raftkv.machine.blocked_clients import BlockedClients
 from raftkv.machine.blocked_clients import check as check_waiting
+from raftkv.machine.catalog import CATALOG, Catalog
 from raftkv.machine.components import Component, target_component
 from raftkv.machine.digest_verifier import DigestVerifier
 from raftkv.machine.expiry import Expiry
@@ -133,6 +134,7 @@ class StateMachine:
         self.components[RECEIPTS] = self.idempotency = IdempotencyCache(self._run_transaction)
         self.components[ORIGINS] = self.origins = ForwardingSessions(self._run_groups)
         self.components[SHARDS] = self.shards = ShardState(self)
+        self.components[CATALOG] = self.catalog = Catalog(self)
         self._group: Group | None = None
         self._ordinal = -1
         """The group being applied, and its position in the entry. Groups nested in a FORWARDED group count too."""

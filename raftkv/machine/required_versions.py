@@ -15,6 +15,7 @@ from raftkv.commands.registry import TABLE, Argv
 from raftkv.commands.scripts.locks import runs_in_version_1
 from raftkv.errors import ProtocolError
 from raftkv.machine.batch import ALARM, DIGEST, MODES, OPEN, ORDER, PLAIN, TICK, TXN, WAITING, WATCH, Group, commands_in
+from raftkv.machine.catalog import CATALOG
 from raftkv.machine.components import V3_COMPONENTS
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.quarantine import QUARANTINE
@@ -71,7 +72,7 @@ def group_requirement(group: Group, commands: Sequence[Argv] = ()) -> VersionReq
 def _control_requirement(order: Argv) -> VersionRequirement:
     if order[0] == QUARANTINE:
         return NO_REQUIREMENT  # sent only after an abort record, which no earlier release can apply either
-    if order[0] == SHARDS:
+    if order[0] in {SHARDS, CATALOG}:
         return VersionRequirement(V7, "sharding")
     if order[0] not in V3_COMPONENTS:
         return VersionRequirement(V4, "this request")

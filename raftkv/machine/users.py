@@ -63,6 +63,8 @@ class Users:
         self.table = UserTable()
         self.checksum = 0
         self.on_change: Callable[[], None] = lambda: None
+        self.is_copy: Callable[[], bool] = lambda: False
+        """Whether the users are a copy of shard 0's, which only :meth:`replace` may change."""
 
     def apply(self, context: Context, args: Argv) -> Reply:
         try:
@@ -70,11 +72,15 @@ class Users:
             changes = msgspec.msgpack.decode(packed, type=dict[str, User | None])
         except (msgspec.DecodeError, ValueError):
             raise CommandError("this change of users cannot be read") from None
-        if revision != b"%d" % self.table.revision:
+        if revision != b"%d" % self.table.revision or self.is_copy():
             return 0
         users = {name: user for name, user in {**self.table.users, **changes}.items() if user is not None}
         self._install(UserTable(self.table.revision + 1, users))
         return context.index
+
+    def replace(self, users: dict[str, User]) -> None:
+        """Replace all users by those of shard 0. The revision keeps counting this shard's own changes."""
+        self._install(UserTable(self.table.revision + 1, users))
 
     def packed(self) -> bytes:
         return pack(self.table)

@@ -35,7 +35,7 @@ MAY_IMPORT: Final = {
     "raftkv.store": "errors util fast protocol documents",
     "raftkv.commands": "errors util protocol documents store scripting",
     "raftkv.access": "errors fast protocol commands",
-    "raftkv.machine": "errors fast protocol store commands access",
+    "raftkv.machine": "errors fast protocol documents store commands access",
     "raftkv.eventual": "errors fast protocol store commands machine",
     "raftkv.offline": "errors util config protocol store commands machine eventual consensus",
     "raftkv.admin": "errors util config tls protocol client",

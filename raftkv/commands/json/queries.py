@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
 from raftkv.commands.json.reads import text_at
+from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget
@@ -39,6 +40,7 @@ def _collections(ctx: Context) -> Collections:
     reads_any_key=always,
     growth=Growth.AMPLIFYING,
 )
+@cluster_wide
 def json_index_add(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4 and (len(argv) != 6 or argv[4].upper() != b"PREFIX"):
         raise syntax_error()
@@ -63,6 +65,7 @@ def json_index_add(ctx: Context, argv: Argv) -> Reply:
     summary="Drop one or all indexes of a collection, keeping the documents. Returns the number dropped.",
     reads_any_key=always,
 )
+@cluster_wide
 def json_index_del(ctx: Context, argv: Argv) -> Reply:
     if len(argv) > 4:
         raise syntax_error()

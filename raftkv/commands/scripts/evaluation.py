@@ -7,6 +7,7 @@ from __future__ import annotations
 from raftkv.commands import costs
 from raftkv.commands.events import no_events
 from raftkv.commands.json.compat import record_json_use
+from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys
@@ -171,6 +172,7 @@ def evalsha_ro(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) in the length of the script",
     summary="Load a script into the cache of all nodes. Returns its SHA-1.",
 )
+@cluster_wide
 def script_load(ctx: Context, argv: Argv) -> Reply:
     library = ctx.keyspace.library
     name = digest_of(argv[2])
@@ -217,6 +219,7 @@ def check_flush(argv: Argv, message: str) -> None:
     complexity="O(N) with N the number of scripts",
     summary="Empty the script cache on all nodes.",
 )
+@cluster_wide
 def script_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "SCRIPT FLUSH only support SYNC|ASYNC option")
     ctx.keyspace.library.flush()

@@ -12,6 +12,7 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.json.compat import record_json_use
+from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries
@@ -120,6 +121,7 @@ def fcall_ro(ctx: Context, argv: Argv) -> Reply:
     complexity="O(1)",
     summary="Load a function library on all nodes. Returns the library name.",
 )
+@cluster_wide
 def function_load(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     for word in argv[2:-1]:
@@ -145,6 +147,7 @@ def function_load(ctx: Context, argv: Argv) -> Reply:
     syntax="library-name",
     summary="Delete a library and its functions, on all nodes.",
 )
+@cluster_wide
 def function_delete(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if argv[2] not in library.functions:
@@ -164,6 +167,7 @@ def function_delete(ctx: Context, argv: Argv) -> Reply:
     complexity="O(N) with N the number of functions",
     summary="Delete all libraries, on all nodes.",
 )
+@cluster_wide
 def function_flush(ctx: Context, argv: Argv) -> Reply:
     check_flush(argv, "FUNCTION FLUSH only supports SYNC|ASYNC option")
     _require_library(ctx).set_functions({})
@@ -262,6 +266,7 @@ def function_dump(ctx: Context, _argv: Argv) -> Reply:
     complexity="O(N) with N the number of functions",
     summary="Load libraries from a FUNCTION DUMP payload of raftkv or Redis.",
 )
+@cluster_wide
 def function_restore(ctx: Context, argv: Argv) -> Reply:
     library = _require_library(ctx)
     if len(argv) > 4:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftkv.access.users import User
 from raftkv.consensus.node import RaftNode
@@ -36,6 +36,27 @@ T = TypeVar("T")
 Edit: TypeAlias = Callable[[Mapping[str, User]], Mapping[str, User]]
 """Maps the current users to the desired ones. It runs on a thread, and is retried if another change commits first."""
 Done: TypeAlias = Callable[[RaftKVError | None], None]
+
+
+class ClusterUsers(Protocol):
+    """The users of a sharded cluster, which shard 0 keeps. Methods raise RaftKVError."""
+
+    @property
+    def enabled(self) -> bool:
+        """Whether the cluster is sharded."""
+        ...
+
+    async def read_users(self) -> UserTable:
+        """Return the current users of shard 0."""
+        ...
+
+    async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
+        """Commit a change on shard 0. The arguments and the result are those of :func:`change_group`."""
+        ...
+
+    async def publish(self, *, users: bool) -> None:
+        """Wait until every shard has the changes so far and, with ``users``, every node enforces them."""
+        ...
 
 
 class AclReplicator(Component):
@@ -65,6 +86,7 @@ class AclReplicator(Component):
         self._catching_up = False
         self._last_error = ""
         self._linked = asyncio.Event()
+        self.cluster: ClusterUsers | None = None
         users.on_change = self._on_change
         access.catch_up = self._try_to_catch_up
         calls.enforce = self._enforce
@@ -182,10 +204,18 @@ class AclReplicator(Component):
 
         self._access.proposed[client.id] = proposed
         try:
-            if index := await self._commit(f"{client.user}@{client.address}", if_still_allowed):
+            index = await self._commit(f"{client.user}@{client.address}", if_still_allowed)
+            if self.cluster is not None and self.cluster.enabled:
+                await self.cluster.publish(users=True)
+            elif index:
                 await self._enforced_by_all(index)
         finally:
             del self._access.proposed[client.id]
+
+    async def confirm(self) -> None:
+        """Wait until every member enforces the changes committed so far. Raises PartialError if some do not confirm."""
+        await _await_callback(self.catch_up)
+        await self._enforced_by_all(self._raft.status().applied_index)
 
     async def _enforced_by_all(self, index: int) -> None:
         status = self._raft.status()
@@ -209,11 +239,14 @@ class AclReplicator(Component):
                 await _await_callback(self.catch_up)
                 if edit is None and not self._initial_users:
                     return 0
-                seen = self._known
+                remote = self.cluster if self._users.is_copy() else None
+                seen = self._known if remote is None else await remote.read_users()
                 users = await asyncio.to_thread(edit or dict, seen.users | self._initial_users)
                 if not (users or seen.revision):  # nothing to store, so stay compatible with older formats
                     return 0
-                index = await self._propose(seen, actor, users)
+                if remote is not None and users == seen.users:  # only the copy is missing
+                    return 0
+                index = await (self._propose if remote is None else remote.change_users)(seen, actor, users)
                 if index:
                     return index
 
