@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
+import msgspec
+
 from raftkv.consensus.membership.configuration import CONFIGURATION, Configuration
 from raftkv.consensus.repair.aborts import ABORT, AbortRecord
 from raftkv.errors import InvariantError
@@ -27,6 +29,8 @@ from raftkv.machine.batch import (
     groups_in,
     timestamp_of,
 )
+from raftkv.machine.catalog import CATALOG
+from raftkv.machine.shards.orders import SHARDS
 
 BATCH: Final = 0
 NO_OP: Final = 1
@@ -110,10 +114,24 @@ def _group(group: Group, *, whole: bool) -> dict[str, Any]:
         shown |= {"origin": f"{origin:015x}", "sequence": sequence, "previous": previous}
         shown["groups"] = [_group(group, whole=whole) for group in groups_in(group)]
     if group.kind in {PLAIN, TXN, WATCH, ALARM, MODES, WAITING, ORDER}:
-        commands = commands_in(group)
+        commands = [_readable(argv) for argv in commands_in(group)] if group.kind == ORDER else commands_in(group)
         kept = commands if whole else commands[:COMMANDS_SHOWN]
         shown |= {"count": len(commands), "commands": [_arguments(argv, whole=whole) for argv in kept]}
     return shown
+
+
+def _readable(argv: list[bytes]) -> list[bytes]:
+    """Rewrite an order about shards or the catalog as its name and ``field=value`` words. Leave any other as it is."""
+    if len(argv) != 2 or argv[0] not in {SHARDS, CATALOG}:
+        return argv
+    try:
+        fields = msgspec.msgpack.decode(argv[1], type=dict[str, Any])
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return argv
+    name = str(fields.pop("type", ""))
+    if isinstance(fields.get("data"), bytes):
+        fields["data"] = f"{len(fields['data'])}B"
+    return [argv[0], name.encode(), *(f"{field}={value}".encode() for field, value in fields.items())]
 
 
 def _arguments(argv: Sequence[bytes], *, whole: bool) -> list[str]:

@@ -168,6 +168,11 @@ def load_point(text: str, files: Files | None = None) -> RestoredState:
         return _reject_target(found, target)
 
 
+def is_data_directory(path: Path) -> bool:
+    """Return whether ``path`` is the data directory of a node."""
+    return (path / IDENTITY).exists()
+
+
 def _is_file(files: Files, path: str) -> bool:
     try:
         files.listdir(path)
@@ -339,36 +344,43 @@ def _from_node(path: str, files: Files) -> RestoredState:
             raise RaftKVError(
                 f"{directory.log_path}: {lost}; only the snapshots in {directory.snapshot_path} remain; each can be loaded directly"
             )
-        overlay = OverlayFiles(files)
-        try:
-            newest = (store := SnapshotStore(directory.snapshot_path, overlay)).newest()
-            with Log.open(directory.log_path, files=overlay) as log:
-                holding = examine(log, newest.meta if newest else None)
-                machine = StateMachine.for_replay()
-                start = RestoredState(path, directory.identity.cluster_id, 0, 0, machine)
-                if newest is not None:
-                    machine.load(store.read(newest))
-                    start.index, start.term = newest.index, newest.term
-                if holding.last_index > start.index:
-                    start.note = (
-                        f"entries {start.index + 1} to {holding.last_index} of {path} are replayed from its log: the "
-                        "last ones may never have been committed"
-                    )
-                    aborts = Aborts()
-                    aborts.add_all(log.beginning_with(ABORT, start.index + 1))
-                    start = _apply(start, path, _log_entries(log, start.index + 1), NEWEST, aborts)
-                if not start.index:
-                    raise RaftKVError(f"{path} holds no entry and no snapshot")
-                if machine.eventual:
-                    from raftkv.offline.eventual import store_from_directory
-
-                    start.eventual = store_from_directory(Path(path), overlay, machine.stamp_ms)
-                return start
-        finally:
-            overlay.close()
+        return from_directory(directory, files)
 
 
-def _log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:
+def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
+    """Load the state of a stopped node whose directory the caller has locked."""
+    path = directory.path
+    overlay = OverlayFiles(files)
+    try:
+        newest = (store := SnapshotStore(directory.snapshot_path, overlay)).newest()
+        with Log.open(directory.log_path, files=overlay) as log:
+            holding = examine(log, newest.meta if newest else None)
+            machine = StateMachine.for_replay()
+            start = RestoredState(path, directory.identity.cluster_id, 0, 0, machine)
+            if newest is not None:
+                machine.load(store.read(newest))
+                start.index, start.term = newest.index, newest.term
+            if holding.last_index > start.index:
+                start.note = (
+                    f"entries {start.index + 1} to {holding.last_index} of {path} are replayed from its log: the "
+                    "last ones may never have been committed"
+                )
+                aborts = Aborts()
+                aborts.add_all(log.beginning_with(ABORT, start.index + 1))
+                start = _apply(start, path, log_entries(log, start.index + 1), NEWEST, aborts)
+            if not start.index:
+                raise RaftKVError(f"{path} holds no entry and no snapshot")
+            if machine.eventual:
+                from raftkv.offline.eventual import store_from_directory
+
+                start.eventual = store_from_directory(Path(path), overlay, machine.stamp_ms)
+            return start
+    finally:
+        overlay.close()
+
+
+def log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:
+    """Yield the entries of a log from index ``first`` on."""
     slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
     for payload, index, term in chain.from_iterable(slices):
         yield ArchivedEntry(index, term, timestamp_of(payload) if payload[:1] == bytes([REGULAR]) else 0, payload)

@@ -29,7 +29,12 @@ from raftkv.consensus.membership.configuration import Configuration, Member
 from raftkv.consensus.membership.survivor import SurvivorState, examine, force_new_cluster
 from raftkv.consensus.repair.integrity import never_held_a_term
 from raftkv.errors import ConfigError, InvariantError, RaftKVError
+from raftkv.offline.backup import translate_errors
+from raftkv.offline.points import from_directory, log_entries
+from raftkv.offline.state import shard_state_of
 
+_ENLIST: Final = b"\xa4type\xa6Enlist"
+"""Part of every log entry that makes a cluster a shard."""
 OTHER_SURVIVOR_ADVICE: Final = "recover another survivor if there is one, or restore this directory from a copy"
 
 
@@ -234,6 +239,29 @@ class StoppedNode:
                 f"it holds (entry {report.configuration_index}): it was removed, or never fully added, and its data is "
                 "old or partial; recover another survivor. If there is none: --even-if-not-a-member"
             )
+        with translate_errors(self._directory.path):
+            number = self._shard_number()
+        if number is not None:
+            raise RaftKVError(
+                f"{report.node_id} belongs to shard {number} of a sharded cluster. Its log may have lost a move, so that "
+                "alone it could own slots that another shard owns too. Stop all shards, pass one directory of each to "
+                "raftkv backup combine, and restore the result; see docs/runbooks/quorum-loss.md"
+            )
+
+    def _shard_number(self) -> int | None:
+        """Return the number of the shard that this node belongs to. The keys are loaded only if the files mention one."""
+        files = OverlayFiles(self._files)
+        try:
+            newest = (store := SnapshotStore(self._directory.snapshot_path, files)).newest()
+            if newest is not None and (number := shard_state_of(store.read(newest)).number) is not None:
+                return number
+            with Log.open(self._directory.log_path, files=files) as log:
+                first = max(log.first_index, newest.index + 1 if newest else 1)
+                if not any(_ENLIST in entry.payload for entry in log_entries(log, first)):
+                    return None
+        finally:
+            files.close()
+        return from_directory(self._directory, self._files).machine.shards.number  # the order may have been refused
 
     def recover(self, cluster_id: str, new_disk_id: str) -> int:
         """Make this node the only member of the new cluster ``cluster_id``, and return the log index of the new

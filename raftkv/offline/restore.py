@@ -111,6 +111,13 @@ def restore(
     if node_id not in members:
         raise RaftKVError(f"{node_id} is not among the members: {', '.join(members)}")
     machine = point.machine
+    number = machine.shards.number
+    shard = None if number is None else machine.shards.directory.shard(number)
+    if number is not None and (shard is None or shard.cluster_id != cluster_id):
+        raise RaftKVError(
+            f"{point.source} holds only shard {number} of a sharded cluster, and shards must be restored together: "
+            "pass one source for each to raftkv backup combine, and restore the result"
+        )
     machine.reset_for_new_cluster()
     views = {} if point.eventual is None else point.eventual.views
     try:  # a stale snapshot may be from before a database became eventual

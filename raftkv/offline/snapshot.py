@@ -11,10 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from persistence.files import OsFiles
 from persistence.inspect import SnapshotView, look_at_snapshot, look_at_snapshots
 from persistence.snapshot_file import SUFFIX
 from raftkv.errors import RaftKVError
+from raftkv.machine.shards.state import ShardState
 from raftkv.offline.entries import argument_text, explain, members, time_text
 from raftkv.offline.state import SnapshotState, load_snapshot
 from raftkv.protocol.encoder import encode_commands
@@ -169,6 +172,7 @@ def info(path: Path) -> dict[str, Any]:
         "alarms": [
             {"node": alarm.node, "kind": alarm.kind, "reason": alarm.reason} for alarm in state.machine.alarms.active
         ],
+        **_shard(state.machine.shards),
         "expired": found.expired,
         "types": [{"db": db, "type": kind, **sums.to_dict()} for (db, kind), sums in sorted(found.kinds.items())],
         "largest": [
@@ -177,6 +181,14 @@ def info(path: Path) -> dict[str, Any]:
         ],
         "prefixes": [{"prefix": argument_text(prefix), **sums.to_dict()} for prefix, sums in prefixes],
     }
+
+
+def _shard(state: ShardState) -> dict[str, Any]:
+    if state.number is None:
+        return {}
+    own = [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == state.number]
+    move = None if state.outgoing is None else msgspec.structs.asdict(state.outgoing)
+    return {"shard": {"number": state.number, "ranges": own, "move": move}}
 
 
 # ---------------------------------------------------------------- dump

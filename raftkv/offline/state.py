@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from persistence.errors import CorruptSnapshotError
@@ -11,6 +12,9 @@ from persistence.snapshots import SnapshotContent, SnapshotMeta
 from raftkv.consensus.membership.configuration import Configuration, unwrap
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.orders import SHARDS
+from raftkv.machine.shards.state import ShardState
+from raftkv.machine.snapshot import StagedSnapshot
 from raftkv.store.keyspace import Keyspace
 
 
@@ -60,3 +64,14 @@ def read_snapshot(file: File, into: StateMachine | None = None) -> SnapshotState
     except OSError as error:
         raise RaftKVError(f"cannot read {file.path}: {error.strerror or error}") from error
     return SnapshotState(content.meta, configuration, last_entry, machine)
+
+
+def shard_state_of(content: Iterable[bytes]) -> ShardState:
+    """Read the shard state from the content of a snapshot, without loading its keys. Raises InvariantError."""
+    machine, staging = StateMachine.for_replay(), StagedSnapshot()
+    for piece in content:
+        staging.feed(piece)
+        if staging.state is not None:
+            machine.shards.restore(staging.state.parts.get(SHARDS, b""), machine.keyspace)
+            break
+    return machine.shards

@@ -72,6 +72,7 @@ from raftkv.machine.memory import evict_group, full_group, settings_group
 from raftkv.machine.modes import modes_group
 from raftkv.machine.summary import StateSummary
 from raftkv.machine.users import UserTable, change_group
+from raftkv.offline import manifest
 from raftkv.offline.entries import explain, members
 from raftkv.offline.eventual import store_from_snapshot
 from raftkv.offline.snapshot import as_json
@@ -445,6 +446,14 @@ def read_progress(path: Path) -> Any:
     return {"finished": progress.finished, "interrupted": progress.interrupted(), "promise": progress.promise._asdict()}
 
 
+def write_manifest(path: Path) -> None:
+    parts = (
+        manifest.Part(0, "shard-0.backup", "c-0", 70, 2, ((0, 99), (8192, 16383))),
+        manifest.Part(2, "../archive@31", "c-2", 31, 1, ((100, 8191),), (0,)),
+    )
+    path.write_bytes(manifest.encode_manifest(manifest.Manifest(manifest.FORMAT_VERSION, parts)))
+
+
 READERS = {
     "eventual": read_eventual,
     "users": lambda path: _users(files.read_user_cache(path)),
@@ -454,6 +463,7 @@ READERS = {
     "backup": read_backup,
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
+    "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
     "batch": lambda path: explain(path.read_bytes(), 1),
 }
@@ -510,6 +520,7 @@ def current() -> Iterator[tuple[str, Any]]:
     for version in range(1, raftkv.machine.batch.VERSION + 1):
         yield f"batch-{version}", lambda path, item=version: write_batch(path, item)
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
+    yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual
 

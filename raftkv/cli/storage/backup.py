@@ -31,6 +31,7 @@ EXIT_FAILED: Final = 1
 
 app = typer.Typer(
     help="Back up a running cluster into one file, from any node; inspect and verify backups.\n\n"
+    "The backup of a sharded cluster is a directory with one file for each shard and a manifest.\n\n"
     "Eventual databases are included from cluster version 4 on. If they lack the writes of an unreachable member or a "
     "quarantined key, a warning says so and the exit code is still 0.",
     invoke_without_command=True,
@@ -50,7 +51,7 @@ def backup(
             "--output",
             "-o",
             metavar="FILE",
-            help="File to write, which must not exist; - is standard output.",
+            help="File to write (for a sharded cluster, a directory), which must not exist; - is standard output.",
             show_default=False,
         ),
     ] = "",
@@ -76,6 +77,7 @@ def backup(
         raise typer.BadParameter("specify where to write the backup", param_hint="--output")
     if output == "-" and as_json:
         raise typer.BadParameter("standard output is already used for the backup", param_hint="--json")
+    from raftkv.admin.connection import ReplyError
     from raftkv.offline import backup as files
 
     began = time.monotonic()
@@ -90,7 +92,10 @@ def backup(
     except BrokenPipeError:
         raise
     except (RaftKVError, OSError) as error:
-        _fail(error)
+        if not (isinstance(error, ReplyError) and error.code == "SHARDED"):
+            _fail(error)
+        _back_up_shards(endpoint, output, stale=stale, eventual=not no_eventual, as_json=as_json)
+        return
     if remote.left_out:
         remedy = "" if no_eventual else ", which need cluster version 4. redis-cli --rdb FILE includes them"
         print(f"not included: eventual databases ({remote.left_out}){remedy}", file=sys.stderr)
@@ -103,28 +108,88 @@ def backup(
     print(f"{describe(info)}\n{seconds:.1f} s, {info.size_bytes / seconds / 1e6:.1f} MB/s; verified", file=sys.stderr)
 
 
+def _back_up_shards(endpoint: Endpoint, output: str, *, stale: bool, eventual: bool, as_json: bool) -> None:
+    from raftkv.cli.storage import sharded_backup
+    from raftkv.offline import backup as files
+
+    def save(node: Endpoint, path: Path) -> None:
+        with RemoteSnapshot(node, stale=stale, eventual=eventual, shard=True) as remote:
+            info = files.save(str(path), remote.origin, remote.read)
+        sys.stderr.write(f"{omissions(info.origin)}{path}: {info.facts.keys:,} keys, {info.size_bytes:,} bytes\n")
+
+    if output == "-":
+        _fail(RaftKVError("the backup of a sharded cluster is a directory; pass its name with --output"))
+    try:
+        manifest = sharded_backup.take(endpoint, Path(output), save, hold=not stale)
+    except (RaftKVError, OSError) as error:
+        _fail(error)
+    if as_json:
+        print(json.dumps(sharded_backup.fields(manifest)))
+    else:
+        print(f"{sharded_backup.describe(manifest)}\nverified: every slot has one owner", file=sys.stderr)
+
+
+@app.command("combine")
+def combine(
+    sources: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="SOURCE...",
+            help="For each shard: a backup file, a stopped node's directory, or ARCHIVE[@INDEX|@TIME].",
+            show_default=False,
+        ),
+    ],
+    output: Annotated[
+        Path, typer.Option("--output", "-o", metavar="DIRECTORY", help="Directory to create.", show_default=False)
+    ],
+    accept_lost_slots: Annotated[
+        bool, typer.Option("--accept-lost-slots", help="Give slots that no source holds to shard 0, without keys.")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Make a sharded backup from one source for each shard, after checking that every slot has one owner.
+
+    The manifest refers to the sources by relative path; they are not copied.
+    """
+    from raftkv.cli.storage import sharded_backup
+
+    def warn(text: str) -> None:
+        print(f"warning: {text}", file=sys.stderr)
+
+    try:
+        manifest = sharded_backup.combine(output, sources, warn, accept_lost=accept_lost_slots)
+    except RaftKVError as error:
+        _fail(error)
+    print(json.dumps(sharded_backup.fields(manifest)) if as_json else sharded_backup.describe(manifest))
+
+
 @app.command("info")
 def show(file: File, as_json: AsJson = False) -> None:
     """Show a backup's metadata without reading its content; use verify to check the content."""
-    from raftkv.offline import backup as files
-
-    _print(file, files.info, as_json=as_json, verdict="")
+    _print(file, check=False, as_json=as_json)
 
 
 @app.command("verify")
 def verify(file: File, as_json: AsJson = False) -> None:
     """Read and decompress a whole backup. Exit code 1 if it is damaged."""
+    _print(file, check=True, as_json=as_json)
+
+
+def _print(file: Path, *, check: bool, as_json: bool) -> None:
+    from raftkv.cli.storage import sharded_backup
     from raftkv.offline import backup as files
+    from raftkv.offline.manifest import is_sharded_backup
 
-    _print(file, files.verify, as_json=as_json, verdict="\nverified: every checksum matches")
-
-
-def _print(file: Path, inspect_file: Callable[[str], BackupInfo], *, as_json: bool, verdict: str) -> None:
     try:
-        info = inspect_file(str(file))
+        if is_sharded_backup(file):
+            manifest = sharded_backup.inspect(file, verify=check)
+            found, text = sharded_backup.fields(manifest), sharded_backup.describe(manifest)
+        else:
+            info = (files.verify if check else files.info)(str(file))
+            found, text = fields(info), describe(info)
     except RaftKVError as error:
         _fail(error)
-    print(json.dumps(fields(info)) if as_json else describe(info) + verdict)
+    print(json.dumps(found) if as_json else text + ("\nverified: every checksum matches" if check else ""))
 
 
 def fields(info: BackupInfo) -> dict[str, object]:
@@ -201,7 +266,7 @@ class RemoteSnapshot:
     After a connection failure, reading reconnects and resumes at the same offset.
     """
 
-    def __init__(self, endpoint: Endpoint, *, stale: bool, eventual: bool = True) -> None:
+    def __init__(self, endpoint: Endpoint, *, stale: bool, eventual: bool = True, shard: bool = False) -> None:
         """Ask the node to begin a backup. Raises ReplyError or OSError."""
         from raftkv.admin.connection import ReplyError, as_fields
         from raftkv.offline.backup import BackupHeader, EventualPart
@@ -209,7 +274,7 @@ class RemoteSnapshot:
         self._endpoint = endpoint
         taken_ms = SystemClock().wall_ms()
         with self._connect(BEGIN_TIMEOUT_S) as connection:
-            args = ["RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else [])]
+            args = ["RAFT.BACKUP", "BEGIN", *(["STALE"] if stale else []), *(["SHARD"] if shard else [])]
             try:
                 begun = as_fields(connection.request(*args, *(["EVENTUAL"] if eventual else [])))
             except ReplyError as error:

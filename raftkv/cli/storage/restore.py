@@ -26,7 +26,12 @@ EXIT_REFUSED: Final = 2
 
 def restore(
     source: Annotated[
-        Path, typer.Argument(metavar="SOURCE", help="A backup, or an archive's directory.", show_default=False)
+        Path,
+        typer.Argument(
+            metavar="SOURCE",
+            help="A backup, or the directory of an archive or of a sharded backup.",
+            show_default=False,
+        ),
     ],
     data: Annotated[
         Path,
@@ -42,6 +47,15 @@ def restore(
             show_default=False,
         ),
     ] = "",
+    shard: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--shard",
+            metavar="NUMBER:ID=HOST:PORT,...",
+            help="For a sharded backup, instead of --peers: the new members of a shard. Repeat it for every shard.",
+            show_default=False,
+        ),
+    ] = None,
     archive: Annotated[
         Path | None,
         typer.Option("--archive", help="After the backup, apply the entries of this archive.", show_default=False),
@@ -63,7 +77,7 @@ def restore(
         typer.Option(
             "--cluster-id",
             metavar="ID",
-            help="Id of the new cluster. Default: random; needed with several members.",
+            help="Id of the new cluster. Default: random; needed with several members or shards.",
             show_default=False,
         ),
     ] = "",
@@ -78,11 +92,23 @@ def restore(
         members = _members(node_id, peers)
         _check("cluster_id", cluster_id, "--cluster-id")
         _check("node_id", node_id, "--id")
+        from raftkv.offline.manifest import is_sharded_backup
         from raftkv.offline.restore import check_destination, new_cluster_id
         from raftkv.offline.restore import restore as make
 
         check_destination(str(data))
-        point = _point(source, archive, _target(to_index, to_time))
+        chosen = ""
+        if is_sharded_backup(source):
+            if peers or archive or to_time or to_index is not None:
+                raise RaftKVError(
+                    "a sharded backup takes --shard instead of --peers, and holds one point; for another point, pass "
+                    "ARCHIVE@TIME for each shard to raftkv backup combine"
+                )
+            point, members, chosen = _shard_point(source, shard or [], node_id, cluster_id)
+        elif shard:
+            raise RaftKVError(f"--shard needs a sharded backup, and {source} has no manifest")
+        else:
+            point = _point(source, archive, _target(to_index, to_time))
         print(f"entry {point.index}, term {point.term}, of cluster {point.cluster_id} is loaded", file=sys.stderr)
         if no_eventual:
             point.eventual, point.eventual_id = None, ""
@@ -93,7 +119,7 @@ def restore(
             )
         elif point.eventual is not None and archive is not None:
             print("warning: eventual databases are as of the backup: an archive does not hold them", file=sys.stderr)
-        chosen = new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
+        chosen = chosen or new_cluster_id(cluster_id, secrets.token_hex(8), point, members)
         _check("cluster_id", chosen, "--cluster-id")
         restored = make(
             point, str(data), node_id=node_id, members=members, cluster_id=chosen, disk_id=secrets.token_hex(8)
@@ -136,6 +162,28 @@ def _point(source: Path, archive: Path | None, target: RestoreTarget) -> Restore
     return points.from_backup(str(source))
 
 
+def _shard_point(source: Path, shards: list[str], node_id: str, name: str) -> tuple[RestoredState, dict[str, str], str]:
+    """Return the state, the members and the cluster id of the new shard that ``node_id`` belongs to."""
+    from raftkv.offline.manifest import MANIFEST, read_manifest
+    from raftkv.offline.restore_shard import load_part, new_directory, settle
+
+    layout: dict[int, dict[str, str]] = {}
+    for text in shards:
+        number, _, peers = text.partition(":")
+        if not (number.isascii() and number.isdigit() and len(number) < 10 and peers) or int(number) in layout:
+            raise ConfigError(f"--shard is {text!r}; expected NUMBER:ID=HOST:PORT,..., once for each shard")
+        _check("peers", peers, "--shard")
+        layout[int(number)] = SETTINGS["peers"].kind.read(peers)
+    manifest = read_manifest(source / MANIFEST)
+    directory = new_directory(manifest, layout, name)
+    for part, shard in zip(manifest.shards, directory.shards, strict=True):
+        if node_id in layout[part.number]:
+            point = load_part(source, part)
+            settle(point, manifest, part, directory)
+            return point, layout[part.number], shard.cluster_id
+    raise RaftKVError(f"--id is {node_id}, which no --shard lists")
+
+
 def _members(node_id: str, peers: str) -> dict[str, str]:
     if not peers:
         return {node_id: ""}
@@ -158,8 +206,9 @@ def next_steps(
     """Yield a summary of the restore and the instructions to follow next."""
     from raftkv.offline.backup import format_timestamp
 
+    sharded = point.machine.shards.number is not None
     peers = ",".join(f"{item}={address}" for item, address in members.items())
-    given = f" --peers {peers}" if len(members) > 1 else ""
+    given = f" --peers {peers}" if len(members) > 1 or sharded else ""
     yield f"restored     entry {point.index}, of {format_timestamp(point.machine.stamp_ms)}: {restored.keys:,} keys"
     if point.eventual is not None:
         yield f"eventual     {restored.eventual_keys:,} keys"
@@ -169,7 +218,9 @@ def next_steps(
         f"start        raftkv server --id {node_id} --cluster-id {restored.cluster_id} --data "
         f"{quote(str(data))}{given} ...   (other options as before)"
     )
-    if given:
+    if sharded:
+        yield "others       restore every node of every shard from the same source, with the same --shard and --cluster-id"
+    elif given:
         yield "others       restore each from the same source to the same point, with the same --peers and --cluster-id;"
         yield (
             "             each must print the same new id; otherwise their states differ and they will reject each "

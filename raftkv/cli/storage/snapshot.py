@@ -106,6 +106,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
         f"size      {found['bytes']:,} bytes, {found['content_bytes']:,} before compression ({ratio:.1f} to 1)",
         f"members   {_members(found)}",
         f"clients   {found['sessions']} sessions, {found['watches']} watched keys",
+        *([_shard_line(found["shard"])] if "shard" in found else []),
         *(f"ALARM     {item['kind']} of {item['node']}: {item['reason']}" for item in found["alarms"]),
         f"keys      {keys:,}, {found['expired']:,} more have expired by then",
         "",
@@ -169,3 +170,9 @@ def _dump(
     for data in as_resp(keyspace):
         sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
+
+
+def _shard_line(shard: dict[str, Any]) -> str:
+    slots, move = sum(last + 1 - first for first, last, _ in shard["ranges"]), shard["move"]
+    moving = f"; slots {move['first']}-{move['last']} are {move['phase']}, for shard {move['target']}" if move else ""
+    return f"shard     {shard['number']}, with {slots:,} slots{moving}"

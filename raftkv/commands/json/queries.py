@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from raftkv.commands.args import INT64_MAX, parse_int, printable_arg, syntax_error
-from raftkv.commands.json.reads import text_at
 from raftkv.commands.cluster_wide import cluster_wide
+from raftkv.commands.json.reads import text_at
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.traits import Growth, always
 from raftkv.documents.budget import BYTES_PER_STEP, WorkBudget

@@ -5,9 +5,9 @@ as reads.
 from __future__ import annotations
 
 from raftkv.commands import costs
+from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.json.compat import record_json_use
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.locks import LOCK_SCRIPTS, is_built_in, run_natively
 from raftkv.commands.scripts.runtime import Script, digest_of, get_runtime, keys_of_script, number_of_keys

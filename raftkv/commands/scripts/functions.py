@@ -9,10 +9,10 @@ from typing import Final
 
 from raftkv.commands import costs
 from raftkv.commands.args import parse_int
+from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.events import no_events
 from raftkv.commands.glob import compile_glob
 from raftkv.commands.json.compat import record_json_use
-from raftkv.commands.cluster_wide import cluster_wide
 from raftkv.commands.registry import Argv, Context, command
 from raftkv.commands.scripts.evaluation import check_flush, not_busy_error
 from raftkv.commands.scripts.function_index import get_function_index, set_libraries

@@ -17,7 +17,7 @@ from msgspec import Struct
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.consensus.node import RaftNode
-from raftkv.errors import BusyError, PartialError, RaftKVError
+from raftkv.errors import BusyError, CommandError, PartialError, RaftKVError
 from raftkv.machine.batch import Group
 from raftkv.machine.catalog import AddScripts, Copy, Run, catalog_group
 from raftkv.machine.machine import StateMachine
@@ -210,6 +210,9 @@ class CatalogService(Component):
         result: Any = await completed(lambda done: self._submit(PendingGroup(group, [], 2, done)))
         if isinstance(result, RaftKVError):
             raise result
+        if isinstance(result, Raw) and (reply := encode(result, 2)).startswith(b"-"):  # the leader's, as forwarded
+            code, _, message = reply[1:-2].decode(errors="replace").partition(" ")
+            raise CommandError(message, code=code)
         return result
 
     # ------------------------------------------------------------ requests and tasks
@@ -219,7 +222,10 @@ class CatalogService(Component):
         return completed(lambda done: self._shards.call(shard, method, request, done, timeout_s=CALL_S))
 
     def _answer(
-        self, handler: Callable[[Q], Coroutine[Any, Any, R]], request: Q, done: Callable[[Any, RaftKVError | None], None]
+        self,
+        handler: Callable[[Q], Coroutine[Any, Any, R]],
+        request: Q,
+        done: Callable[[Any, RaftKVError | None], None],
     ) -> None:
         async def answer() -> None:
             try:

@@ -5,12 +5,13 @@ The data is a snapshot file, byte for byte, including its original checksums.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from raftkv import __version__
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command
-from raftkv.errors import CommandError, NoLeaderError
+from raftkv.errors import BusyError, CommandError, NoLeaderError
 from raftkv.protocol.replies import OK, Reply
 from raftkv.replicator import OpenSnapshot
 from raftkv.server.client_state import completed
@@ -20,6 +21,8 @@ from raftkv.server.disk import PIECE_BYTES_MAX
 from raftkv.versions import V4
 
 _SINCE = "raftkv 0.1.0"
+_LEASE_MS_MAX: Final = 600_000
+_POLL_S: Final = 0.01
 _ATTEMPTS: Final = 3
 """The number of attempts to get a snapshot that is recent enough. One may be spent on an older snapshot that is still
 being written, and one on a snapshot that fails to start.
@@ -35,17 +38,19 @@ declare_help("RAFT.BACKUP", "raft", _SINCE)
     group="raft",
     since=_SINCE,
     scope="server",
-    syntax="[STALE] [EVENTUAL]",
+    syntax="[STALE] [EVENTUAL] [SHARD]",
     summary="Open a snapshot of this node for reading. It covers every write acknowledged so far; STALE uses the latest existing "
     "snapshot and needs no leader. Returns the id, log position and size. EVENTUAL appends a new snapshot of the "
-    "eventual databases.",
+    "eventual databases. A shard requires SHARD, because its snapshot is not the whole cluster's.",
     complexity="O(N) with N the number of keys; O(1) with STALE alone",
 )
 async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
     options = {word.upper() for word in argv[2:]}
-    if len(options) < len(argv) - 2 or options - {b"STALE", b"EVENTUAL"}:
+    if len(options) < len(argv) - 2 or options - {b"STALE", b"EVENTUAL", b"SHARD"}:
         raise CommandError("syntax error")
     node, stale = context.node, b"STALE" in options
+    if node.machine.shards.number is not None and b"SHARD" not in options:
+        raise CommandError("this node holds only one shard; back up all with a current raftkv backup", code="SHARDED")
     if not stale:
         await _ensure_current_snapshot(node)
     found = await _open_snapshot(node, stale=stale)
@@ -149,3 +154,31 @@ async def backup_read(context: ServerContext, argv: Argv) -> Reply:
 def backup_end(context: ServerContext, argv: Argv) -> Reply:
     context.node.backups.end(parse_int(argv[2], low=0))
     return OK
+
+
+@command(
+    "RAFT.BACKUP HOLD",
+    arity=3,
+    flags="admin noscript no_multi",
+    group="raft",
+    since=_SINCE,
+    scope="server",
+    syntax="milliseconds",
+    summary="On a shard's leader, start no move of slots for this long, or until the connection closes. Waits for an open "
+    "move, and returns the shard's ranges as first slot, last slot and epoch.",
+    complexity="O(N) with N the number of ranges",
+)
+async def backup_hold(context: ServerContext, argv: Argv) -> Reply:
+    lease_ms = parse_int(argv[2], f"the lease must be 1 to {_LEASE_MS_MAX} milliseconds", low=1, high=_LEASE_MS_MAX)
+    node, client, state = context.node, context.client, context.node.machine.shards
+    if state.number is None:
+        raise CommandError("this cluster is not sharded")
+    node.move_hold.hold(client.id, lease_ms / 1000)
+    client.on_close(node.move_hold, lambda: node.move_hold.release(client.id))
+    await completed(node.replicator.read_barrier)
+    deadline = node.clock.monotonic() + lease_ms / 1000
+    while state.outgoing is not None:
+        if node.clock.monotonic() > deadline:
+            raise BusyError(f"a move to shard {state.outgoing.target} is still open; see raftkv shards status")
+        await asyncio.sleep(_POLL_S)
+    return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == state.number]

@@ -19,6 +19,7 @@ import raftkv.consensus.repair.aborts
 import raftkv.eventual.disk_format
 import raftkv.machine.batch
 import raftkv.machine.snapshot
+import raftkv.offline.manifest
 from persistence.files import OsFiles
 from persistence.snapshots import SnapshotContent
 from persistence.wal import Log
@@ -73,6 +74,7 @@ def test_an_old_log_can_be_appended_to(name, tmp_path):
         ("entries-{}", persistence.entries.FORMAT_VERSION),
         ("batch-{}", raftkv.machine.batch.VERSION),
         ("abort-{}", raftkv.consensus.repair.aborts.VERSION),
+        ("manifest-{}", raftkv.offline.manifest.FORMAT_VERSION),
         ("progress-{}", persistence.apply_progress.VERSION),
         ("eventual-{}", raftkv.eventual.disk_format.VERSION),
     ],

@@ -1,0 +1,81 @@
+"""Finds the leaders of a sharded cluster, and keeps its slots in place while a tool copies the shards."""
+
+from __future__ import annotations
+
+import json
+import threading
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from typing import Any, Final, Self
+
+from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.endpoint import Endpoint
+from raftkv.errors import RaftKVError
+from raftkv.util.setting_types import split_address
+
+LEASE_MS: Final = 30_000
+RENEW_S: Final = 5.0
+REPLY_S: Final = 60.0
+
+
+def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:
+    """Return a node of each shard that is not retired: its leader, if it has one. Raises RaftKVError or OSError."""
+    with endpoint.connect(REPLY_S) as connection:
+        reply = connection.request("RAFT.SHARDS", "STATUS")
+    assert isinstance(reply, bytes)
+    found = {}
+    for shard in json.loads(reply)["shards"]:
+        if shard["state"] == "retired":
+            continue
+        members = [member for member in shard["members"] if member["client_address"]]
+        if not members:
+            raise RaftKVError(f"shard {shard['number']} has no known client address; see raftkv shards status")
+        best = max(members, key=lambda member: (member["node_id"] == shard["leader"], member["reachable"]))
+        host, port = split_address(best["client_address"])
+        found[shard["number"]] = replace(endpoint, host=host, port=port)
+    return found
+
+
+class ShardHold:
+    """A context manager inside which no shard starts a move. Entering it waits for the open moves.
+
+    The hold is a lease in the memory of each leader, so it ends with this process, but also with a change of leader.
+    Callers therefore verify what they have copied. Methods raise RaftKVError or OSError.
+    """
+
+    def __init__(self, shards: dict[int, Endpoint]) -> None:
+        self._shards = shards
+        self._connections: list[Connection] = []
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            self._connections = [stack.enter_context(item.connect(REPLY_S)) for item in self._shards.values()]
+            self.ownership()
+            thread = threading.Thread(target=self._renew, daemon=True)
+            thread.start()
+            stack.callback(thread.join)
+            stack.callback(self._stopped.set)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def ownership(self) -> list[Any]:
+        """Renew the hold, and return the ranges of each shard as [first, last, epoch]."""
+        found = []
+        with self._lock:
+            for number, connection in zip(self._shards, self._connections, strict=True):
+                try:
+                    found.append(connection.request("RAFT.BACKUP", "HOLD", LEASE_MS))
+                except ReplyError as error:
+                    raise RaftKVError(f"shard {number}: {error}") from None
+        return found
+
+    def _renew(self) -> None:
+        while not self._stopped.wait(RENEW_S):
+            with suppress(OSError, RaftKVError):
+                self.ownership()

@@ -1,0 +1,132 @@
+"""The work of ``raftkv backup`` on a sharded cluster, whose backup is a directory with a manifest."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shard_hold import ShardHold, shard_endpoints
+from raftkv.errors import RaftKVError
+from raftkv.offline import backup as files
+from raftkv.offline.manifest import (
+    MANIFEST,
+    Manifest,
+    OwnershipError,
+    assemble,
+    backup_candidate,
+    candidate,
+    format_slots,
+    read_manifest,
+    write_manifest,
+)
+from raftkv.offline.points import is_data_directory, load_point, parse_point
+from raftkv.offline.restore_shard import load_part
+
+PARALLEL: Final = 8
+"""The number of shards that are copied at once."""
+ATTEMPTS: Final = 3
+"""A slot can move despite the hold, for example after a change of leader. The backup is then taken again."""
+
+
+@contextmanager
+def _new_directory(folder: Path) -> Iterator[None]:
+    """Create a directory, and remove it again if the block fails."""
+    with files.translate_errors(str(folder)):
+        if folder.exists():
+            raise RaftKVError(f"{folder} exists; nothing was written. Choose another name, or remove it")
+        folder.mkdir(0o700)
+    try:
+        yield
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+
+
+def take(endpoint: Endpoint, folder: Path, save: Callable[[Endpoint, Path], object], *, hold: bool) -> Manifest:
+    """Back up every shard with ``save``, and write the manifest. Raises RaftKVError or OSError."""
+    attempt = 1
+    while True:
+        try:
+            with _new_directory(folder):
+                return _take_once(shard_endpoints(endpoint), folder, save, hold=hold)
+        except OwnershipError as error:
+            if attempt == ATTEMPTS or not hold:
+                raise RaftKVError(f"{error.message}. Nothing was written; try again, without --stale") from None
+        attempt += 1
+
+
+def _take_once(
+    shards: dict[int, Endpoint], folder: Path, save: Callable[[Endpoint, Path], object], *, hold: bool
+) -> Manifest:
+    names = [f"shard-{number}.backup" for number in shards]
+    with ShardHold(shards) if hold else nullcontext(), ThreadPoolExecutor(PARALLEL) as threads:
+        list(threads.map(save, shards.values(), [folder / name for name in names]))
+    manifest, _ = assemble([backup_candidate(folder, name) for name in names])
+    write_manifest(folder, manifest)
+    return manifest
+
+
+def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *, accept_lost: bool) -> Manifest:
+    """Write a manifest that refers to existing sources, one for each shard. Raises RaftKVError."""
+    with _new_directory(folder):
+        candidates = []
+        for source in sources:
+            point = load_point(source)
+            path = Path(source if Path(source).exists() else parse_point(source)[0])
+            is_archive = path.is_dir() and not is_data_directory(path)
+            name = os.path.relpath(path.resolve(), folder.resolve()) + (f"@{point.index}" if is_archive else "")
+            candidates.append(candidate(name, point.cluster_id, point.index, point.term, point.machine.shards))
+            point.machine.discard()  # keep only one shard's keys in memory
+            if point.note:
+                warn(point.note)
+        try:
+            manifest, lost = assemble(candidates, accept_lost=accept_lost)
+        except OwnershipError as error:
+            raise RaftKVError(
+                f"{error.message}. Give a source for every shard, from a time when these slots had not yet left their "
+                "old shard or had reached the new one; --accept-lost-slots restores them without keys"
+            ) from None
+        if lost:
+            warn(f"the slots {format_slots(lost)} will be empty: no source holds them")
+        write_manifest(folder, manifest)
+    return manifest
+
+
+def inspect(folder: Path, *, verify: bool) -> Manifest:
+    """Read a manifest and, with ``verify``, all its sources. Raises RaftKVError."""
+    manifest = read_manifest(folder / MANIFEST)
+    if verify:
+        candidates = []
+        for part in manifest.shards:
+            if (folder / part.source).is_file():
+                files.verify(str(folder / part.source))
+                candidates.append(backup_candidate(folder, part.source))
+            else:
+                machine = load_part(folder, part).machine
+                machine.discard()
+                candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine.shards))
+        if assemble(candidates, accept_lost=True)[0] != manifest:
+            raise RaftKVError(f"{folder / MANIFEST} does not match its sources: one of them was replaced")
+    return manifest
+
+
+def fields(manifest: Manifest) -> dict[str, Any]:
+    """Return a manifest as a dict for JSON output."""
+    return dict(msgspec.to_builtins(manifest))
+
+
+def describe(manifest: Manifest) -> str:
+    """Format a manifest as human-readable text."""
+    return "\n".join(
+        f"shard {part.number}: {sum(last + 1 - first for first, last in part.slots):,} slots, cluster {part.cluster_id} "
+        f"up to entry {part.index}, in {part.source}"
+        for part in manifest.shards
+    )

@@ -1,0 +1,190 @@
+"""The manifest of a sharded backup: one source of data for each shard, and the one owner of each slot.
+
+The sources need not be from one instant, so a slot that moved in between can be in two of them or in none. The copy with
+the highest epoch is the newest, and wins. A slot that was given away but not yet taken belongs to the target if that has
+staged all its keys. A slot without any copy is an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from persistence.directory import write_file
+from persistence.files import OsFiles
+from raftkv.errors import InvariantError, RaftKVError
+from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
+from raftkv.machine.shards.state import ShardState
+from raftkv.offline.backup import open_backup, translate_errors
+from raftkv.offline.state import shard_state_of
+from raftkv.store.slots import SLOTS
+from raftkv.util.paths import is_dir
+
+MANIFEST: Final = "manifest.json"
+FORMAT_VERSION: Final = 1
+_RANGES_SHOWN: Final = 5
+
+
+class Part(Struct, frozen=True):
+    """One shard of a manifest."""
+
+    number: ShardNumber
+    source: str
+    """A backup, a stopped node's directory or ``ARCHIVE@index``, relative to the manifest."""
+    cluster_id: str
+    index: Natural
+    term: Natural
+    slots: tuple[tuple[Slot, Slot], ...] = ()
+    """The ranges that the shard owns after a restore, as (first, last)."""
+    takes_from: tuple[ShardNumber, ...] = ()
+    """The shards whose staged keys a restore installs."""
+
+
+class Manifest(Struct, frozen=True):
+    """The content of ``manifest.json``."""
+
+    format: int
+    shards: tuple[Part, ...]
+
+
+class _Format(Struct):
+    format: int
+
+
+class Candidate(NamedTuple):
+    """A source for a manifest. Its part has no slots yet."""
+
+    part: Part
+    state: ShardState
+
+
+class OwnershipError(RaftKVError):
+    """The sources do not give every slot exactly one owner."""
+
+
+def candidate(source: str, cluster_id: str, index: int, term: int, state: ShardState) -> Candidate:
+    """Describe a source. Raises RaftKVError if it is not from a shard."""
+    if state.number is None:
+        raise RaftKVError(f"{source} is not from a shard, or from before its cluster became one")
+    return Candidate(Part(state.number, source, cluster_id, index, term), state)
+
+
+def backup_candidate(directory: Path, name: str) -> Candidate:
+    """Describe a backup file without loading its keys. Raises RaftKVError."""
+    with open_backup(str(directory / name)) as backup:
+        try:
+            state = shard_state_of(backup)
+        except InvariantError as error:
+            raise RaftKVError(f"{directory / name}: {error.message}") from error
+        return candidate(name, backup.origin.cluster_id, backup.origin.index, backup.origin.term, state)
+
+
+def assemble(candidates: Sequence[Candidate], *, accept_lost: bool = False) -> tuple[Manifest, list[int]]:
+    """Give each slot one owner. Return the manifest and the slots that no source holds, which go to shard 0 empty.
+
+    Raises OwnershipError if there are such slots, unless ``accept_lost`` is set, and RaftKVError if the sources do not
+    belong together.
+    """
+    states = {item.part.number: item.state for item in candidates}
+    if len(states) < len(candidates) or 0 not in states or len({item.directory.id for item in states.values()}) > 1:
+        found = ", ".join(f"{item.part.source} is shard {item.part.number}" for item in candidates)
+        raise RaftKVError(f"one source is needed for each shard of one cluster, including shard 0; {found}")
+    claims = [
+        (item.epoch, number, item.first, item.last)
+        for number, state in states.items()
+        for item in state.map.ranges()
+        if item.shard == number
+    ]
+    takes: dict[int, list[int]] = {number: [] for number in states}
+    for number, state in states.items():
+        move = state.outgoing
+        if move is not None and move.phase == "given" and move.target in states:
+            staged = states[move.target].incoming.get(number)
+            if staged is not None and (staged.move, len(staged.parts)) == (move.id, move.parts):
+                claims.append((move.epoch, move.target, move.first, move.last))
+                takes[move.target].append(number)
+    owners = _newest_claims(claims)
+    lost = [slot for slot, owner in enumerate(owners) if owner is None]
+    if lost and not accept_lost:
+        named = sorted({state.map.owner(slot) for state in states.values() for slot in lost} - states.keys())
+        reason = f"shard {named[0]} has no source" if named else "they moved between the points of two sources"
+        raise OwnershipError(f"no source holds the slots {format_slots(lost)}: {reason}")
+    parts = [
+        msgspec.structs.replace(
+            part,
+            slots=_runs(slot for slot, owner in enumerate(owners) if (owner or 0) == part.number),
+            takes_from=tuple(takes[part.number]),
+        )
+        for part in sorted((item.part for item in candidates), key=lambda part: part.number)
+    ]
+    return Manifest(FORMAT_VERSION, tuple(parts)), lost
+
+
+def _newest_claims(claims: list[tuple[int, int, int, int]]) -> list[int | None]:
+    owners: list[int | None] = [None] * SLOTS
+    epochs = [-1] * SLOTS
+    for epoch, number, first, last in sorted(claims):
+        for slot in range(first, last + 1):
+            if epochs[slot] == epoch:
+                raise RaftKVError(
+                    f"shards {owners[slot]} and {number} both own slot {slot} at epoch {epoch}: the sources have "
+                    "different histories"
+                )
+            owners[slot], epochs[slot] = number, epoch
+    return owners
+
+
+def _runs(slots: Iterable[int]) -> tuple[tuple[int, int], ...]:
+    runs = ([slot for _, slot in run] for _, run in groupby(enumerate(slots), lambda pair: pair[1] - pair[0]))
+    return tuple((run[0], run[-1]) for run in runs)
+
+
+def format_slots(slots: Iterable[int]) -> str:
+    """Format ascending slots as their first few ranges."""
+    runs = [str(first) if first == last else f"{first}-{last}" for first, last in _runs(slots)]
+    more = f" and {len(runs) - _RANGES_SHOWN} more ranges" if len(runs) > _RANGES_SHOWN else ""
+    return ", ".join(runs[:_RANGES_SHOWN]) + more
+
+
+# ---------------------------------------------------------------- the file
+def is_sharded_backup(path: Path) -> bool:
+    """Return whether ``path`` is a directory with a manifest. Raises RaftKVError if it cannot be accessed."""
+    with translate_errors(str(path)):
+        return is_dir(path) and (path / MANIFEST).exists()
+
+
+def encode_manifest(manifest: Manifest) -> bytes:
+    """Return the content of the file."""
+    return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
+
+
+def write_manifest(directory: Path, manifest: Manifest) -> None:
+    """Write the manifest atomically, which completes the backup in ``directory``. Raises RaftKVError."""
+    files = OsFiles()
+    with translate_errors(str(directory)):
+        write_file(str(directory), MANIFEST, encode_manifest(manifest), files)
+        files.fsync_dir(str(directory.absolute().parent))
+
+
+def read_manifest(path: Path) -> Manifest:
+    """Read a manifest file, and check that each slot has one owner. Raises RaftKVError."""
+    with translate_errors(str(path)):
+        data = path.read_bytes()
+    try:
+        if (found := msgspec.json.decode(data, type=_Format).format) != FORMAT_VERSION:
+            raise RaftKVError(f"{path} has format {found}, this release reads {FORMAT_VERSION}: upgrade it")
+        manifest = msgspec.json.decode(data, type=Manifest)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise RaftKVError(f"{path} is damaged: {error}") from None
+    numbers = [part.number for part in manifest.shards]
+    end = 0
+    for first, last in sorted(span for part in manifest.shards for span in part.slots):
+        end = last + 1 if first == end <= last else -1
+    if end != SLOTS or 0 not in numbers or len(set(numbers)) < len(numbers):
+        raise RaftKVError(f"{path} is damaged: it does not list each shard once, and one owner for each slot")
+    return manifest

@@ -1,0 +1,78 @@
+"""Turns one part of a sharded backup into the state of a shard of a new cluster.
+
+Every node is restored on its own, from the same manifest, name and layout. So all compute the same directory, and nodes
+that were given different ones get different cluster ids and reject each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import sha256
+from pathlib import Path
+from typing import TypeAlias
+
+from raftkv.errors import RaftKVError
+from raftkv.machine.shards.directory import Directory, Shard, ShardMember
+from raftkv.machine.shards.slot_map import SlotMap, SlotRange
+from raftkv.machine.shards.transfer import drop_slots, install_part
+from raftkv.offline.manifest import Manifest, Part, encode_manifest
+from raftkv.offline.points import RestoredState, load_point
+from raftkv.offline.restore import STATE_HASH_DIGITS
+
+Layout: TypeAlias = Mapping[int, Mapping[str, str]]
+"""The peer address of each member of each new shard."""
+
+
+def new_directory(manifest: Manifest, layout: Layout, name: str) -> Directory:
+    """Return the directory of the new cluster. Raises RaftKVError if the layout does not fit the manifest."""
+    numbers = [part.number for part in manifest.shards]
+    if sorted(layout) != sorted(numbers) or not name:
+        raise RaftKVError(
+            "a sharded backup needs a new name in --cluster-id, and --shard NUMBER:ID=HOST:PORT,... with the members of "
+            f"each of its shards ({', '.join(map(str, numbers))}). Pass the same on every node"
+        )
+    members = sorted((node, address, number) for number in numbers for node, address in layout[number].items())
+    if any(len({member[field] for member in members}) < len(members) for field in (0, 1)):
+        raise RaftKVError("node ids and peer addresses must be unique across all shards")
+    fingerprint = sha256(encode_manifest(manifest) + repr(members).encode()).hexdigest()[:STATE_HASH_DIGITS]
+    shards = tuple(
+        Shard(
+            number,
+            f"{name}-s{number}.{fingerprint}",
+            tuple(ShardMember(node, address, "") for node, address in sorted(layout[number].items())),
+        )
+        for number in numbers
+    )
+    if {shard.cluster_id for shard in shards} & {part.cluster_id for part in manifest.shards}:
+        raise RaftKVError(f"{name} is the name of the source cluster: old nodes could mix with the new; choose another")
+    return Directory(revision=1, shards=shards, id=f"{name}.{fingerprint}")
+
+
+def load_part(folder: Path, part: Part) -> RestoredState:
+    """Load the source of a part. Raises RaftKVError unless it is the state that the manifest was made from."""
+    point = load_point(str(folder / part.source))
+    found = (point.machine.shards.number, point.cluster_id, point.index, point.term)
+    if found != (part.number, part.cluster_id, part.index, part.term):
+        raise RaftKVError(
+            f"{folder / part.source} holds entry {point.index} of cluster {point.cluster_id}, but the manifest was made "
+            f"from entry {part.index} of {part.cluster_id}"
+        )
+    return point
+
+
+def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Directory) -> None:
+    """Close all moves, leave the shard with the keys of the slots that the manifest gives it, and set its directory."""
+    machine = point.machine
+    state, keyspace = machine.shards, machine.keyspace
+    keyspace.now_ms = machine.stamp_ms
+    for source in part.takes_from:
+        if source not in state.incoming:
+            raise RaftKVError(f"the manifest is damaged: {point.source} has no staged keys from shard {source}")
+        for data in state.incoming[source].parts:
+            install_part(keyspace, data)
+    ranges = [SlotRange(first, last, item.number, 1) for item in manifest.shards for first, last in item.slots]
+    for item in ranges:
+        if item.shard != part.number:
+            drop_slots(keyspace, item.first, item.last)
+    state.directory, state.map, state.outgoing, state.incoming = directory, SlotMap(ranges), None, {}
+    machine.catalog.forget_revision()
