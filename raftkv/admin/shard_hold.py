@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, Final, Self
 
-from raftkv.admin.connection import Connection, ReplyError
+from raftkv.admin.connection import Connection, ReplyError, as_fields
 from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import RaftKVError
 from raftkv.util.setting_types import split_address
@@ -16,6 +16,14 @@ from raftkv.util.setting_types import split_address
 LEASE_MS: Final = 30_000
 RENEW_S: Final = 5.0
 REPLY_S: Final = 60.0
+
+
+def is_sharded(endpoint: Endpoint) -> bool:
+    """Return whether the node belongs to a sharded cluster. Raises RaftKVError or OSError."""
+    with endpoint.connect(REPLY_S) as connection:
+        if as_fields(connection.request("HELLO"))["mode"] != "cluster":
+            return False
+        return isinstance(connection.request("RAFT.TOKEN"), bytes)
 
 
 def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:

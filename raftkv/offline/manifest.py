@@ -18,6 +18,7 @@ from msgspec import Struct
 from persistence.directory import write_file
 from persistence.files import OsFiles
 from raftkv.errors import InvariantError, RaftKVError
+from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.machine.shards.state import ShardState
 from raftkv.offline.backup import open_backup, translate_errors
@@ -71,7 +72,9 @@ def candidate(source: str, cluster_id: str, index: int, term: int, state: ShardS
     """Describe a source. Raises RaftKVError if it is not from a shard."""
     if state.number is None:
         raise RaftKVError(f"{source} is not from a shard, or from before its cluster became one")
-    return Candidate(Part(state.number, source, cluster_id, index, term), state)
+    empty = StateMachine.for_replay()  # so that the source's keys can be freed
+    empty.shards.restore(state.packed(), empty.keyspace)
+    return Candidate(Part(state.number, source, cluster_id, index, term), empty.shards)
 
 
 def backup_candidate(directory: Path, name: str) -> Candidate:

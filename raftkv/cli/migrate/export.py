@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.migrate.import_file import EXIT_FAILED, RedisPassword
 from raftkv.errors import RaftKVError
-
-READ_TIMEOUT_S: Final = 120.0
 
 
 def export(
@@ -32,7 +30,10 @@ def export(
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
-    """Export a point-in-time copy of the data to an RDB file or a running Redis. Existing keys are replaced."""
+    """Export a point-in-time copy of the data to an RDB file or a running Redis. Existing keys are replaced.
+
+    Of a sharded cluster, all shards are exported, each at its own point in time.
+    """
     from raftkv.migration.file_source import parse_databases
     from raftkv.migration.live import exporter
     from raftkv.migration.live.remote import Remote
@@ -45,11 +46,11 @@ def export(
     try:
         chosen = parse_databases(database or ())
         remote = Remote(to, redis_password) if "://" in to else None
-        with endpoint.connect(READ_TIMEOUT_S) as node:
-            if remote is None:
-                report = exporter.to_file(node, Path(to))
-            else:
-                report = exporter.to_redis(node, remote, remote.databases(chosen))
+        endpoint.check()
+        if remote is None:
+            report = exporter.to_file(endpoint, Path(to))
+        else:
+            report = exporter.to_redis(endpoint, remote, remote.databases(chosen))
     except (RaftKVError, OSError, ValueError) as error:
         print(f"raftkv export: {error.message if isinstance(error, RaftKVError) else error}", file=sys.stderr)
         raise typer.Exit(EXIT_FAILED) from None

@@ -77,7 +77,11 @@ def import_file(
             with importer.Sender(endpoint.address, endpoint.user, endpoint.password) as sender:
                 sender.check_reachable()  # fail before Redis does the work of a full sync
                 if follow:
-                    sys.exit(Follower(remote, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json).run())
+                    sys.exit(
+                        Follower(
+                            remote, endpoint, sender, chosen, skip_unsupported=skip_unsupported, as_json=as_json
+                        ).run()
+                    )
         with nullcontext(file) if remote is None else fetch_rdb_files(remote) as source:
             report = importer.run(source, endpoint, skip_unsupported=skip_unsupported, databases=chosen)
     except (RaftKVError, OSError, ValueError) as error:

@@ -84,7 +84,6 @@ def combine(folder: Path, sources: Sequence[str], warn: Callable[[str], None], *
             is_archive = path.is_dir() and not is_data_directory(path)
             name = os.path.relpath(path.resolve(), folder.resolve()) + (f"@{point.index}" if is_archive else "")
             candidates.append(candidate(name, point.cluster_id, point.index, point.term, point.machine.shards))
-            point.machine.discard()  # keep only one shard's keys in memory
             if point.note:
                 warn(point.note)
         try:
@@ -111,7 +110,6 @@ def inspect(folder: Path, *, verify: bool) -> Manifest:
                 candidates.append(backup_candidate(folder, part.source))
             else:
                 machine = load_part(folder, part).machine
-                machine.discard()
                 candidates.append(candidate(part.source, part.cluster_id, part.index, part.term, machine.shards))
         if assemble(candidates, accept_lost=True)[0] != manifest:
             raise RaftKVError(f"{folder / MANIFEST} does not match its sources: one of them was replaced")

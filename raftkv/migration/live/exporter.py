@@ -1,17 +1,19 @@
 """Exports a point-in-time copy of a cluster's data to an RDB file or a running Redis.
 
-The data comes from a node's SYNC command, as it would for a Redis replica.
+The data comes from a node's SYNC command, as it would for a Redis replica. The shards of a sharded cluster are
+copied one after the other, each at its own point in time, while no slot moves.
 """
 
 from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Final
 
-from raftkv.admin.connection import Connection
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shard_hold import ShardHold, is_sharded, shard_endpoints
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.migration.file_source import ImportSource
@@ -20,21 +22,48 @@ from raftkv.migration.live.redis_cluster import view_from
 from raftkv.migration.live.remote import Remote
 from raftkv.migration.live.sync_reader import SyncReader
 from raftkv.protocol.encoder import encode_command
+from raftkv.store.rdb.joining import join
 from raftkv.store.rdb.reader import Library
 from raftkv.store.rdb.rebuild import Piece, commands
+from raftkv.store.slots import SLOTS
 from raftkv.util.clock import SystemClock
 
+READ_TIMEOUT_S: Final = 120.0
 
-def _fetch(node: Connection, file: IO[bytes]) -> int:
-    """Download an RDB into ``file`` and return its size. The node sends the EOF marker only on success."""
-    node.request("REPLCONF", "capa", "eof", "rdb-only", 1)
-    node.send(encode_command([b"SYNC"]))
-    size = sum(map(file.write, SyncReader(node.receive).file()))
+
+def _fetch(node: Endpoint, file: IO[bytes]) -> int:
+    """Download the whole cluster's data as an RDB into ``file``, and return its size."""
+    if not is_sharded(node):
+        return _sync(node, file)
+    shards = shard_endpoints(node)
+    with ShardHold(shards) as hold:
+        before = hold.ownership()
+        size = sum(map(file.write, join(_copies(shards.values()))))
+        # Every move raises an epoch, so equal ranges prove that each key was in exactly one copy.
+        if hold.ownership() != before or sum(last + 1 - first for own in before for first, last, _ in own) != SLOTS:
+            raise RaftKVError("slots moved between shards during the export; nothing was exported. Try again")
     file.flush()
     return size
 
 
-def to_file(node: Connection, path: Path) -> dict[str, Any]:
+def _copies(nodes: Iterable[Endpoint]) -> Iterator[IO[bytes]]:
+    for node in nodes:
+        with tempfile.TemporaryFile() as file:
+            _sync(node, file)
+            yield file
+
+
+def _sync(node: Endpoint, file: IO[bytes]) -> int:
+    """Download a node's RDB into ``file`` and return its size. The node sends the EOF marker only on success."""
+    with node.connect(READ_TIMEOUT_S) as connection:
+        connection.request("REPLCONF", "capa", "eof", "rdb-only", 1)
+        connection.send(encode_command([b"SYNC"]))
+        size = sum(map(file.write, SyncReader(connection.receive).file()))
+    file.flush()
+    return size
+
+
+def to_file(node: Endpoint, path: Path) -> dict[str, Any]:
     """Export to ``path``, replacing it atomically with a file only its owner can read. Raises RaftKVError or
     OSError.
     """
@@ -56,7 +85,7 @@ def to_file(node: Connection, path: Path) -> dict[str, Any]:
     return {"to": str(path), "bytes": size}
 
 
-def to_redis(node: Connection, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
+def to_redis(node: Endpoint, remote: Remote, databases: Mapping[int, int] | None) -> dict[str, Any]:
     """Export to a running Redis, replacing keys of the same name. Raises RaftKVError or OSError."""
     view = view_from(remote)
     if view is not None and list(view.layout) != [view.myself]:

@@ -18,6 +18,8 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shard_hold import is_sharded, shard_endpoints
 from raftkv.commands.args import printable_arg
 from raftkv.errors import RaftKVError
 from raftkv.migration.live.importer import BATCH_BYTES, Counts, Sender, format_skipped
@@ -26,7 +28,8 @@ from raftkv.migration.live.link import POLL_S
 from raftkv.migration.live.redis_cluster import Node, View, instability, newest, rediscover, view_from
 from raftkv.migration.live.remote import LinkError, Remote
 from raftkv.migration.live.shard import Shard
-from raftkv.migration.live.target import Target
+from raftkv.migration.live.sharded_target import ShardedTarget
+from raftkv.migration.live.target import Target, refuse_eviction
 from raftkv.migration.mirror import LIBRARIES, Mirror, MirrorBatch, MirrorUnion
 
 COPY_KEYS: Final = 1000
@@ -70,6 +73,7 @@ class Follower:
     def __init__(
         self,
         remote: Remote,
+        to: Endpoint,
         sender: Sender,
         databases: Mapping[int, int] | None,
         *,
@@ -88,7 +92,10 @@ class Follower:
         sources = [remote.name] if self._view is None else sorted(node.id for node in self._view.nodes)
         chosen = "".join(f"/{source}:{target}" for source, target in sorted((databases or {}).items()))
         name, *aliases = (source + chosen for source in sources)
-        self._target = Target(sender.client, name, self._wait_for_cluster, aliases)
+        sharded = is_sharded(to)
+        for node in shard_endpoints(to).values() if sharded else [to]:
+            refuse_eviction(node)
+        self._target = (ShardedTarget if sharded else Target)(sender.client, name, self._wait_for_cluster, aliases)
         self._union = MirrorUnion()
         self._unwritten: set[Mirror] = set()
         """The in-memory copies of Redis shards that were reloaded by a full sync or dropped, and whose changes are not

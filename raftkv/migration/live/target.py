@@ -20,6 +20,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
 
+from raftkv.admin.endpoint import Endpoint
 from raftkv.client import RaftKV
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.policy import Request, RequestKind
@@ -39,12 +40,39 @@ MANIFEST_DAYS: Final = 7
 RETRY_DELAY_S: Final = 0.1
 SLOW_S: Final = 2.0
 """Time without a reply after which the user is notified. The client itself keeps retrying for minutes."""
-_TRANSIENT: Final = (ConnectionLostError, NoLeaderError, BusyError, WatchError)
+TRANSIENT: Final = (ConnectionLostError, NoLeaderError, BusyError, WatchError)
 _PROBE_MS: Final = 1000
 
 
-class _RefusedError(RaftKVError):
+class RefusedError(RaftKVError):
     """A command in a transaction returned an error."""
+
+
+class DisplacedError(RaftKVError):
+    """The owner key no longer holds this import's token."""
+
+
+def chunks(steps: Iterable[Step], bytes_max: int) -> Iterator[list[Step]]:
+    """Cut ``steps`` into lists of about ``bytes_max`` bytes."""
+    chunk: list[Step] = []
+    size = 0
+    for step in steps:
+        if size >= bytes_max:
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(step)
+        size += sum(map(len, step[1])) + ARG_OVERHEAD_BYTES * len(step[1])
+    if chunk:
+        yield chunk
+
+
+def with_selects(steps: Iterable[Step], selected: int) -> Iterator[Argv]:
+    """Yield the commands of ``steps``, with a SELECT wherever the database changes."""
+    for database, argv in steps:
+        if database not in (selected, LIBRARIES):
+            selected = database
+            yield [b"SELECT", b"%d" % database]
+        yield argv
 
 
 class Target:
@@ -69,16 +97,19 @@ class Target:
         It is the highest-numbered linearizable database, which is the least likely to be in use.
         """
         self._client = client_of(self.metadata_db)
-        _refuse_eviction(self._client)
         self._on_wait = on_wait
         default, *others = (f"raftkv:import:{item}".encode() for item in (name, *aliases))
         self.manifest = next(
-            (other for other in others if self._client.execute("EXISTS", other, other + b":owner")), default
+            (other for other in others if self._client.execute("EXISTS", other, self._owner_of(other))), default
         )
-        self._owner, self._token = self.manifest + b":owner", secrets.token_hex(16).encode()
+        self._owner, self._token = self._owner_of(self.manifest), secrets.token_hex(16).encode()
         self._timestamp_ms = 0
         self.committed_at = 0.0
         """When the last transaction was committed."""
+
+    @staticmethod
+    def _owner_of(manifest: bytes) -> bytes:
+        return manifest + b":owner"
 
     @property
     def now_ms(self) -> int:
@@ -107,7 +138,7 @@ class Target:
         while True:
             try:
                 cursor, members = self._client.execute("SSCAN", self.manifest, cursor, "COUNT", 1000)
-            except _TRANSIENT as error:
+            except TRANSIENT as error:
                 self._on_wait(error.message)
                 continue
             yield from ((int(number), key) for number, _, key in (member.partition(b":") for member in members))
@@ -116,7 +147,7 @@ class Target:
 
     def deliver(self, mirror: MirrorUnion, batch: MirrorBatch) -> None:
         """Write ``batch`` so that the cluster matches ``mirror``, the in-memory copy of Redis."""
-        with suppress(UnknownOutcomeError, _RefusedError):
+        with suppress(UnknownOutcomeError, RefusedError):
             self._write(
                 mirror,
                 batch.changed,
@@ -155,18 +186,13 @@ class Target:
             names[db_key in mirror].append(b"%d:%b" % db_key)
         first = [(self.metadata_db, [b"SADD", self.manifest, *names[True]])] if names[True] else []
         last = [(self.metadata_db, [b"SREM", self.manifest, *names[False]])] if names[False] else []
-        commands: list[Argv] = []
-        size, selected = 0, self.metadata_db
-        for database, argv in chain(first, steps, last):
-            if size >= bytes_max:
-                self._commit(commands)
-                commands, size, selected = [], 0, self.metadata_db
-            if database not in (selected, LIBRARIES):
-                selected = database
-                commands.append([b"SELECT", b"%d" % database])
-            commands.append(argv)
-            size += sum(map(len, argv)) + ARG_OVERHEAD_BYTES * len(argv)
-        self._commit(commands)
+        self._send(first, steps, last, bytes_max)
+
+    def _send(self, first: Collection[Step], steps: Iterable[Step], last: Collection[Step], bytes_max: int) -> None:
+        """Commit ``steps`` between the changes ``first`` and ``last`` of the manifest."""
+        pieces = chunks(chain(first, steps, last), bytes_max)
+        for chunk in chain([next(pieces, [])], pieces):  # an empty transaction still checks the owner key
+            self._commit([*with_selects(chunk, self.metadata_db)])
 
     def _commit(self, commands: list[Argv]) -> None:
         # Setting, reading and removing a TTL reveals the entry's timestamp, and invalidates watches on the owner key.
@@ -183,21 +209,21 @@ class Target:
             try:
                 replies = self._attempt(commands)
                 break
-            except _TRANSIENT as error:
+            except TRANSIENT as error:
                 self._on_wait(error.message)
                 time.sleep(RETRY_DELAY_S)
             finally:
                 slow.cancel()
         for argv, reply in zip(commands, replies, strict=True):
             if isinstance(reply, RaftKVError) and argv[:2] != [b"FUNCTION", b"DELETE"]:
-                raise _RefusedError(f"the cluster rejected '{printable_arg(b' '.join(argv[:2]))}': {reply}")
+                raise RefusedError(f"the cluster rejected '{printable_arg(b' '.join(argv[:2]))}': {reply}")
         self._timestamp_ms, self.committed_at = replies[-2] - _PROBE_MS, time.monotonic()
 
     def _attempt(self, commands: list[Argv]) -> Any:
         request = Request(commands, RequestKind.WRITE, atomic=True)
         with self._client.watch(self._owner) as transaction:
             if transaction.get(self._owner) != self._token:
-                raise RaftKVError(
+                raise DisplacedError(
                     f"another import of this Redis has taken over, or {self._owner.decode()} was removed from database "
                     f"{self.metadata_db}"
                 )
@@ -207,11 +233,15 @@ class Target:
         return request.reply
 
 
-def _refuse_eviction(client: RaftKV[bytes]) -> None:
-    if {b"maxmemory:0", b"maxmemory_policy:noeviction"}.isdisjoint(client.execute("INFO", "memory").split()):
+def refuse_eviction(node: Endpoint) -> None:
+    """Raise RaftKVError if the node's cluster or shard may evict keys."""
+    with node.connect(node.timeout_s) as connection:
+        info = connection.request("INFO", "memory")
+    assert isinstance(info, bytes)
+    if {b"maxmemory:0", b"maxmemory_policy:noeviction"}.isdisjoint(info.split()):
         raise RaftKVError(
             "the cluster may evict keys, and the next change to such a key would give it a wrong value: CONFIG SET "
-            "maxmemory-policy noeviction, until you have switched over"
+            f"maxmemory-policy noeviction on {node.address}, until you have switched over"
         )
 
 

@@ -1,0 +1,85 @@
+"""``raftkv backup``, ``restore`` and ``recover`` on a sharded cluster."""
+
+import json
+
+from chaos.cluster import wait_until
+from chaos.shards import ShardedCluster, slot_of
+from raftkv.client import RaftKV
+from tests.forks import FORKS
+from tests.ports import free_ports
+
+KEYS = [f"key{number}" for number in range(50)]
+
+
+def run(*words, code=0):
+    done = FORKS.run(*map(str, words))
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr if code else done.stdout
+
+
+def fill(sharded, value):
+    with RaftKV(sharded.addresses) as client:
+        for key in KEYS:
+            client.set(key, value)
+
+
+def restore_and_check(backup, folder, value):
+    """Restore to new addresses, and check that the result is a working sharded cluster with the data."""
+    new = ShardedCluster(folder, ports=free_ports)
+    members = [new.prepare().members[0] for _ in range(2)]
+    layout = [f"--shard={at}:{member.node_id}=127.0.0.1:{member.peer_port}" for at, member in enumerate(members)]
+    for shard, member in zip(new.shards, members, strict=True):
+        member.data.parent.mkdir(parents=True, exist_ok=True)
+        words = ["--data", member.data, "--id", member.node_id, "--cluster-id", "again", *layout, "--json"]
+        shard.extra_args[0] = ["--cluster-id", json.loads(run("restore", backup, *words))["cluster_id"]]
+    try:
+        new.heal()
+        new.assert_one_owner_per_slot()
+        new.move_key(KEYS[0], 1 - new.owner(KEYS[0]))
+        with RaftKV(new[1].addresses) as client:
+            assert [client.get(key) for key in KEYS] == [value] * len(KEYS)
+        with new.connect(1) as one, new.connect(0) as other:
+            one.request("ACL", "SETUSER", "bob")
+            assert other.request("ACL", "USERS") == one.request("ACL", "USERS") == [b"ada", b"bob", b"default"]
+    finally:
+        new.close()
+
+
+def test_a_backup_during_a_rebalance_and_the_directories_of_survivors_restore_to_new_clusters(make_sharded, tmp_path):
+    sharded, backup = make_sharded(2), tmp_path / "backup"
+    fill(sharded, "first")
+    with sharded.connect(1) as connection:
+        connection.request("ACL", "SETUSER", "ada")
+    sharded.move(0, 12_000, 1, wait=False)
+    run("backup", "-p", sharded[1].ports[0], "-o", backup)
+    sharded.wait_idle()
+    assert "verified" in run("backup", "verify", backup)
+    assert "exists" in run("backup", "-p", sharded[1].ports[0], "-o", backup, code=1)
+    assert "restored together" in run("restore", backup / "shard-1.backup", "--data", tmp_path / "one", code=2)
+    fill(sharded, "second")
+    for shard in sharded.shards:
+        shard.kill(0)
+    restore_and_check(backup, tmp_path / "from-backup", b"first")
+
+    survivors = [shard.members[0].data for shard in sharded.shards]
+    force = ["--force-new-cluster", "--yes-i-accept-data-loss"]
+    assert "belongs to shard 1" in run("recover", "--data", survivors[1], *force, code=2)
+    assert "shard 1 has no source" in run("backup", "combine", "-o", tmp_path / "combined", survivors[0], code=1)
+    run("backup", "combine", "-o", tmp_path / "combined", *survivors)
+    restore_and_check(tmp_path / "combined", tmp_path / "from-survivors", b"second")
+
+
+def test_a_hold_postpones_moves_until_its_connection_closes_or_its_lease_ends(make_sharded):
+    sharded = make_sharded(2)
+    key = sharded.key_in(0)
+    with sharded.connect(0) as holder:
+        before = holder.request("RAFT.BACKUP", "HOLD", 600_000)
+        sharded.move(slot_of(key), slot_of(key), 1, wait=False)
+        wait_until(lambda: sharded.status()["phase"] == "moving", "the plan runs")
+        sharded.admin("STATUS", via=1)
+        assert holder.request("RAFT.BACKUP", "HOLD", 600_000) == before
+    sharded.wait_idle(20)
+    with sharded.connect(1) as holder:
+        holder.request("RAFT.BACKUP", "HOLD", 300)
+        sharded.move_key(key, 0)
+    assert sharded.owner(key) == 0

@@ -1,0 +1,90 @@
+"""The catalog: changes on shard 0, and their copies on another shard."""
+
+from raftkv.access.users import User
+from raftkv.commands.scripts.runtime import digest_of
+from raftkv.machine import catalog
+from raftkv.machine.batch import TXN, encode_group, header
+from raftkv.machine.catalog import Run, catalog_group
+from raftkv.machine.shards.orders import Stage, order_group
+from raftkv.machine.users import UserTable, change_group
+from raftkv.offline.entries import explain, one_line
+from raftkv.versions import LATEST
+from tests.unit.machine.test_shards import ShardMachine, code_of
+
+LIBRARY = "#!lua name=lib\nredis.register_function('f', function() return %d end)"
+
+
+def change(home, *words, database=0):
+    return code_of(home.apply(catalog_group(Run(database, [word.encode() for word in words]))))
+
+
+def send(shard, orders):
+    return [shard.apply(catalog_group(order)) for order in orders][-1]
+
+
+def content(shard):
+    return shard.machine.catalog.content()
+
+
+def test_a_shard_follows_changes_across_restarts_and_ignores_late_copies(monkeypatch):
+    monkeypatch.setattr(catalog, "SCRIPT_BYTES", 1)
+    home, other = ShardMachine(0), ShardMachine(1)
+    other.machine.keyspace.library.load(digest_of(b"return 0"), b"return 0")
+    other.machine.users.replace({"bootstrap": User()})
+    base, sent = None, []
+    for step in (
+        lambda: None,
+        lambda: [change(home, "SCRIPT", "LOAD", f"return {number}") for number in (1, 2, 3)],
+        lambda: change(home, "FUNCTION", "LOAD", LIBRARY % 1),
+        lambda: home.apply(change_group(UserTable(), "test", {"ada": User(enabled=True)})),
+        lambda: change(home, "JSON.INDEX", "ADD", "people", "$.age", database=3),
+        lambda: [change(home, "SCRIPT", "FLUSH"), change(home, "SCRIPT", "LOAD", "return 4")],
+        lambda: change(home, "JSON.INDEX", "DEL", "people", database=3),
+        lambda: change(home, "FUNCTION", "FLUSH"),
+    ):
+        step()
+        home.restart()
+        now = content(home)
+        orders = [*now.orders_after(base)]
+        assert send(other, orders) == now.revision > (base.revision if base else 0)
+        other.restart()
+        base, sent = now, [*orders, *sent]
+        send(other, sent)
+        assert content(other)[2:] == now[2:]
+
+
+def test_a_copy_of_differences_needs_its_base():
+    home, other = ShardMachine(0), ShardMachine(1)
+    base = content(home)
+    change(home, "FUNCTION", "LOAD", LIBRARY % 1)
+    send(other, content(home).orders_after(None))
+    change(home, "FUNCTION", "FLUSH")
+    assert send(other, content(home).orders_after(base)) < content(home).revision
+    assert send(other, content(home).orders_after(None)) == content(home).revision
+    assert not content(other).functions
+
+
+def test_a_repeated_command_succeeds_but_a_conflicting_one_fails():
+    home = ShardMachine(0)
+    assert [change(home, "FUNCTION", "LOAD", LIBRARY % number) for number in (1, 1, 2)] == [b"lib", b"lib", "ERR"]
+    assert [change(home, "FUNCTION", "DELETE", name) for name in ("lib", "lib", "other")] == ["OK", "OK", "ERR"]
+    assert [change(home, "SET", "a", "1"), change(home), change(home, "SCRIPT", "FLUSH", database=99)] == ["ERR"] * 3
+
+
+def test_nothing_else_changes_what_the_shards_share():
+    home, other = ShardMachine(0), ShardMachine(1)
+    before = content(home)
+    for shard in (home, other):
+        assert shard.run("SCRIPT LOAD return", "JSON.INDEX ADD people $.age", kind=TXN) == ["ERR", "ERR"]
+        assert shard.run("EVAL return(redis.call('JSON.INDEX','ADD','people','$.age')) 0") == ["ERR"]
+    assert change(other, "SCRIPT", "FLUSH") == "ERR"
+    assert other.apply(change_group(UserTable(), "test", {"ada": User()})) == 0
+    assert content(home) == before
+    change(home, "JSON.INDEX", "ADD", "people", "$.age")
+    assert home.run("SWAPDB 0 1", "SWAPDB 1 2") == ["ERR", "OK"]
+
+
+def test_offline_tools_show_orders_as_text():
+    group = order_group(Stage(0, 7, 10, 12, 0, bytes(99)))
+    line = one_line(explain(header(1, LATEST) + encode_group(group), 5))
+    assert line.endswith("shards Stage source=0 move=7 first=10 last=12 part=0 data=99B")
