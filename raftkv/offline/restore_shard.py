@@ -11,6 +11,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TypeAlias
 
+from msgspec.structs import replace
+
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory, Shard, ShardMember
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
@@ -69,10 +71,11 @@ def settle(point: RestoredState, manifest: Manifest, part: Part, directory: Dire
         if source not in state.incoming:
             raise RaftKVError(f"the manifest is damaged: {point.source} has no staged keys from shard {source}")
         for data in state.incoming[source].parts:
-            install_part(keyspace, data)
+            install_part(machine, data, 0, machine.index)
     ranges = [SlotRange(first, last, item.number, 1) for item in manifest.shards for first, last in item.slots]
     for item in ranges:
         if item.shard != part.number:
-            drop_slots(keyspace, item.first, item.last)
-    state.directory, state.map, state.outgoing, state.incoming = directory, SlotMap(ranges), None, {}
+            drop_slots(machine, range(item.first, item.last + 1))
+    state.directory = replace(directory, eventual=state.directory.eventual)
+    state.map, state.outgoing, state.incoming = SlotMap(ranges), None, {}
     machine.catalog.forget_revision()

@@ -177,8 +177,8 @@ async def backup_hold(context: ServerContext, argv: Argv) -> Reply:
     client.on_close(node.move_hold, lambda: node.move_hold.release(client.id))
     await completed(node.replicator.read_barrier)
     deadline = node.clock.monotonic() + lease_ms / 1000
-    while state.outgoing is not None:
+    while node.shards.control.mover.moving or state.outgoing is not None:
         if node.clock.monotonic() > deadline:
-            raise BusyError(f"a move to shard {state.outgoing.target} is still open; see raftkv shards status")
+            raise BusyError("a move of slots is still open; see raftkv shards status")
         await asyncio.sleep(_POLL_S)
     return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == state.number]

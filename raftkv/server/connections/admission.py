@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.access.permissions import Rights
 from raftkv.access.scripts import SCRIPTS
+from raftkv.commands.cluster_wide import not_alone_error
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import AuthError, CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES
@@ -14,6 +15,7 @@ from raftkv.machine.sessions import SessionError
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, ResolvedCommand
 from raftkv.server.commands.memory_settings import is_shared
+from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
 
@@ -50,6 +52,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         )
     if client.transaction is not None and "no_multi" in command.flags:
         raise CommandError("Command not allowed inside a transaction")
+    if client.transaction is not None and is_cluster_wide(node, client, command):
+        raise not_alone_error(command)
     if command.group == "cluster" and not node.settings.cluster_enabled:
         raise CommandError("This instance has cluster support disabled")
     refusal = node.routing.refusal(command)

@@ -27,6 +27,7 @@ from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN, ResolvedComman
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections.admission import admit, ends_transaction, is_batchable, needs_leader
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
+from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE, exec_once
 from raftkv.server.connections.reply_sequencer import (
@@ -179,6 +180,9 @@ class Dispatcher(ReplySequencer):
         Return the number of commands consumed, or 0 if the command must wait.
         """
         command = resolved.command
+        if command.parent and is_cluster_wide(self.node, self.client, command):
+            waits = self._requests or self._routing.defer_if_paused(command, self.retry)
+            return 0 if waits else self._execute(resolved, run_cluster_wide)
         kind = WRITE if command.write else READ
         timeout_ms = blocking_timeout_ms(self.client, resolved)
         if self._routing.defer_if_paused(command, self.retry):

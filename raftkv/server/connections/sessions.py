@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import cast
 
 from raftkv.commands.args import parse_int
+from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError, RaftKVError
 from raftkv.machine.batch import OPEN, PLAIN, SESSION_ID_BYTES, Group
@@ -16,6 +18,7 @@ from raftkv.protocol.replies import Raw, Reply
 from raftkv.server.access import session_signature
 from raftkv.server.client_state import Client, PendingGroup, ResolvedCommand
 from raftkv.server.connections.blocking import blocking_timeout_ms, run_blocking
+from raftkv.server.connections.cluster_wide import is_cluster_wide, run_cluster_wide
 from raftkv.server.connections.reply_sequencer import PENDING, PendingPipeline, ReplySequencer
 from raftkv.server.connections.transactions import exec_, is_completed_retry, run_reply
 
@@ -88,6 +91,8 @@ def session_run(connection: ReplySequencer, resolved: ResolvedCommand) -> Reply:
     refusal = node.routing.refusal(inner.command)
     if refusal is not None and not is_completed_retry(connection, run):
         raise refusal
+    if is_cluster_wide(node, client, inner.command):  # the session is in another log, but repeating these is harmless
+        return cast("Reply", run_cluster_wide(connection, inner))
     timeout_ms = blocking_timeout_ms(client, inner)
     if timeout_ms is not None:
         run_blocking(connection, inner, timeout_ms, run)
@@ -101,7 +106,9 @@ def is_pipelined_session_request(client: Client, resolved: ResolvedCommand) -> b
     wrapped = resolved.wrapped
     if wrapped is None or client.transaction is not None:
         return False
-    return isinstance(wrapped, CommandError) or blocking_timeout_ms(client, wrapped) is None
+    if isinstance(wrapped, CommandError):
+        return True
+    return blocking_timeout_ms(client, wrapped) is None and cluster_wide_handler(wrapped.command) is None
 
 
 def _parse_run(argv: Argv) -> Run:

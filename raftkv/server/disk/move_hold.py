@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
-
-from raftkv.errors import RaftKVError
-from raftkv.server.runtime import Component
-
-Done = Callable[[Any, RaftKVError | None], None]
 
 
-class MoveHold(Component):
+class MoveHold:
     """The leases that clients have taken with RAFT.BACKUP HOLD."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._leases: dict[int, float] = {}
         """The end of each lease, by client id."""
-        self._postponed: list[Done] = []
 
     def hold(self, client: int, seconds: float) -> None:
         """Take or renew a lease."""
@@ -27,13 +20,6 @@ class MoveHold(Component):
     def release(self, client: int) -> None:
         self._leases.pop(client, None)
 
-    def before_move(self, _target: int, done: Done) -> None:
-        """Call ``done`` once no lease is left."""
-        self._postponed.append(done)
-        self.step()
-
-    def step(self) -> None:
-        if self._postponed and max(self._leases.values(), default=0.0) <= self._monotonic():
-            postponed, self._postponed = self._postponed, []
-            for done in postponed:
-                done(None, None)
+    def allows_moves(self) -> bool:
+        """Return whether no lease is in force."""
+        return all(end <= self._monotonic() for end in self._leases.values())

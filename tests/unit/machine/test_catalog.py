@@ -9,7 +9,7 @@ from raftkv.machine.shards.orders import Stage, order_group
 from raftkv.machine.users import UserTable, change_group
 from raftkv.offline.entries import explain, one_line
 from raftkv.versions import LATEST
-from tests.unit.machine.test_shards import ShardMachine, code_of
+from tests.unit.machine.shard_machines import ShardMachine, code_of
 
 LIBRARY = "#!lua name=lib\nredis.register_function('f', function() return %d end)"
 

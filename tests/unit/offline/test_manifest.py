@@ -11,7 +11,7 @@ from raftkv.machine.shards.transfer import pack_slots
 from raftkv.offline.manifest import OwnershipError, assemble, candidate, encode_manifest, read_manifest
 from raftkv.offline.points import RestoredState
 from raftkv.offline.restore_shard import new_directory, settle
-from tests.unit.machine.test_shards import SLOT, ShardMachine
+from tests.unit.machine.shard_machines import SLOT, ShardMachine
 
 LAYOUT = {0: {"n1": "h:1"}, 1: {"n2": "h:2"}}
 
