@@ -12,8 +12,9 @@ from raftkv.replicator import Applied, Replicator
 from raftkv.server.access import AccessControl, AclReplicator
 from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockedClients
+from raftkv.server.catalog import CatalogService
 from raftkv.server.client_state import Accounting, Client, ClientRegistry
-from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, SaveTracker
+from raftkv.server.disk import Archiver, Backups, DiskStatus, Integrity, MoveHold, SaveTracker
 from raftkv.server.faults import FaultInjector
 from raftkv.server.memory import MemoryBudget
 from raftkv.server.pubsub import PubSub
@@ -103,6 +104,10 @@ class Node(Protocol):
     """None if no eventual database exists or is configured."""
     shards: ShardService
     """The other shards, and which of them owns each slot."""
+    catalog: CatalogService
+    """Makes changes to users, scripts, functions and indexes on all shards."""
+    move_hold: MoveHold
+    """Keeps slots in place during a backup."""
     tls: NodeTls
     """The node's current TLS certificates."""
     recovery: Progress

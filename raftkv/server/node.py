@@ -130,6 +130,8 @@ class ServerNode:
         self.integrity = group.integrity
         self.memory = group.memory
         self.shards = group.shards
+        self.catalog = group.catalog
+        self.move_hold = group.move_hold
         self.disk = group.disk_monitor.state
         self.eventual = group.eventual.service
 

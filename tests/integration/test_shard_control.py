@@ -2,7 +2,8 @@
 
 
 def test_x(make_sharded):
-    import time, json
+    import json
+    import time
 
     s = make_sharded(shards=1, spares=2)
     with s.connect(0) as c:

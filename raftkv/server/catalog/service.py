@@ -58,9 +58,9 @@ class _Install(Struct):
     order: AddScripts | Copy | None
 
 
-_RUN: Final = Method("catalog.run", Run, bytes)
+_RUN: Final = Method("catalog.run", Run, bytes, repeatable=False)
 _READ_USERS: Final = Method("catalog.read_users", bool, UserTable)
-_CHANGE_USERS: Final = Method("catalog.change_users", _UserChange, int)
+_CHANGE_USERS: Final = Method("catalog.change_users", _UserChange, int, repeatable=False)
 _PUBLISH: Final = Method("catalog.publish", _Publish, bool)
 _INSTALL: Final = Method("catalog.install", _Install, int)
 _CONFIRM: Final = Method("catalog.confirm", bool, bool)

@@ -5,6 +5,7 @@ from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups
 from raftkv.server.disk.failure import EXIT_DISK, REPLY_GRACE_S, is_disk_error, schedule_exit
 from raftkv.server.disk.integrity import Integrity
 from raftkv.server.disk.monitor import DiskMonitor
+from raftkv.server.disk.move_hold import MoveHold
 from raftkv.server.disk.replay import ReplayTracker
 from raftkv.server.disk.saves import SaveTracker
 from raftkv.server.disk.space import alarm_group
@@ -21,6 +22,7 @@ __all__ = [
     "DiskMonitor",
     "DiskStatus",
     "Integrity",
+    "MoveHold",
     "RecoveredDisk",
     "ReplayTracker",
     "SaveTracker",

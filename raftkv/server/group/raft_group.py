@@ -13,7 +13,17 @@ from raftkv.config import Settings
 from raftkv.server.access import AclReplicator, BootstrapUsers
 from raftkv.server.analytics import AnalyticsCollector
 from raftkv.server.blocking import BlockingService
-from raftkv.server.disk import Backups, DiskMonitor, Integrity, RecoveredDisk, ReplayTracker, SaveTracker, make_archiver
+from raftkv.server.catalog import CatalogService
+from raftkv.server.disk import (
+    Backups,
+    DiskMonitor,
+    Integrity,
+    MoveHold,
+    RecoveredDisk,
+    ReplayTracker,
+    SaveTracker,
+    make_archiver,
+)
 from raftkv.server.faults import FaultInjector
 from raftkv.server.group.eventual_loader import EventualLoader
 from raftkv.server.group.group_telemetry import GroupTelemetry
@@ -111,6 +121,9 @@ class RaftGroup(Component):
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, memory_available(), rng)
         self.shards = ShardService(settings, raft, machine, self._time, submit, self._free_bytes, log)
+        self.catalog = CatalogService(self.shards, machine, raft, submit, self.acl_replicator)
+        self.move_hold = MoveHold(clock.monotonic)
+        self.shards.control.mover.may_start_move = self.move_hold.allows_moves
         self.eventual = EventualLoader(
             settings, directory.path, machine, process, self._make_eventual, eventual, self.events.eventual_opened.emit
         )
@@ -121,6 +134,7 @@ class RaftGroup(Component):
             self.forwarder,  # before blocking, which resubmits through it after a link change
             self.calls,
             self.shards,
+            self.catalog,
             self.saves,
             self.backups,
             self.replicas,
