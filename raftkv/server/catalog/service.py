@@ -36,6 +36,8 @@ PUBLISH_S: Final = 5.0
 """How long a client waits for a shard before it gets PARTIAL."""
 RETRY_S: Final = 0.25
 BACKGROUND_RETRY_S: Final = 1.0
+RETIRED_RETRY_S: Final = 60.0
+"""A retired shard that does not answer has probably been shut down."""
 
 Q = TypeVar("Q")
 R = TypeVar("R")
@@ -58,12 +60,12 @@ class _Install(Struct):
     order: AddScripts | Copy | None
 
 
-_RUN: Final = Method("catalog.run", Run, bytes, repeatable=False)
-_READ_USERS: Final = Method("catalog.read_users", bool, UserTable)
-_CHANGE_USERS: Final = Method("catalog.change_users", _UserChange, int, repeatable=False)
-_PUBLISH: Final = Method("catalog.publish", _Publish, bool)
-_INSTALL: Final = Method("catalog.install", _Install, int)
-_CONFIRM: Final = Method("catalog.confirm", bool, bool)
+_RUN: Final = Method[Run, bytes]("catalog.run", Run, bytes, repeatable=False)
+_READ_USERS: Final = Method[bool, UserTable]("catalog.read_users", bool, UserTable)
+_CHANGE_USERS: Final = Method[_UserChange, int]("catalog.change_users", _UserChange, int, repeatable=False)
+_PUBLISH: Final = Method[_Publish, bool]("catalog.publish", _Publish, bool)
+_INSTALL: Final = Method[_Install, int]("catalog.install", _Install, int)
+_CONFIRM: Final = Method[bool, bool]("catalog.confirm", bool, bool)
 
 
 class CatalogService(Component):
@@ -186,13 +188,13 @@ class CatalogService(Component):
         for shard in self._state.directory.shards:
             if shard.number and shard.number not in self._updating and not self._publisher.has(shard.number, revision):
                 self._updating.add(shard.number)
-                self._start(self._update_in_background(shard.number))
+                self._start(self._update_in_background(shard.number, retired=shard.state == "retired"))
 
-    async def _update_in_background(self, shard: int) -> None:
+    async def _update_in_background(self, shard: int, *, retired: bool) -> None:
         try:
             await self._publisher.update(shard)
         except RaftKVError:  # RAFT.SHARDS STATUS reports unreachable shards
-            await asyncio.sleep(BACKGROUND_RETRY_S)
+            await asyncio.sleep(RETIRED_RETRY_S if retired else BACKGROUND_RETRY_S)
         finally:
             self._updating.remove(shard)
 

@@ -174,7 +174,7 @@ async def backup_hold(context: ServerContext, argv: Argv) -> Reply:
     if state.number is None:
         raise CommandError("this cluster is not sharded")
     node.move_hold.hold(client.id, lease_ms / 1000)
-    client.on_close(node.move_hold, lambda: node.move_hold.release(client.id))
+    client.on_close(node.move_hold, lambda closed: node.move_hold.release(closed.id))
     await completed(node.replicator.read_barrier)
     deadline = node.clock.monotonic() + lease_ms / 1000
     while node.shards.control.mover.moving or state.outgoing is not None:
