@@ -367,7 +367,7 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
                 )
                 aborts = Aborts()
                 aborts.add_all(log.beginning_with(ABORT, start.index + 1))
-                start = _apply(start, path, log_entries(log, start.index + 1), NEWEST, aborts)
+                start = _apply(start, path, _log_entries(log, start.index + 1), NEWEST, aborts)
             if not start.index:
                 raise RaftKVError(f"{path} holds no entry and no snapshot")
             if machine.eventual:
@@ -379,8 +379,7 @@ def from_directory(directory: DataDirectory, files: Files) -> RestoredState:
         overlay.close()
 
 
-def log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:
-    """Yield the entries of a log from index ``first`` on."""
+def _log_entries(log: Log, first: int) -> Iterator[ArchivedEntry]:
     slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
     for payload, index, term in chain.from_iterable(slices):
         yield ArchivedEntry(index, term, timestamp_of(payload) if payload[:1] == bytes([REGULAR]) else 0, payload)

@@ -13,6 +13,7 @@ members come back.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -30,7 +31,7 @@ from raftkv.consensus.membership.survivor import SurvivorState, examine, force_n
 from raftkv.consensus.repair.integrity import never_held_a_term
 from raftkv.errors import ConfigError, InvariantError, RaftKVError
 from raftkv.offline.backup import translate_errors
-from raftkv.offline.points import from_directory, log_entries
+from raftkv.offline.points import READ_ENTRIES, from_directory
 from raftkv.offline.state import shard_state_of
 
 _ENLIST: Final = b"\xa4type\xa6Enlist"
@@ -253,11 +254,13 @@ class StoppedNode:
         files = OverlayFiles(self._files)
         try:
             newest = (store := SnapshotStore(self._directory.snapshot_path, files)).newest()
-            if newest is not None and (number := shard_state_of(store.read(newest)).number) is not None:
-                return number
+            with suppress(InvariantError):  # no node starts on a snapshot whose header it cannot read
+                if newest is not None and (number := shard_state_of(store.read(newest)).number) is not None:
+                    return number
             with Log.open(self._directory.log_path, files=files) as log:
                 first = max(log.first_index, newest.index + 1 if newest else 1)
-                if not any(_ENLIST in entry.payload for entry in log_entries(log, first)):
+                slices = (log.entries(low, READ_ENTRIES) for low in range(first, log.last_index + 1, READ_ENTRIES))
+                if not any(_ENLIST in payload for entries in slices for payload, _, _ in entries):
                     return None
         finally:
             files.close()
