@@ -8,9 +8,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any, Final, Self
 
-from raftkv.admin.connection import Connection, ReplyError, as_fields
+from raftkv.admin.connection import Connection, ReplyError
 from raftkv.admin.endpoint import Endpoint
 from raftkv.errors import RaftKVError
+from raftkv.protocol.typed import ErrorText
 from raftkv.util.setting_types import split_address
 
 LEASE_MS: Final = 30_000
@@ -21,9 +22,12 @@ REPLY_S: Final = 60.0
 def is_sharded(endpoint: Endpoint) -> bool:
     """Return whether the node belongs to a sharded cluster. Raises RaftKVError or OSError."""
     with endpoint.connect(REPLY_S) as connection:
-        if as_fields(connection.request("HELLO"))["mode"] != "cluster":
+        reply: Any = connection.call("RAFT.SLOTS")  # open to every user
+    if isinstance(reply, ErrorText):
+        if "unknown command" in reply:  # a release without sharding
             return False
-        return isinstance(connection.request("RAFT.TOKEN"), bytes)
+        raise ReplyError(reply)
+    return len(reply[reply.index(b"shards") + 1]) > 1
 
 
 def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:

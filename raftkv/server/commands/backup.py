@@ -49,7 +49,7 @@ async def backup_begin(context: ServerContext, argv: Argv) -> Reply:
     if len(options) < len(argv) - 2 or options - {b"STALE", b"EVENTUAL", b"SHARD"}:
         raise CommandError("syntax error")
     node, stale = context.node, b"STALE" in options
-    if node.machine.shards.number is not None and b"SHARD" not in options:
+    if node.shards.enabled and b"SHARD" not in options:
         raise CommandError("this node holds only one shard; back up all with a current raftkv backup", code="SHARDED")
     if not stale:
         await _ensure_current_snapshot(node)

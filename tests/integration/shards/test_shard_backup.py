@@ -4,7 +4,6 @@ import json
 
 from chaos.cluster import wait_until
 from chaos.shards import ShardedCluster, slot_of
-from raftkv.client import RaftKV
 from tests.forks import FORKS
 from tests.ports import free_ports
 
@@ -17,10 +16,11 @@ def run(*words, code=0):
     return done.stdout + done.stderr if code else done.stdout
 
 
-def fill(sharded, value):
-    with RaftKV(sharded.addresses) as client:
-        for key in KEYS:
-            client.set(key, value)
+def on_owners(sharded, command, *args):
+    """Run a command for each key on the shard that owns it."""
+    claims = sharded.claims()
+    with sharded.connect(0) as zero, sharded.connect(1) as one:
+        return [(zero if slot_of(key) in claims[0] else one).request(command, key, *args) for key in KEYS]
 
 
 def restore_and_check(backup, folder, value):
@@ -36,8 +36,7 @@ def restore_and_check(backup, folder, value):
         new.heal()
         new.assert_one_owner_per_slot()
         new.move_key(KEYS[0], 1 - new.owner(KEYS[0]))
-        with RaftKV(new[1].addresses) as client:
-            assert [client.get(key) for key in KEYS] == [value] * len(KEYS)
+        assert on_owners(new, "GET") == [value] * len(KEYS)
         with new.connect(1) as one, new.connect(0) as other:
             one.request("ACL", "SETUSER", "bob")
             assert other.request("ACL", "USERS") == one.request("ACL", "USERS") == [b"ada", b"bob", b"default"]
@@ -47,7 +46,7 @@ def restore_and_check(backup, folder, value):
 
 def test_a_backup_during_a_rebalance_and_the_directories_of_survivors_restore_to_new_clusters(make_sharded, tmp_path):
     sharded, backup = make_sharded(2), tmp_path / "backup"
-    fill(sharded, "first")
+    on_owners(sharded, "SET", "first")
     with sharded.connect(1) as connection:
         connection.request("ACL", "SETUSER", "ada")
     sharded.move(0, 12_000, 1, wait=False)
@@ -56,7 +55,7 @@ def test_a_backup_during_a_rebalance_and_the_directories_of_survivors_restore_to
     assert "verified" in run("backup", "verify", backup)
     assert "exists" in run("backup", "-p", sharded[1].ports[0], "-o", backup, code=1)
     assert "restored together" in run("restore", backup / "shard-1.backup", "--data", tmp_path / "one", code=2)
-    fill(sharded, "second")
+    on_owners(sharded, "SET", "second")
     for shard in sharded.shards:
         shard.kill(0)
     restore_and_check(backup, tmp_path / "from-backup", b"first")
