@@ -114,8 +114,9 @@ class CatalogService(Component):
         return Raw(reply)
 
     async def read_users(self) -> UserTable:
-        if not self._catalog.revision:  # or this shard's bootstrap users would reach the cluster
-            raise BusyError("this shard has not received the cluster's users yet; try again")
+        if not self._catalog.revision:  # the first copy drops this node's bootstrap users, which must not spread
+            await self._call(0, _PUBLISH, _Publish(only=self._state.number))
+            await completed(self._raft.read_barrier)
         return await self._call(0, _READ_USERS, True)
 
     async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
