@@ -5,6 +5,7 @@ from random import Random
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
+from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
@@ -48,6 +49,14 @@ class ShardMachine:
     def run(self, *lines, **fields):
         result = self.apply(group_of(*lines, **fields))
         return [*map(code_of, result)] if isinstance(result, list) else code_of(result)
+
+    def define(self, line):
+        """Run a cluster-wide command, as shard 0 does, or log a copy of its result."""
+        home = self if self.shards.number == 0 else ShardMachine(0)
+        reply = home.apply(catalog_group(Run(0, words(line))))
+        for order in () if home is self else home.machine.catalog.content().orders_after(None):
+            self.apply(catalog_group(order))
+        return code_of(reply)
 
     def error(self, line, **fields):
         (reply,) = self.apply(group_of(line, **fields))

@@ -83,7 +83,7 @@ def test_packing_fails_if_the_state_is_replaced_between_two_parts(source):
 def test_accounting_indexes_and_digests_follow_the_keys(source, target):
     for shard in (source, target):
         shard.machine.keyspace.databases[0].ledger = MemoryAccounting(1)
-        shard.run("JSON.INDEX ADD c $.n PREFIX j")
+        shard.define("JSON.INDEX ADD c $.n PREFIX j")
     source.run("SET a 1 PX 900", "HSET {a}h f v", *(f"""JSON.SET j{{{tag}}} $ '{{"n":1}}'""" for tag in "ab"))
 
     def used(shard):
@@ -323,7 +323,7 @@ def test_a_flush_in_a_script_gets_an_ordinary_error_during_a_move(scripted):
 
 
 def test_functions_follow_the_rules_of_scripts(scripted):
-    scripted.run(
+    scripted.define(
         """FUNCTION LOAD "#!lua name=l\nredis.register_function('f', function() redis.call('GET','d') end)" """
     )
     assert "do not hash to the same slot" in scripted.error("FCALL f 1 c")
