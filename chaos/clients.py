@@ -1,4 +1,4 @@
-"""The two clients that chaos tests use to record how a cluster behaves under faults.
+"""The clients that chaos tests use to record how a cluster behaves under faults.
 
 :class:`RedisPyClient` connects to any node, moves to the next node when one does not reply, and never retries a
 command. :class:`RaftKVClient` retries each write until it gets a reply, with exactly-once semantics. Both classify
@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 import redis
+import redis.cluster
 import redis.exceptions
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -31,6 +32,7 @@ DEADLINE_S: Final = 120.0
 
 _DEFINITE_CODES: Final = ("CLUSTERDOWN", "TRYAGAIN", "MOVED", "LOADING", "NOSPACE")
 _INDETERMINATE_CODES: Final = ("UNKNOWN", "MISCONF")
+_REDIS_ERRORS: Final = (redis.exceptions.RedisError, redis.exceptions.RedisClusterException, OSError)
 
 WATCH_ABORTED: Final = "Watched variable changed."
 """The redis-py error message for an EXEC that was aborted because a watched key changed."""
@@ -119,27 +121,29 @@ class RedisPyClient:
         while self._redis is None:
             self._address = next(self._nodes)
             host, _, port = self._address.rpartition(":")
-            found = redis.Redis(
-                host=host,
-                port=int(port),
-                db=self._database,
-                username=self._user,
-                password=self._password,
-                socket_timeout=self._timeout_s,
-                socket_connect_timeout=1.0,
-                retry=Retry(NoBackoff(), 0),
-                single_connection_client=False,
-                **tls.arguments(),
-            )
+            options = {
+                "username": self._user,
+                "password": self._password,
+                "socket_timeout": self._timeout_s,
+                "socket_connect_timeout": 1.0,
+                "retry": Retry(NoBackoff(), 0),
+            }
             try:
-                found.ping()
-            except (redis.exceptions.RedisError, OSError) as error:
-                found.close()
+                self._redis = self._open(host, int(port), options | tls.arguments())
+            except _REDIS_ERRORS as error:
                 if self._stopped.wait(0.02):
                     raise RefusedError(f"{self._address}: {error}") from error
-            else:
-                self._redis = found
         return self._redis
+
+    def _open(self, host: str, port: int, options: dict[str, Any]) -> Any:
+        """Return a redis-py client for a node that has responded."""
+        found = redis.Redis(host=host, port=port, db=self._database, single_connection_client=False, **options)
+        try:
+            found.ping()
+        except _REDIS_ERRORS:
+            found.close()
+            raise
+        return found
 
     def call(self, *args: str) -> Any:
         connection = self._connected()
@@ -159,7 +163,7 @@ class RedisPyClient:
         connection = self._connected()
         sent = False
         try:
-            with self._classified_errors(), connection.pipeline() as pipeline:
+            with self._classified_errors(), connection.pipeline(transaction=True) as pipeline:
                 pipeline.watch(key)  # type: ignore[no-untyped-call]  # redis-py is untyped here
                 found: Any = pipeline.execute_command("GET", key)  # type: ignore[no-untyped-call]  # likewise
                 commands = decide(text_of(found))
@@ -172,7 +176,7 @@ class RedisPyClient:
                 pipeline.execute()
                 return True
         except redis.exceptions.WatchError as error:
-            if str(error) == WATCH_ABORTED:
+            if str(error) == WATCH_ABORTED or isinstance(error.__cause__, redis.exceptions.MovedError):
                 return False
             self.close()  # redis-py also raises WatchError on a lost connection, when EXEC may have run
             if not sent:
@@ -189,7 +193,7 @@ class RedisPyClient:
         """Translate redis-py errors into definite failures and indeterminate results."""
         try:
             yield
-        except (redis.exceptions.RedisError, OSError) as error:
+        except _REDIS_ERRORS as error:
             classified = self._classify(error)
             if classified is error:
                 raise
@@ -204,7 +208,7 @@ class RedisPyClient:
         if isinstance(error, redis.exceptions.ClusterDownError):  # the node has no leader, or was removed
             self.close()
             return RefusedError(repr(error))
-        if isinstance(error, redis.exceptions.TryAgainError):
+        if isinstance(error, redis.exceptions.TryAgainError | redis.exceptions.MovedError):
             return RefusedError(repr(error))
         code = _code_of(str(error))
         if code == "MISCONF":  # the node has halted and replies only with this error
@@ -217,6 +221,21 @@ class RedisPyClient:
         if self._on_indeterminate is not None:
             self._on_indeterminate(IndeterminateResult(self._address, disconnected, error))
         return IndeterminateError(error)
+
+
+class RedisClusterClient(RedisPyClient):
+    """redis-py's ``RedisCluster``. It follows redirects, but never repeats a command whose outcome is unknown."""
+
+    def _open(self, host: str, port: int, options: dict[str, Any]) -> Any:
+        return redis.cluster.RedisCluster(host, port, **options)
+
+    def _classify(self, error: Exception) -> Exception:
+        if isinstance(error, redis.exceptions.RedisClusterException):  # it could not refresh its slot map
+            self.close()
+            return self._indeterminate(repr(error), disconnected=True)
+        if type(error) is redis.exceptions.ClusterError:  # every attempt got MOVED or TRYAGAIN
+            return RefusedError(repr(error))
+        return super()._classify(error)
 
 
 class RaftKVClient:

@@ -180,6 +180,11 @@ class Recorder:
             events = list(self._events)
         return pair(events)
 
+    def recent_keys(self, events: int) -> list[str]:
+        """Return the distinct keys of the last ``events`` events."""
+        with self._lock:
+            return sorted({event["key"] for event in self._events[-events:]})
+
     def close(self) -> None:
         """Close the file; closing twice does nothing."""
         with self._lock:

@@ -1,7 +1,8 @@
 """Runs concurrent clients against a cluster while faults are injected, and records their history.
 
 Half of the clients use redis-py on any node, and the other half use raftkv's own client (:mod:`chaos.clients`). A
-:class:`chaos.workloads.Workload` defines their operations.
+:class:`chaos.workloads.Workload` defines their operations. In a sharded cluster, the redis-py clients alternate between
+``RedisCluster`` and the proxy ports.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from chaos.clients import (
     IndeterminateError,
     IndeterminateResult,
     RaftKVClient,
+    RedisClusterClient,
     RedisPyClient,
     RefusedError,
 )
@@ -67,6 +69,8 @@ class Load:
     """Paces the load: an additional pause between operations, except in :meth:`full_speed` and
     :meth:`wait_acknowledged`.
     """
+    proxies: Sequence[str] = ()
+    """The addresses of the proxy ports. They are given if, and only if, the cluster is sharded."""
     recorder: Recorder = field(init=False)
     indeterminate: list[tuple[float, IndeterminateResult]] = field(init=False, default_factory=list)
     """The indeterminate results of the redis-py clients, with their times."""
@@ -94,17 +98,19 @@ class Load:
             kind = self.workloads[index]
             is_even = not (cycle if len(self.workloads) > 1 else number) % 2
             plain = kind.redis_py_only or (not kind.raftkv_client_only and (self.plain or is_even))
-            workload = kind(self._session(number, kind, plain=plain))
+            # RedisCluster resends a pipeline after a connection error, which the history could not describe.
+            routes = bool(self.proxies) and not kind.redis_py_only and not cycle // 2 % 2
+            workload = kind(self._session(number, kind, plain=plain, routes=routes))
             self._threads.append(threading.Thread(target=self._work, args=(workload,), name=f"client {number}"))
         for thread in self._threads:
             thread.start()
         return self
 
-    def _session(self, number: int, kind: type[Workload], *, plain: bool) -> Session:
+    def _session(self, number: int, kind: type[Workload], *, plain: bool, routes: bool = False) -> Session:
         database = EVENTUAL_DATABASE if kind.eventual else 0
         client: Client = (
-            RedisPyClient(
-                self.addresses,
+            (RedisClusterClient if routes else RedisPyClient)(
+                self.addresses if routes else self.proxies or self.addresses,
                 number // 2 % len(self.addresses),
                 self._stopped,
                 database=database,
@@ -127,6 +133,7 @@ class Load:
             self._count,
             self.prefix,
             self.expiring,
+            sharded=bool(self.proxies),
         )
 
     def _count(self) -> None:
@@ -197,12 +204,19 @@ class Load:
         return not self._stopped.wait(self.pause_s * jitter)
 
     # ------------------------------------------------------------ afterwards
-    def read_all(self, address: str, *, eventual: bool = False, process: int | None = None) -> list[Operation]:
+    def read_all(
+        self,
+        address: str,
+        *,
+        eventual: bool = False,
+        process: int | None = None,
+        only: Callable[[str], bool] | None = None,
+    ) -> list[Operation]:
         """Read every key of the history once more from one node, and return the whole history.
 
-        ``eventual`` selects the keys of eventual databases instead of the linearizable ones. The reads are recorded
-        under ``process``, by default the number after the last client. A failed read is retried. Raise TimeoutError if
-        the node never replies.
+        ``eventual`` selects the keys of eventual databases instead of the linearizable ones, and ``only`` narrows them
+        down further. The reads are recorded under ``process``, by default the number after the last client. A failed
+        read is retried. Raise TimeoutError if the node never replies.
         """
         number = self.clients if process is None else process
         rng = Random(self.seed)  # noqa: S311 -- reproducible, no secret
@@ -210,7 +224,7 @@ class Load:
             last = Session(number, self.clients, reader, rng, self.recorder, self.unexpected_errors, self._count)
             for model, key in sorted({(operation.model, operation.key) for operation in self.recorder.operations()}):
                 reading = FINAL_READS[model]
-                if reading.eventual == eventual:
+                if reading.eventual == eventual and (only is None or only(key)):
                     _retry(partial(reading.read, last, model, key), f"reading {key} from {address}")
         return self.recorder.operations()
 

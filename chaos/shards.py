@@ -9,16 +9,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from chaos.cluster import Cluster, wait_until
 from raftkv.admin.connection import Connection
+from raftkv.admin.shards import Json, is_running, slots_of
 from raftkv.admin.topology import LOOPBACK, free_layout, in_shard
 from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS, key_slot
 from raftkv.versions import LATEST
 
-Json = dict[str, Any]
 PLAN_WITHIN_S: Final = 120.0
 
 
@@ -156,7 +156,7 @@ class ShardedCluster:
                 last.update(self.status())
             except (OSError, RaftKVError):
                 return False
-            return last["phase"] == "idle" and not last["moves"]
+            return not is_running(last) and not last["moves"]
 
         try:
             wait_until(idle, "the plan is finished", within_s)
@@ -168,11 +168,11 @@ class ShardedCluster:
     def owner(self, key: str | bytes) -> int:
         """Return the shard that owns the slot of ``key``, according to shard 0."""
         slot = slot_of(key)
-        return next(int(shard["number"]) for shard in self.status()["shards"] if slot in _slots(shard))
+        return next(int(shard["number"]) for shard in self.status()["shards"] if slot in slots_of(shard["ranges"]))
 
     def key_in(self, shard: int, prefix: str = "key") -> str:
         """Return a key that begins with ``prefix`` and belongs to ``shard``."""
-        slots = _slots(next(item for item in self.status()["shards"] if item["number"] == shard))
+        slots = _owned(self.status(), shard)
         assert slots, f"shard {shard} owns no slots"
         return next(key for number in range(100 * SLOTS) if slot_of(key := f"{prefix}{number}") in slots)
 
@@ -183,7 +183,7 @@ class ShardedCluster:
         for index, shard in enumerate(self.shards):
             number = listed.get((shard.status(shard.running[0]) or {}).get("cluster")) if shard.running else None
             if number is not None:
-                claims[number] = _slots(next(item for item in self.status(index)["shards"] if item["number"] == number))
+                claims[number] = _owned(self.status(index), number)
         return claims
 
     def assert_one_owner_per_slot(self) -> list[int]:
@@ -205,8 +205,8 @@ def slot_of(key: str | bytes) -> int:
     return key_slot(key.encode() if isinstance(key, str) else key)
 
 
-def _slots(shard: Json) -> set[int]:
-    return {slot for first, last in shard["ranges"] for slot in range(first, last + 1)}
+def _owned(status: Json, number: int) -> set[int]:
+    return slots_of(next(shard["ranges"] for shard in status["shards"] if shard["number"] == number))
 
 
 def _wait_serving(shard: Cluster) -> None:

@@ -142,6 +142,7 @@ def _timelines(axis: Axis, results: Results, series: Series) -> Element:
     return element(
         "div",
         faults,
+        _moves(results) if results.moves else None,
         _section("Latency", plots.legend(), plots.latency(axis, series)),
         _section("Throughput", plots.rates(axis, series)),
         element(
@@ -179,6 +180,31 @@ def _fault_table(results: Results) -> Element:
     ]
     headings = ["fault", "target", "from", "healed", "recovered"]
     return _collapsible(f"{format_count(len(rows), 'fault')} as a table", _table(headings, rows, "  fff"))
+
+
+def _moves(results: Results) -> Element:
+    def during(begin: float, end: float) -> str:
+        faults = (fault for fault in results.faults if fault.begin < end and begin < (fault.undone or math.inf))
+        return ", ".join(fault.name for fault in faults if fault.name != "rebalance")
+
+    rows: list[list[Node]] = [
+        [
+            move.plan,
+            f"{move.begin:.1f} s",
+            f"{move.end:.1f} s",
+            str(move.first) if move.first == move.last else f"{move.first}-{move.last}",
+            f"{move.source} to {move.target}",
+            during(move.begin, move.end),
+            element("bdi", truncate(" ".join(move.keys))),
+        ]
+        for move in results.moves
+    ]
+    headings = ["plan", "from", "until", "slots", "shard", "faults meanwhile", "keys in use"]
+    return _section(
+        "Slot migrations",
+        _note("A key is in use if clients wrote it before its slot moved, and accessed it again afterwards."),
+        _collapsible(f"{format_count(len(rows), 'move')} as a table", _table(headings, rows, " fff  t")),
+    )
 
 
 def _leaders(results: Results) -> Element:

@@ -65,6 +65,20 @@ class Fault(msgspec.Struct, frozen=True):
     """Whether the cluster recovered. False if the runner gave up at ``end``, and None if the run was interrupted."""
 
 
+class Move(msgspec.Struct, frozen=True):
+    """Adjacent slots that moved to another shard at some time between ``begin`` and ``end``."""
+
+    begin: float
+    end: float
+    first: int
+    last: int
+    source: int
+    target: int
+    plan: str = ""
+    keys: tuple[str, ...] = ()
+    """The keys in these slots that clients wrote before the move and used after it."""
+
+
 class Availability(msgspec.Struct, frozen=True):
     """The downtime caused by one kind of fault."""
 
@@ -103,6 +117,7 @@ class Results(msgspec.Struct, frozen=True):
     checks: tuple[Check, ...] = ()
     violations: tuple[Violation, ...] = ()
     faults: tuple[Fault, ...] = ()
+    moves: tuple[Move, ...] = ()
     availability: tuple[Availability, ...] = ()
     longest_gap_s: float | None = None
     roles: dict[str, tuple[tuple[float, str, int | None], ...]] = {}

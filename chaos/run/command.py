@@ -60,7 +60,10 @@ def run(
             help="dev: start a temporary cluster. compose or compose:PROJECT: use local containers. Or the addresses of your cluster.",
         ),
     ] = "dev",
-    nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Number of nodes of a dev cluster.")] = 3,
+    nodes: Annotated[int, typer.Option("--nodes", min=1, max=9, help="Nodes of a dev cluster, or of each shard.")] = 3,
+    shards: Annotated[
+        int, typer.Option("--shards", min=1, max=4, help="Shards of a dev cluster. Each fault strikes a random one.")
+    ] = 1,
     user: Annotated[str, typer.Option("--user", envvar="RAFTKV_USER", help="An admin user of your cluster.")] = "",
     password: Annotated[
         str, typer.Option("--password", "-a", envvar="RAFTKV_PASSWORD", help="The password for your cluster.")
@@ -126,6 +129,7 @@ def run(
         _masked_command_line(password),
         plain,
         node_log,
+        shards,
     )
     try:
         validity = start(options)

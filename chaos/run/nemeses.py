@@ -14,6 +14,7 @@ from random import Random
 from typing import Final, TypeAlias
 
 from chaos.cluster import wait_until
+from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import Ability, LocalCluster, Target
 from raftkv.errors import ConfigError, RaftKVError
 
@@ -28,25 +29,29 @@ class Nemesis:
     about: str
     needs: Ability
     begin: Callable[[Target, Random], AbstractContextManager[str]]
+    sharded: bool = False
+    """Whether it acts on a whole sharded cluster. In a sharded run, the others act on one shard at a time."""
 
 
 NEMESES: Final[dict[str, Nemesis]] = {}
 
 
-def nemesis(name: str, about: str, needs: Ability) -> Callable[[FaultGenerator], FaultGenerator]:
+def nemesis(
+    name: str, about: str, needs: Ability, *, sharded: bool = False
+) -> Callable[[FaultGenerator], FaultGenerator]:
     """Return a decorator that registers a nemesis."""
 
     def declare(inject: FaultGenerator) -> FaultGenerator:
-        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject))
+        NEMESES[name] = Nemesis(name, about, needs, contextmanager(inject), sharded)
         return inject
 
     return declare
 
 
-def select_nemeses(names: str) -> list[Nemesis]:
+def select_nemeses(names: str, *, sharded: bool = False) -> list[Nemesis]:
     """Resolve a list such as ``partition,kill-leader``, ``all`` or ``none``. Raise ConfigError for an unknown name.
 
-    ``all`` excludes the nemeses that need another version of raftkv.
+    ``all`` excludes the nemeses that need another version of raftkv. Those for sharded clusters need ``sharded``.
     """
     found: dict[str, Nemesis] = {}
     for name in filter(None, names.split(",")):
@@ -61,7 +66,10 @@ def select_nemeses(names: str) -> list[Nemesis]:
         }
         if not some:
             raise ConfigError(f"unknown nemesis {name!r}; valid nemeses: {', '.join(NEMESES)}")
-        found |= some
+        usable = {key: nemesis for key, nemesis in some.items() if sharded or not nemesis.sharded}
+        if not usable:
+            raise ConfigError(f"--nemesis {name} needs a sharded cluster; add --shards 3")
+        found |= usable
     return list(found.values())
 
 
@@ -330,3 +338,23 @@ def _snapshots(target: Target, _rng: Random) -> Iterator[str]:
                 continue
             written += 1
     yield f"{written} of them"
+
+
+# ---------------------------------------------------------------- shards
+@nemesis(
+    "rebalance",
+    "adds a shard, moves the clients' slots and removes a shard, during the other faults; needs --shards",
+    "shards",
+    sharded=True,
+)
+def _rebalance(_target: Target, _rng: Random) -> Iterator[str]:
+    """:mod:`chaos.run.rebalancer` moves slots all the time. This turn measures their effect without another fault."""
+    yield "without another fault"
+
+
+@nemesis("partition-shard", "isolates one shard from the other shards; needs --shards", "links", sharded=True)
+def _partition_shard(target: ShardedTarget, rng: Random) -> Iterator[str]:
+    names = rng.choice(target.shards).names
+    inside = [node for node in target.present if target.names[node] in names]
+    yield _partition(target, inside, [node for node in target.present if node not in inside])
+    target.links.heal()

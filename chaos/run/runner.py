@@ -17,6 +17,7 @@ from chaos.checkers.availability import longest_gap_between
 from chaos.checkers.models import CheckResult, Validity, check_history, overall_validity
 from chaos.clients import IndeterminateError, RefusedError
 from chaos.cluster import wait_until
+from chaos.history import Operation
 from chaos.load import PAUSE_S, Load
 from chaos.run import failover, results
 from chaos.run.nemeses import Nemesis
@@ -246,23 +247,22 @@ class Run:
         operations = self.load.recorder.operations()
         checks = results.checks_of(check_results)
         checks.append(
-            _check(
+            named_check(
                 "recovery", "the cluster serves again after each fault, and all nodes hold the same data", self.failures
             )
         )
-        checks.append(_check("errors", "clients receive no unexpected errors", self.load.unexpected_errors))
+        checks.append(named_check("errors", "clients receive no unexpected errors", self.load.unexpected_errors))
         failover_errors: list[str] = []
         if self._checks_failover:
             failover_errors = failover.violations(
                 self.load.indeterminate, self.faults, dict(zip(target.addresses, target.names, strict=True))
             )
-            checks.append(_check("failover", failover.PROPERTY, failover_errors))
+            checks.append(named_check("failover", failover.PROPERTY, failover_errors))
+        more = self._more_results(operations, load[1])
+        checks += more.pop("checks", ())
         acked = results.served_writes(operations)
-        verdict = (
-            "refuted"
-            if self.failures or self.load.unexpected_errors or failover_errors
-            else overall_validity(check_results)
-        )
+        verdicts = {overall_validity(check_results), *(check["verdict"] for check in checks)}
+        verdict = next(worst for worst in ("refuted", "unknown", "ok") if worst in verdicts)
         return {
             "format": results.FORMAT,
             "id": plan.directory.name,
@@ -285,7 +285,11 @@ class Run:
             "longest_gap_s": round(longest_gap_between(acked, *load), 3),
             "logs": self._keep_logs(),
             "findings": [*self.failures, *self.load.unexpected_errors, *failover_errors],
-        }
+        } | more
+
+    def _more_results(self, _operations: Sequence[Operation], _ended: float) -> dict[str, Any]:
+        """Return further ``checks`` and other fields of the results. The load was stopped at the given time."""
+        return {}
 
     def _keep_logs(self) -> dict[str, str]:
         folder = self.plan.directory / "logs"
@@ -293,7 +297,8 @@ class Run:
         return {name: f"logs/{name}.log" for name in self.target.save_logs(folder)}
 
 
-def _check(name: str, about: str, found: Sequence[str]) -> dict[str, Any]:
+def named_check(name: str, about: str, found: Sequence[str]) -> dict[str, Any]:
+    """Return an entry of ``checks`` that is refuted if any problems were ``found``."""
     return {
         "name": name,
         "about": about,

@@ -18,6 +18,8 @@ from chaos.report import write as write_report
 from chaos.run.attached import AttachedCluster, ComposeCluster
 from chaos.run.nemeses import Nemesis, select_nemeses
 from chaos.run.runner import Plan, ProgressCallback, Run
+from chaos.run.sharded_run import ShardedRun
+from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster, Target, hook
 from chaos.run.verdict import print_verdict
 from chaos.workloads import WORKLOADS, Workload
@@ -48,11 +50,16 @@ class RunOptions(NamedTuple):
     command: str
     plain: bool = False
     node_log: str = ""
+    shards: int = 1
 
 
 def start(options: RunOptions) -> Validity:
     """Execute a run and write its report. Raise ConfigError, before anything starts, if the options are invalid."""
-    workloads, nemeses = select_workloads(options.workload), select_nemeses(options.nemesis)
+    sharded = options.shards > 1
+    if sharded and options.cluster != "dev":
+        raise ConfigError("--shards starts a cluster of its own, so it cannot be combined with --cluster")
+    workloads = select_workloads(options.workload, sharded=sharded)
+    nemeses = select_nemeses(options.nemesis, sharded=sharded)
     seed = secrets.randbelow(SEED_MAX) if options.seed is None else options.seed
     command = options.command if options.seed is not None else f"{options.command} --seed {seed}"
     if (
@@ -83,7 +90,10 @@ def start(options: RunOptions) -> Validity:
                 on_fault=hook(options.on_fault) if options.on_fault else None,
                 plain=options.plain,
             )
-            validity = Run(plan, target, progress).execute()
+            run = (
+                ShardedRun(plan, target, progress) if isinstance(target, ShardedTarget) else Run(plan, target, progress)
+            )
+            validity = run.execute()
         finally:
             target.close()
     if validity == "ok":
@@ -93,19 +103,27 @@ def start(options: RunOptions) -> Validity:
     return validity
 
 
-def select_workloads(names: str) -> list[type[Workload]]:
+def select_workloads(names: str, *, sharded: bool = False) -> list[type[Workload]]:
     """Resolve a list of workloads such as ``append,queue``, or ``all``. Raise ConfigError for an unknown name."""
     if names == "all":
-        return [workload for name, workload in WORKLOADS.items() if name != "mixed"]
+        return [
+            workload for name, workload in WORKLOADS.items() if name != "mixed" and not (sharded and workload.eventual)
+        ]
     unknown = [name for name in names.split(",") if name not in WORKLOADS]
     if unknown:
         raise ConfigError(f"unknown workload {', '.join(map(repr, unknown))}; valid workloads: {', '.join(WORKLOADS)}")
+    if sharded and (eventual := [name for name in names.split(",") if WORKLOADS[name].eventual]):
+        raise ConfigError(f"eventual databases are not sharded; run {', '.join(eventual)} without --shards")
     return [WORKLOADS[name] for name in names.split(",")]
 
 
-def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory: Path) -> LocalCluster:
+def _processes(options: RunOptions, nemeses: list[Nemesis], seed: int, directory: Path) -> Target:
     needs = frozenset(nemesis.needs for nemesis in nemeses)
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
+    if options.shards > 1:
+        return ShardedTarget(
+            directory, options.shards, options.nodes, needs, rng, options.toxiproxy, other=options.other
+        )
     return LocalCluster(directory, options.nodes, needs, rng, options.toxiproxy, other=options.other)
 
 

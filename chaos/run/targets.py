@@ -21,13 +21,15 @@ from chaos.toxiproxy.mesh import Mesh
 from chaos.trouble import FailingDisk, JumpingClock
 from chaos.workloads import EVENTUAL_DATABASE
 from raftkv.admin.children import search_path
-from raftkv.admin.topology import LOOPBACK, free_layout
+from raftkv.admin.topology import LOOPBACK, free_layout, free_ports
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
 
-Ability: TypeAlias = Literal["processes", "links", "disk", "clock", "power", "members", "versions", "commands"]
+Ability: TypeAlias = Literal[
+    "processes", "links", "disk", "clock", "power", "members", "versions", "commands", "shards"
+]
 """A class of faults that a target supports: killing and pausing processes, network faults, disk faults, clock jumps,
-power failures, membership changes, version changes, or administrative commands.
+power failures, membership changes, version changes, administrative commands, or moving slots between shards.
 """
 CONVERGED_WITHIN_S: Final = 90.0
 SMALL_SIZES: Final = {"segment_bytes": "4mb", "snapshot_log_bytes": "4mb", "disk_reserve_bytes": "1mb"}
@@ -135,6 +137,7 @@ class LocalCluster:
         patch: str = "",
         other: str = "",
         timeout_s: float = CONVERGED_WITHIN_S,
+        shard: Cluster | None = None,
         **settings: object,
     ) -> None:
         """Start the cluster and wait until it is ready.
@@ -144,25 +147,21 @@ class LocalCluster:
         - ``patch``: Python code that each node runs first, to inject a bug.
         - ``other``: the source tree of another version.
         - ``timeout_s``: how long the cluster may take to elect a leader, recover or converge.
+        - ``shard``: the nodes of one shard of a sharded cluster. The caller routes their links and starts them.
         """
         self.abilities: frozenset[Ability] = wanted | {"processes", "commands"}
         self.rng = rng
         self.timeout_s = timeout_s
         spares = SPARES if "members" in wanted else 0
-        default_timeouts = {name: getattr(Settings(), name) for name in ("election_timeout_ms", "heartbeat_ms")}
         eventual = {"eventual": str(EVENTUAL_DATABASE)}
-        if wanted & {"power", "disk"}:
-            eventual["eventual_fsync"] = "always"  # by default, the last second of writes may be lost
-        self.cluster = Cluster(
-            free_layout(nodes + spares, directory),
-            spares,
-            **{**SMALL_SIZES, **default_timeouts, **eventual, **settings},
+        self.cluster = shard or Cluster(
+            free_layout(nodes + spares, directory), spares, **local_settings(wanted) | eventual | settings
         )
         self.names: Sequence[str] = [member.node_id for member in self.cluster.members]
         self.user, self.password = "", self.cluster.password
         self.addresses: Sequence[str] = self.cluster.addresses
         self._other = other
-        self._mesh: Mesh | None = None
+        self.mesh: Mesh | None = None
         self._proxy: subprocess.Popen[bytes] | None = None
         self._powers: list[Power] = []
         self.disks = [FailingDisk(directory / f"disk{node}") for node in range(nodes + spares)]
@@ -171,25 +170,23 @@ class LocalCluster:
             patches = [patch, disk.patch if "disk" in wanted else "", clock.patch if "clock" in wanted else ""]
             self.cluster.patches[node] = "\n".join(filter(None, patches))
         directory.mkdir(parents=True, exist_ok=True)
+        self._prepare_power(directory)
+        if shard is not None:
+            return
         try:
-            self._prepare(directory, toxiproxy)
+            if "links" in wanted:
+                if not toxiproxy:
+                    self._proxy, toxiproxy = start_server(directory)
+                own = {port for member in self.cluster.members for port in member.ports}
+                route_links(toxiproxy, [self], lambda count: sorted(set(free_ports(count + len(own))) - own)[:count])
             self.cluster.start_all()
             self.cluster.wait_ready()
         except BaseException:
             self.close()
             raise
 
-    def _prepare(self, directory: Path, toxiproxy: str) -> None:
+    def _prepare_power(self, directory: Path) -> None:
         cluster = self.cluster
-        if "links" in self.abilities:
-            url = toxiproxy
-            if not url:
-                self._proxy, url = start_server(directory)
-            peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in cluster.members}
-            self._mesh = mesh = Mesh(url, peers, dict(zip(self.names, cluster.addresses, strict=True)))
-            self.addresses = [mesh.clients[name] for name in self.names]
-            for node, name in enumerate(self.names):
-                cluster.extra_env.setdefault(node, {})["RAFTKV_PEER_ROUTES"] = mesh.routes(name)
         if "power" in self.abilities:
             library = build(directory)
             for node, member in enumerate(cluster.members):
@@ -204,8 +201,8 @@ class LocalCluster:
 
     @property
     def links(self) -> Mesh:
-        assert self._mesh is not None, "a network nemesis needs a cluster with proxies"
-        return self._mesh
+        assert self.mesh is not None, "a network nemesis needs a cluster with proxies"
+        return self.mesh
 
     def kill(self, *indexes: int) -> None:
         self.cluster.kill(*indexes)
@@ -301,8 +298,8 @@ class LocalCluster:
 
     # ------------------------------------------------------------ afterwards
     def heal(self) -> None:
-        if self._mesh is not None:
-            self._mesh.heal()
+        if self.mesh is not None:
+            self.mesh.heal()
         for disk, clock in zip(self.disks, self.clocks, strict=True):
             disk.heal()
             clock.set_offset(0)
@@ -328,11 +325,33 @@ class LocalCluster:
 
     def close(self) -> None:
         self.cluster.close()
-        if self._mesh is not None:
-            self._mesh.close()
+        if self.mesh is not None:
+            self.mesh.close()
         if self._proxy is not None:
             self._proxy.terminate()
             self._proxy.wait()
+
+
+def local_settings(wanted: frozenset[Ability]) -> dict[str, Any]:
+    """Return the settings of the nodes that a run starts."""
+    settings = SMALL_SIZES | {name: getattr(Settings(), name) for name in ("election_timeout_ms", "heartbeat_ms")}
+    if wanted & {"power", "disk"}:
+        settings["eventual_fsync"] = "always"  # by default, the last second of writes may be lost
+    return settings
+
+
+def route_links(url: str, clusters: Sequence[LocalCluster], ports: Callable[[int], list[int]]) -> Mesh:
+    """Put a proxy on every link between the nodes of ``clusters``, and from clients to them, before they start."""
+    members = [member for local in clusters for member in local.cluster.members]
+    peers = {member.node_id: f"{LOOPBACK}:{member.peer_port}" for member in members}
+    clients = {member.node_id: f"{LOOPBACK}:{member.client_port}" for member in members}
+    mesh = Mesh(url, peers, clients, ports=ports(len(members) ** 2))
+    for local in clusters:
+        local.mesh = mesh
+        local.addresses = [mesh.clients[name] for name in local.names]
+        for node, name in enumerate(local.names):
+            local.cluster.extra_env.setdefault(node, {})["RAFTKV_PEER_ROUTES"] = mesh.routes(name)
+    return mesh
 
 
 def hook(command: str) -> Callable[[str, str, str], None]:

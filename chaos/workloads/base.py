@@ -32,6 +32,11 @@ class Session:
     """The prefix of all keys, for clusters that are shared with other users."""
     expiring: float = 0.1
     """The fraction of operations on keys with a TTL, in the mixed workload."""
+    sharded: bool = False
+
+    def key_group(self, name: str) -> str:
+        """Return the prefix for keys that are used together. In a sharded cluster, it has a hash tag."""
+        return f"{self.prefix}{{{name}}}" if self.sharded else f"{self.prefix}{name}"
 
     def perform(self, model: Model, action: Action, key: str, argument: Any, run: Callable[[], Any]) -> Any:
         """Record an invocation, call ``run`` and record the completion. Return the result, or None if it was not

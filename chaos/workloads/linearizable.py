@@ -171,7 +171,7 @@ class Bank(Workload):
     @classmethod
     def prepare(cls, session: Session) -> None:
         session.client.connect()
-        accounts = cls.accounts(f"{session.prefix}bank")
+        accounts = cls.accounts(session.key_group("bank"))
         session.client.call("MSET", *(word for account in accounts for word in (account, str(FUNDS))))
 
     @staticmethod
@@ -180,7 +180,7 @@ class Bank(Workload):
         return [f"{bank}:{index}" for index in range(ACCOUNTS)]
 
     def step(self) -> None:
-        bank = f"{self.prefix}bank"
+        bank = self.session.key_group("bank")
         if self.rng.random() < 0.3:
             args = ("MGET", *self.accounts(bank))
             self.session.send("bank", "read", bank, None, args, lambda reply: list(map(int, reply)))
@@ -202,7 +202,7 @@ class Lock(Workload):
 
     def step(self) -> None:
         client, owner = self.session.client, self.unique_value()
-        lock = f"{self.prefix}lock"
+        lock = self.session.key_group("lock")
         granted: list[Any] = []
 
         def take() -> int:
@@ -289,7 +289,7 @@ class Blocks(Workload):
 
     def step(self) -> None:
         value = self.unique_value()
-        key = f"{self.prefix}block:{self.session.number % 2}:{self.steps // STEPS_PER_REGISTER}"
+        key = self.session.key_group(f"block:{self.session.number % 2}:{self.steps // STEPS_PER_REGISTER}")
         keys = [f"{key}:{index}" for index in range(BLOCK_KEYS)]
         if self.rng.random() < 0.6:
             self.session.send("block", "read", key, None, ("MGET", *keys), distinct)

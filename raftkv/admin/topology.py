@@ -22,8 +22,12 @@ LOOPBACK: Final = "127.0.0.1"
 PEER_OFFSET: Final = 10_000
 HTTP_OFFSET: Final = 1_000
 API_OFFSET: Final = 2_000
+PROXY_OFFSET: Final = 3_000
+SHARD_STRIDE: Final = 10
+"""The distance between the ports of consecutive shards, so that adding a shard changes no port."""
 PORT_MAX: Final = 65_535
 NODES_MAX: Final = 9
+SHARDS_MAX: Final = 16
 FREE_PORTS: Final = range(15_000, 32_000)
 """Candidate ports, below Linux's ephemeral range, which starts at 32768 (net.ipv4.ip_local_port_range)."""
 
@@ -101,24 +105,44 @@ def in_shard(members: Sequence[Member], shard: int) -> list[Member]:
     ]
 
 
-def api_ports(members: Sequence[Member], first: int | None) -> dict[int, int]:
-    """Return the HTTP API ports by member number, starting at ``first``. If ``first`` is 0, the API is off.
+def sharded_layout(shards: int, count: int, port: int, data: Path) -> list[Member]:
+    """Return the members of all shards, each like :func:`fixed_layout` but :data:`SHARD_STRIDE` ports further."""
+    if not 1 <= shards <= SHARDS_MAX:
+        raise ConfigError(f"--shards is {shards}; allowed: 1 to {SHARDS_MAX}")
+    return [
+        member
+        for shard in range(shards)
+        for member in in_shard(fixed_layout(count, port + shard * SHARD_STRIDE, data), shard)
+    ]
+
+
+def shards_in(data: Path) -> int:
+    """Return the number of shards of the layout that has left its files in ``data``."""
+    return 1 + max((shard for shard in range(1, SHARDS_MAX) if (data / f"shard{shard}").is_dir()), default=0)
+
+
+def api_ports(members: Sequence[Member], first: int | None) -> dict[str, int]:
+    """Return the HTTP API ports by node id, starting at ``first``. If ``first`` is 0, the API is off.
 
     By default the ports are derived from the client ports, and a port in use is omitted. With an explicit ``first``, a
     port in use raises ConfigError.
     """
     if first == 0:
         return {}
-    begin = members[0].client_port + API_OFFSET if first is None else first
-    own = {port for member in members for port in member.ports}
-    free = {
-        member.number: port
-        for port, member in enumerate(members, begin)
-        if 0 < port <= PORT_MAX and port not in own and _is_free(port)
-    }
+    offset = API_OFFSET if first is None else first - members[0].client_port
+    free = ports_at(members, offset)
     if first is not None and len(free) < len(members):
-        raise ConfigError(f"--api-port is {first}; ports {first} to {first + len(members) - 1} must be free")
+        raise ConfigError(f"--api-port is {first}; ports {first} to {members[-1].client_port + offset} must be free")
     return free
+
+
+def ports_at(members: Sequence[Member], offset: int, reserved: Iterable[int] = ()) -> dict[str, int]:
+    """Return each member's client port plus ``offset`` by node id, omitting ports that are in use or ``reserved``."""
+    taken = {*reserved, *(port for member in members for port in member.ports)}
+    wanted = {member.node_id: member.client_port + offset for member in members}
+    return {
+        node: port for node, port in wanted.items() if 0 < port <= PORT_MAX and port not in taken and _is_free(port)
+    }
 
 
 def free_ports(count: int, among: Iterable[int] | None = None) -> list[int]:

@@ -26,6 +26,7 @@ from raftkv.cli.migrate.export import export
 from raftkv.cli.migrate.import_file import import_file
 from raftkv.cli.options import Database, OutputFormat, connects
 from raftkv.cli.server import CONFIG, serve
+from raftkv.cli.shards.commands import app as shards_app
 from raftkv.cli.shell.ctl import EPILOG, ctl
 from raftkv.cli.storage.archive import app as archive_app
 from raftkv.cli.storage.backup import app as backup_app
@@ -36,7 +37,7 @@ from raftkv.cli.storage.restore import restore
 from raftkv.cli.storage.snapshot import app as snapshot_app
 from raftkv.cli.storage.wal import app as wal_app
 from raftkv.config import OTHER_FLAGS, SETTINGS, Setting, load
-from raftkv.errors import RaftKVError
+from raftkv.errors import ConfigError, RaftKVError
 from raftkv.util.setting_types import YesNo
 from raftkv.util.text_encoding import BOM_BYTES, encoding_of
 
@@ -128,7 +129,15 @@ _declare_server()
 @app.command("dev", rich_help_panel=RUN_PANEL)
 def _dev(
     context: typer.Context,
-    nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes.")] = 3,
+    nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes of each shard.")] = 3,
+    shards: Annotated[
+        int | None,
+        typer.Option(
+            "--shards",
+            help="Number of shards. Each uses ports 10 higher than the one before, and each node gets a proxy port at "
+            "its client port+3000. Default: as many as DATA holds, or 1.",
+        ),
+    ] = None,
     port: Annotated[
         int,
         typer.Option(
@@ -166,12 +175,20 @@ def _dev(
     from raftkv.admin import tls, topology
     from raftkv.cli import dev
 
-    members = topology.fixed_layout(nodes, port, data)
+    stored = topology.shards_in(data)
+    members = topology.sharded_layout(stored if shards is None else shards, nodes, port, data)
+    if shards is not None and shards < stored:
+        raise ConfigError(
+            f"--shards is {shards}, but {data} holds {stored} shards; nothing was started. To shrink the cluster, start "
+            f"it without --shards and run `raftkv shards remove {stored - 1}`, then stop it and delete "
+            f"{data / f'shard{stored - 1}'}."
+        )
     flags = ({"eventual": eventual} if eventual else {}) | ({"faults": "yes"} if faults else {})
     if with_tls:
         context.with_resource(tls.local_authority(data / "tls"))
     settings = load(config, os.environ, flags)  # report an invalid setting once, before any node starts
     tls_flags = dev.TlsFlags.of(settings, tls.arguments())
+    api_ports = topology.api_ports(members, api_port)
     cluster = dev.Cluster(
         members,
         extra=[
@@ -180,16 +197,19 @@ def _dev(
             *(["--faults"] if faults else []),
         ],
         restart=restart,
-        has_admin=bool(settings.admin_password),
+        user="admin" if settings.admin_password else "",
+        password=settings.admin_password or settings.requirepass,
         has_console=settings.console != "no",
         tls_flags=tls_flags,
-        api_ports=topology.api_ports(members, api_port),
+        api_ports=api_ports,
+        proxy_ports=topology.ports_at(members, topology.PROXY_OFFSET, api_ports.values()) if members[-1].shard else {},
     )
     raise typer.Exit(cluster.run())
 
 
 # ----------------------------------------------------------------------- cluster
 app.add_typer(cluster_app, name="cluster", rich_help_panel=USE_PANEL)
+app.add_typer(shards_app, name="shards", rich_help_panel=USE_PANEL)
 app.add_typer(users_app, name="user", rich_help_panel=USE_PANEL)
 app.command("audit", rich_help_panel=USE_PANEL)(connects(audit))
 app.add_typer(archive_app, name="archive", rich_help_panel=BACKUP_PANEL)

@@ -12,15 +12,19 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from shlex import quote
 from typing import Final
 
 from raftkv.admin import probe
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shards import Candidate, ShardAdmin, is_running
 from raftkv.admin.topology import LOOPBACK, Member, log_tail, ports_in_use, spawn
+from raftkv.cli.progress import Progress
+from raftkv.cli.shards.render import progress_text
 from raftkv.config import Settings
-from raftkv.errors import ConfigError
+from raftkv.errors import ConfigError, RaftKVError
 
 STOP_GRACE_S: Final = 10.0
 """Grace period between SIGTERM and SIGKILL."""
@@ -76,13 +80,21 @@ class Cluster:
     extra: list[str] = field(default_factory=list)
     """Extra arguments for every ``raftkv server``."""
     restart: bool = False
-    has_admin: bool = False
+    user: str = ""
+    password: str = field(default="", repr=False)
+    """The credentials with which new shards are added."""
     has_console: bool = True
     tls_flags: TlsFlags = field(default_factory=TlsFlags)
-    api_ports: dict[int, int] = field(default_factory=dict)
-    """HTTP data API port by member number, for the members that serve the API."""
+    api_ports: dict[str, int] = field(default_factory=dict)
+    """HTTP data API port by node id, for the members that serve the API."""
+    proxy_ports: dict[str, int] = field(default_factory=dict)
     nodes: list[NodeProcess] = field(default_factory=list)
     stop_requests: int = 0
+
+    @property
+    def shards(self) -> list[list[Member]]:
+        numbers = range(self.members[-1].shard + 1)
+        return [[member for member in self.members if member.shard == number] for number in numbers]
 
     def run(self) -> int:
         """Start, supervise and stop the nodes. Return 0 after a requested, clean stop, and 1 otherwise.
@@ -117,25 +129,30 @@ class Cluster:
 
     def _start(self, member: Member) -> NodeProcess:
         size = member.log.stat().st_size if member.log.exists() else 0
-        api = f"{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
-        return NodeProcess(member, spawn(member, self.members, [*self.extra, "--api-listen", api]), size)
+        api = f"{LOOPBACK}:{self.api_ports[member.node_id]}" if member.node_id in self.api_ports else ""
+        extra = [*self.extra, "--api-listen", api]
+        if member.node_id in self.proxy_ports:
+            extra += ["--proxy-listen", f"{LOOPBACK}:{self.proxy_ports[member.node_id]}"]
+        return NodeProcess(member, spawn(member, self.shards[member.shard], extra), size)
 
     def _api_url(self, member: Member) -> str:
         scheme = "https" if self.tls_flags.cli else "http"
-        return f"{scheme}://{LOOPBACK}:{self.api_ports[member.number]}" if member.number in self.api_ports else ""
+        return f"{scheme}://{LOOPBACK}:{self.api_ports[member.node_id]}" if member.node_id in self.api_ports else ""
 
     def _print_layout(self) -> None:
         echo(f"{len(self.members)} nodes, one process each; their files are in {self.members[0].directory.parent}")
         for node in self.nodes:
             client, peer, http = node.member.ports
+            name, proxy = node.member.node_id, self.proxy_ports.get(node.member.node_id)
             echo(
-                f"  {node.member.node_id}  clients {LOOPBACK}:{client}  {self.tls_flags.scheme}://{LOOPBACK}:{http}"
+                f"  {name:{len(self.members[-1].node_id)}}  clients {LOOPBACK}:{client}  {self.tls_flags.scheme}://{LOOPBACK}:{http}"
                 f"  peers {LOOPBACK}:{peer}  pid {node.process.pid}  api {self._api_url(node.member) or 'off (--api-port)'}"
+                + (f"  proxy {LOOPBACK}:{proxy}" if proxy else "")
             )
 
     # ------------------------------------------------------------------ ready
     def _wait_ready(self, wake: int) -> bool:
-        """Wait until a leader serves. Return False if startup failed or a stop was requested."""
+        """Wait until every shard has a leader that serves. Return False if startup failed or a stop was requested."""
         began, warned = time.monotonic(), False
         while not self.stop_requests:
             if failed := [node for node in self.nodes if not node.alive and node.process.returncode >= 0]:
@@ -145,10 +162,12 @@ class Cluster:
             self._report_exits()
             if not any(node.alive for node in self.nodes):
                 return False
-            leader = next((index for index, member in enumerate(self.members) if self._role(member) == "leader"), None)
-            if leader is not None:
+            leaders = [member for member in self.members if self._role(member) == "leader"]
+            if len({leader.shard for leader in leaders}) == len(self.shards):
                 self._wait_followers(wake)
-                self._announce(leader)
+                if len(self.shards) > 1 and not self._add_shards(wake):
+                    return False
+                self._announce(leaders[0])
                 return True
             if not warned and time.monotonic() - began > SLOW_START_S:
                 warned = True
@@ -171,20 +190,66 @@ class Cluster:
         for member in waiting:
             echo(f"{LOOPBACK}:{member.client_port} is not serving yet")
 
-    def _announce(self, leader: int) -> None:
-        first, last, leader_member = self.members[0], self.members[-1], self.members[leader]
+    def _add_shards(self, wake: int) -> bool:
+        """Add the shards that are new, and wait for their slots. Return False if that failed or a stop was requested.
+
+        A shard that has not been added would serve its clients as a separate cluster. A plan that an earlier run left
+        unfinished is no such problem, and continues in the background.
+        """
+        first, *others = (
+            Endpoint(*members[0].client, self.user, self.password, SLOW_START_S, retry=True) for members in self.shards
+        )
+        try:
+            with closing(ShardAdmin(first)) as admin:
+                for number, endpoint in enumerate(others, 1):
+                    candidate = Candidate.at(endpoint)
+                    if candidate.shard_in(admin.status()) is None:
+                        echo(f"adding shard {number}")
+                        if not self._wait_plan(admin, wake):
+                            return False
+                        admin.change(*candidate.words)
+                        if not self._wait_plan(admin, wake):
+                            return False
+        except (OSError, RaftKVError) as error:
+            self._report_exits()
+            echo(f"the shards could not be added: {error}")
+            return False
+        return True
+
+    def _wait_plan(self, admin: ShardAdmin, wake: int) -> bool:
+        """Wait until no plan is running. Return False if a stop was requested."""
+        progress = Progress.on_stderr()
+        try:
+            while not self.stop_requests and is_running(status := admin.status()):
+                progress(progress_text(status))
+                self._report_exits()
+                self._sleep(wake, READY_POLL_S)
+        finally:
+            progress.end()
+        return not self.stop_requests
+
+    def _announce(self, leader_member: Member) -> None:
+        first, last, sharded = self.members[0], self.members[-1], len(self.shards) > 1
         cli, curl = self.tls_flags.cli, f"curl{self.tls_flags.curl} {self.tls_flags.scheme}"
         for_api = cli.removeprefix(" --tls")
-        if self.has_admin:
+        if self.user:
             cli, for_api = f"{cli} --user admin --pass PASSWORD", f"{for_api} -u admin:PASSWORD"
         echo("")
-        echo("Every node accepts every command. In another terminal, try:")
-        echo(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
-        echo(f"  redis-cli{cli} -p {last.client_port} get greeting")
+        proxy = next(iter(self.proxy_ports.values()), None)
+        if sharded:
+            echo(f"The keys are spread over {len(self.shards)} shards. In another terminal, try:")
+            echo(f"  redis-cli{cli} -c -p {first.client_port} set greeting hello   a cluster client follows redirects")
+            if proxy:
+                echo(f"  redis-cli{cli} -p {proxy} get greeting   a proxy port serves all keys to any client")
+            echo(f"  raftkv shards status{cli} -p {first.client_port}")
+        else:
+            echo("Every node accepts every command. In another terminal, try:")
+            echo(f"  redis-cli{cli} -p {first.client_port} set greeting hello")
+            echo(f"  redis-cli{cli} -p {last.client_port} get greeting")
         if api := self._api_url(first):
             echo(f"  curl{for_api} {api}/kv/greeting   data over HTTP; /openapi.json describes it")
         echo(
-            f"  raftkv cli{cli} -p {first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
+            f"  raftkv cli{cli} -p {proxy or first.client_port}          a prompt with completion; RAFT.STATUS shows the replica"
         )
         echo(f"  {curl}://{LOOPBACK}:{first.http_port}/ready   also /health and /metrics")
         echo(f"  kill -9 $(cat {leader_member.pid_file})   kill the leader; acknowledged writes survive")
@@ -193,7 +258,9 @@ class Cluster:
         if self.has_console and (url := next(filter(None, map(self._api_url, self.members)), "")):
             echo(f"Open the web console:  {url}/console")
             echo("")
-        echo(f"ready: {leader_member.node_id} is the leader at {LOOPBACK}:{leader_member.client_port}")
+        echo(
+            f"ready: {leader_member.node_id} is the leader{' of shard 0' if sharded else ''} at {LOOPBACK}:{leader_member.client_port}"
+        )
 
     # ------------------------------------------------------------------ watch
     def _supervise(self, wake: int) -> None:

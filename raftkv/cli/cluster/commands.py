@@ -14,6 +14,7 @@ import typer
 
 from raftkv.admin.endpoint import Endpoint
 from raftkv.cli.options import connects
+from raftkv.cli.progress import Progress
 from raftkv.errors import RaftKVError
 
 if TYPE_CHECKING:
@@ -150,7 +151,7 @@ def _replace(
 
 def _join(admin: Admin, output: Output, args: list[str], text: str, *, wait_s: float | None) -> None:
     """Add the node, print how to start it, and wait until it is a voter unless ``wait_s`` is None."""
-    from raftkv.cli.cluster.members import Progress, start_advice, start_command
+    from raftkv.cli.cluster.members import start_advice, start_command
 
     node, address = args[1], args[2]
     group = admin.change(args, lambda now: now.get(node) is not None)
@@ -160,17 +161,12 @@ def _join(admin: Admin, output: Output, args: list[str], text: str, *, wait_s: f
         output.show(group, advice, start=start_command(node, address, cluster))
         return
     print(advice, file=sys.stderr if output.as_json else sys.stdout, flush=True)
-    show = Progress(_to_stderr, terminal=sys.stderr.isatty(), monotonic=time.monotonic)
+    show = Progress.on_stderr()
     try:
         group = admin.wait(node, within_s=wait_s, on_progress=show, monotonic=time.monotonic)
     finally:
         show.end()
     output.show(group, f"{node} is a voter now", start=start_command(node, address, cluster))
-
-
-def _to_stderr(text: str) -> None:
-    sys.stderr.write(text)
-    sys.stderr.flush()
 
 
 @_command("promote")

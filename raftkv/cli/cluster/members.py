@@ -24,8 +24,6 @@ from raftkv.util.setting_types import PORT_MAX, is_loopback, join_address, split
 
 POLL_S: Final = 0.2
 """Polling interval while waiting for a learner to be promoted."""
-PROGRESS_INTERVAL_S: Final = 5.0
-"""Minimum interval between progress lines when the output is not a terminal."""
 ATTEMPT_TIMEOUT_S: Final = 8.0
 """Timeout for one request to one node, longer than a node's default wait for a quorum."""
 
@@ -147,32 +145,6 @@ class Admin:
             time.sleep(POLL_S)
 
 
-class Progress:
-    """Progress output: one line updated in place on a terminal, otherwise an occasional line when the text changes."""
-
-    def __init__(self, write: Callable[[str], object], *, terminal: bool, monotonic: Callable[[], float]) -> None:
-        self._write = write
-        self._terminal = terminal
-        self._monotonic = monotonic
-        self._last = ""
-        self._printed_at = -PROGRESS_INTERVAL_S
-
-    def __call__(self, text: str) -> None:
-        if self._terminal:
-            self._write(f"\r\x1b[K{text}")
-        elif text != self._last and (not self._last or self._monotonic() - self._printed_at >= PROGRESS_INTERVAL_S):
-            self._write(text + "\n")
-            self._printed_at = self._monotonic()
-        else:
-            return
-        self._last = text
-
-    def end(self) -> None:
-        """Erase the progress line on a terminal."""
-        if self._terminal and self._last:
-            self._write("\r\x1b[K")
-
-
 def describe(member: Fields) -> str:
     """Describe how far a learner has caught up."""
     node_id = member["node"]
@@ -211,6 +183,8 @@ def summary(membership: Membership) -> str:
     text = f"cluster {fields['cluster']}, leader {leader}, term {fields['term']}: {membership.fault_tolerance}" + (
         f"; {_pluralize(learners, 'learner')}" if learners else ""
     )
+    if fields.get("shard") is not None:
+        text += f"; shard {fields['shard']} (all shards: raftkv shards status)"
     if "cluster_version" in fields:  # absent on older nodes
         text += f"; cluster version {fields['cluster_version']}"
     if fields["changing"]:

@@ -34,3 +34,20 @@ def test_publishing_the_api_on_another_address_does_not_publish_the_console():
 def test_only_the_chaos_cluster_allows_faults():
     assert {node["environment"].get("RAFTKV_FAULTS") for node in nodes("compose.chaos.yaml")} == {"yes"}
     assert {node["environment"].get("RAFTKV_FAULTS") for node in nodes("compose.yaml")} == {None}
+
+
+def test_each_shard_has_its_own_members_ports_and_volumes():
+    first, more = (yaml.safe_load((FOLDER / file).read_text()) for file in ("compose.yaml", "compose.shards.yaml"))
+    services = more["services"]
+    added = {name: service for name, service in services.items() if re.fullmatch(r"s\d-n\d", name)}
+    for name, service in added.items():
+        env = service["environment"]
+        peers = [f"{other}={other}:17379" for other in added if other[:2] == name[:2]]
+        assert (env["RAFTKV_NODE_ID"], env["RAFTKV_PEERS"]) == (name, ",".join(peers))
+        assert env["RAFTKV_ADVERTISE"].split("}:")[1] == service["ports"][0].split("}:")[1] + "}"
+        assert f"{name}:/var/lib/raftkv" in service["volumes"]
+        assert {key: service[key] for key in first["x-node"]} == first["x-node"]
+    assert more["volumes"].keys() == added.keys()
+    assert services["shards"]["command"][-2:] == [f"{name}:7379" for name in added if name.endswith("n1")]
+    mappings = [item for service in (*nodes("compose.yaml"), *services.values()) for item in service.get("ports", ())]
+    assert len({re.search(r":-(\d+)}", mapping)[1] for mapping in mappings}) == len(mappings) == 9 + 3 + 12

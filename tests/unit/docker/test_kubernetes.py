@@ -13,13 +13,14 @@ from typing import Any, Final
 import msgspec
 import pytest
 import yaml
-from lightkube.models import apps_v1, core_v1, policy_v1
+from lightkube.models import apps_v1, batch_v1, core_v1, policy_v1
 
 FOLDER: Final = Path(__file__).parents[3] / "docker" / "kubernetes"
 CHART: Final = FOLDER / "chart"
 MANIFESTS: Final = FOLDER / "raftkv.yaml"
 KINDS: Final = {
     "StatefulSet": apps_v1.StatefulSet,
+    "Job": batch_v1.Job,
     "Service": core_v1.Service,
     "Secret": core_v1.Secret,
     "PodDisruptionBudget": policy_v1.PodDisruptionBudget,
@@ -175,3 +176,41 @@ def test_the_console_is_off_by_default_and_leaves_the_pod_only_with_the_api(api,
 def test_chart_requires_a_secret():
     with pytest.raises(ValueError, match=r"set secret.password and secret.peerSecret, or secret.name"):
         render(secret={})
+
+
+def selects(selector, labels):
+    return selector.items() <= labels.items()
+
+
+@pytest.mark.parametrize("release", ["raftkv", "r" * 53])
+def test_each_shard_is_a_cluster_of_its_own_and_a_job_adds_it(release):
+    made = documents(render(release=release, shards=3, proxy={"enabled": True}, tls={"secretName": "certs"}))
+    assert not any(map(validation_error, made))
+    assert len({(item["kind"], item["metadata"]["name"]) for item in made}) == len(made)
+    shards = [item for item in made if item["kind"] == "StatefulSet"]
+    (job,) = (item for item in made if item["kind"] == "Job")
+    pods = [item["spec"]["template"]["metadata"]["labels"] for item in (*shards, job)]
+    for item in made:
+        if selector := item["spec"].get("selector"):
+            assert sum(selects(selector.get("matchLabels", selector), labels) for labels in pods) == 1
+
+    addresses, envs = [], []
+    for shard in shards:
+        pod = shard["metadata"]["name"] + "-0"
+        env = {item["name"]: item.get("value") for item in shard["spec"]["template"]["spec"]["containers"][0]["env"]}
+        assert len(pod) <= 32
+        assert env["RAFTKV_PEERS"].startswith(f"{pod}={pod}.{shard['spec']['serviceName']}.")
+        addresses.append(env["RAFTKV_ADVERTISE"].replace("$(RAFTKV_NODE_ID)", pod))
+        envs.append(env)
+    assert len({env["RAFTKV_CLUSTER_ID"] for env in envs}) == 3
+    assert len({(env["RAFTKV_TLS_PEER_DOMAIN"], env["RAFTKV_PROXY_LISTEN"]) for env in envs}) == 1
+    assert len({str(shard["spec"]["template"]["spec"]["volumes"]) for shard in shards}) == 1, "they share the secrets"
+    assert job["spec"]["template"]["spec"]["containers"][0]["args"][-3:] == [
+        f"--address={addresses[0]}",
+        *addresses[1:],
+    ]
+
+
+def test_adding_shards_does_not_restart_the_first_one():
+    sharded = documents(render(shards=2))
+    assert all(item in sharded for item in documents(MANIFESTS.read_text(encoding="utf-8")))

@@ -41,7 +41,7 @@ def test_invalid_origin_is_rejected(origin):
 def test_dev_skips_a_taken_api_port_unless_it_was_requested():
     (port,) = free_ports(1)
     members = fixed_layout(1, port - API_OFFSET, Path())
-    assert (api_ports(members, None), api_ports(members, 0)) == ({1: port}, {})
+    assert (api_ports(members, None), api_ports(members, 0)) == ({"n1": port}, {})
     with socket.create_server(("127.0.0.1", port)):
         assert api_ports(members, None) == {}
         with pytest.raises(ConfigError, match="--api-port"):

@@ -22,6 +22,22 @@ app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{ if (.Values.console).enabled }}yes{{ end }}
 {{- end }}
 
+{{- define "raftkv.proxy" -}}
+{{ if (.Values.proxy).enabled }}yes{{ end }}
+{{- end }}
+
+{{- /* Each shard is rendered like a release of its own, as JSON. Shard 0 keeps the names of an unsharded cluster. */ -}}
+{{- define "raftkv.releases" -}}
+{{- $count := int (.Values.shards | default 1) }}
+{{- if lt $count 1 }}{{ fail "shards must be a number, 1 or more" }}{{ end }}
+{{- $releases := list }}
+{{- range $shard := until $count }}
+{{- $name := ternary $.Release.Name (printf "%s-s%d" $.Release.Name $shard) (eq $shard 0) }}
+{{- $releases = append $releases (dict "Name" $name "Namespace" $.Release.Namespace) }}
+{{- end }}
+{{- toJson $releases }}
+{{- end }}
+
 {{- define "raftkv.founders" -}}
 {{- $founders := list }}
 {{- range $place := until (int .Values.founders) }}

@@ -1,3 +1,6 @@
+{{- range $release := include "raftkv.releases" . | fromJsonArray }}
+{{- with dict "Release" $release "Values" $.Values "Chart" $.Chart }}
+---
 # For clients: any node that is ready.
 apiVersion: v1
 kind: Service
@@ -15,6 +18,9 @@ spec:
     {{- if .Values.api.enabled }}
     - {name: api, port: 9379, targetPort: api}
     {{- end }}
+    {{- if include "raftkv.proxy" . }}
+    - {name: proxy, port: 10379, targetPort: proxy}
+    {{- end }}
 ---
 # A name for each node. The others need it before the node is ready, because only together they become so.
 apiVersion: v1
@@ -30,6 +36,8 @@ spec:
     - {name: redis, port: 7379, targetPort: redis}
     - {name: peers, port: 17379, targetPort: peers}
     - {name: http, port: 8379, targetPort: http}
+{{- end }}
+{{- end }}
 ---
 # For clients of eventual databases: every pod, because none is ready without a leader (docs/operations/kubernetes.md).
 apiVersion: v1

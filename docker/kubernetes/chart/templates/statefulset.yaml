@@ -1,3 +1,6 @@
+{{- range $release := include "raftkv.releases" . | fromJsonArray }}
+{{- with dict "Release" $release "Values" $.Values "Chart" $.Chart }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -86,6 +89,9 @@ spec:
             {{- if include "raftkv.console" . }}
             - {name: RAFTKV_CONSOLE, value: "yes"}
             {{- end }}
+            {{- if include "raftkv.proxy" . }}
+            - {name: RAFTKV_PROXY_LISTEN, value: "0.0.0.0:10379"}
+            {{- end }}
             # A folder in the volume: next to it are lost+found of the file system, and the file join.
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_REQUIREPASS_FILE, value: /etc/raftkv/password}
@@ -94,7 +100,7 @@ spec:
             - {name: RAFTKV_TLS_CERT_FILE, value: /etc/raftkv-tls/tls.crt}
             - {name: RAFTKV_TLS_KEY_FILE, value: /etc/raftkv-tls/tls.key}
             - {name: RAFTKV_TLS_CA_CERT_FILE, value: /etc/raftkv-tls/ca.crt}
-            - {name: RAFTKV_TLS_PEER_DOMAIN, value: "{{ include "raftkv.domain" . }}"}
+            - {name: RAFTKV_TLS_PEER_DOMAIN, value: "{{ include "raftkv.domain" $ }}"}
             - {name: RAFTKV_TLS_CLIENTS, value: "{{ .Values.tls.clients }}"}
             - {name: RAFTKV_TLS_PEERS, value: "{{ .Values.tls.peers }}"}
             - {name: RAFTKV_TLS_HTTP, value: "{{ .Values.tls.http }}"}
@@ -118,6 +124,9 @@ spec:
             - {name: http, containerPort: 8379}
             {{- if .Values.api.enabled }}
             - {name: api, containerPort: 9379}
+            {{- end }}
+            {{- if include "raftkv.proxy" . }}
+            - {name: proxy, containerPort: 10379}
             {{- end }}
           # It is 200 while a node loads its data, however long; a long command may keep the answer waiting.
           livenessProbe:
@@ -152,7 +161,7 @@ spec:
           secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         - name: secret
-          secret: {secretName: {{ include "raftkv.secret" . }}, defaultMode: 0440}
+          secret: {secretName: {{ include "raftkv.secret" $ }}, defaultMode: 0440}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:
@@ -165,3 +174,5 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ .Values.storage.size }}}
+{{- end }}
+{{- end }}

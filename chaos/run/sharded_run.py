@@ -1,0 +1,116 @@
+"""A run against a sharded cluster. It also checks where slots and keys end up, and that keys moved while in use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from random import Random
+from typing import Any
+
+from chaos.history import Operation
+from chaos.run.nemeses import Nemesis
+from chaos.run.observer import Observer
+from chaos.run.rebalancer import Move, Rebalancer
+from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_check
+from chaos.run.sharded_target import ShardedTarget
+from chaos.run.targets import Target
+from chaos.shards import slot_of
+
+
+class ShardedRun(Run):
+    """Applies each fault to a random shard, while the ``rebalance`` nemesis, if selected, moves slots."""
+
+    def __init__(self, plan: Plan, target: ShardedTarget, progress: ProgressCallback) -> None:
+        self._sharded = target
+        nemeses = [
+            item if item.sharded else replace(item, begin=partial(self._in_shard, item)) for item in plan.nemeses
+        ]
+        super().__init__(replace(plan, nemeses=nemeses), target, progress)
+        self.load.addresses, self.load.proxies = target.seeds, target.proxies
+        rng = Random(plan.seed + 1)  # noqa: S311 -- reproducible, no secret
+        self._rebalancer = Rebalancer(target.cluster, self.load.recorder, rng)
+        self._rebalances = any(nemesis.needs == "shards" for nemesis in plan.nemeses)
+        self._misplaced: list[str] = []
+
+    @contextmanager
+    def _in_shard(self, nemesis: Nemesis, _target: Target, rng: Random) -> Iterator[str]:
+        number = rng.randrange(len(self._sharded.shards))
+        with nemesis.begin(self._sharded.shards[number], rng) as what:
+            yield f"shard {number}: {what}"
+
+    @property
+    def _checks_failover(self) -> bool:
+        return False  # cluster clients connect to the leaders
+
+    def _inject_faults(self, until: float, observer: Observer) -> None:
+        moving: AbstractContextManager[None] = self._rebalancer.running(until) if self._rebalances else nullcontext()
+        with moving:
+            super()._inject_faults(until, observer)
+        self.load.unexpected_errors.extend(self._rebalancer.errors)
+
+    def _final_reads(self) -> None:
+        """Check the ownership, then read each key on every node of the shard that owns it."""
+        self.progress("final reads on every node")
+        cluster = self._sharded.cluster
+        try:
+            self._rebalancer.observe(cluster.status())
+            owners = cluster.assert_one_owner_per_slot()
+            for number in range(len(cluster.shards)):
+                with cluster.connect(number) as connection:
+                    keys: Any = connection.request("KEYS", "*")
+                self._misplaced += [
+                    f"shard {number} stores {key!r}, whose slot belongs to shard {owners[slot_of(key)]}"
+                    for key in keys
+                    if owners[slot_of(key)] != number
+                ]
+        except CLUSTER_ERRORS as error:
+            self._misplaced.append(str(error))
+            return
+        for number, shard in enumerate(self._sharded.shards):
+            for node in shard.present:
+                read = partial(
+                    self.load.read_all,
+                    shard.addresses[node],
+                    process=self.plan.clients + 1 + node,
+                    only=lambda key, number=number: owners[slot_of(key)] == number,
+                )
+                self._attempt("answer a final read", read)
+
+    def _more_results(self, operations: Sequence[Operation], ended: float) -> dict[str, Any]:
+        about = "every slot has exactly one owner, which alone stores its keys"
+        checks = [named_check("ownership", about, self._misplaced)]
+        moves = self._rebalancer.moves
+        in_use = keys_in_use(moves, [operation for operation in operations if operation.invoked < ended])
+        if self._rebalances:
+            count = sum(map(len, in_use))
+            note = f"{count:,} moves of keys in use, in {len({move.begin for move in moves}):,} plans"
+            if not count and self._rebalancer.obstacle:
+                note += f"; last obstacle: {self._rebalancer.obstacle}"
+            check = named_check("moves", "slots moved while clients used their keys", [])
+            checks.append(check | {"verdict": "ok" if count else "unknown", "note": note})
+        found = [move._asdict() | {"keys": keys} for move, keys in zip(moves, in_use, strict=True)]
+        return {"checks": checks, "moves": found}
+
+
+def keys_in_use(moves: Sequence[Move], operations: Sequence[Operation]) -> list[list[str]]:
+    """Return for each move the keys of its slots that had an acknowledged write before it began, and an acknowledged
+    operation after it ended. Only such keys show whether the move carried the data along.
+    """
+    written: dict[str, float] = {}
+    used: dict[str, float] = {}
+    for operation in operations:
+        if operation.outcome == "ok":
+            used[operation.key] = max(used.get(operation.key, 0.0), operation.invoked)
+            if operation.action not in {"read", "observe"}:
+                written[operation.key] = min(written.get(operation.key, operation.completed), operation.completed)
+    slots = {key: slot_of(key) for key in sorted(written)}
+    return [
+        [
+            key
+            for key, slot in slots.items()
+            if move.first <= slot <= move.last and written[key] <= move.begin and move.end <= used[key]
+        ]
+        for move in moves
+    ]

@@ -1,0 +1,1 @@
+"""``raftkv shards``: shows the shards of a cluster, and moves slots between them."""

@@ -1,0 +1,198 @@
+"""Implements the subcommands of ``raftkv shards`` that change the cluster.
+
+Each can be repeated after any crash: if its plan is already running, it waits for that plan, and if the goal has been
+reached, it says so.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shards import Candidate, Json, ShardAdmin, is_running, shard_numbered, slots_of
+from raftkv.cli.progress import Progress
+from raftkv.cli.shards import render
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+
+POLL_S: Final = 0.2
+CONTINUES: Final = "The plan continues; watch it with `raftkv shards wait`, or stop it with `raftkv shards cancel`."
+
+
+class StillRunningError(RaftKVError):
+    """The plan was not finished within ``--wait-timeout``."""
+
+
+@dataclass(slots=True)
+class Changes:
+    """One invocation of a subcommand."""
+
+    admin: ShardAdmin
+    dry_run: bool = False
+    force: bool = False
+    wait: bool = True
+    wait_s: float = 0.0
+    """How long to wait for a plan; 0 is unlimited."""
+    as_json: bool = False
+    _plans: list[Json] = field(default_factory=list)
+
+    def add(self, endpoints: Sequence[Endpoint]) -> None:
+        """Add the clusters at ``endpoints`` one after the other."""
+        for candidate in [Candidate.at(endpoint) for endpoint in endpoints]:
+            status = self.admin.status()
+            shard = candidate.shard_in(status) if status["enabled"] else None
+            if shard is None:
+                if self.wait and not self.dry_run and is_running(status):
+                    self._say("waiting for the plan that is already running")
+                    self._follow()
+                done = self._start(*candidate.words)
+            elif shard["state"] == "retired":
+                self._say(f"cluster {candidate.cluster_id} was shard {shard['number']}; it stays removed")
+                continue
+            else:
+                self._say(f"cluster {candidate.cluster_id} is already shard {shard['number']}")
+                done = self._attach(status)
+            if done is not None:
+                shard = candidate.shard_in(done)
+                if shard is None or shard["state"] != "active":
+                    raise _incomplete(done, f"cluster {candidate.cluster_id} is not an active shard")
+                self._say(f"shard {shard['number']} is active and owns {shard['slots']:,} slots")
+
+    def remove(self, number: int) -> None:
+        status = self.admin.status()
+        shard = shard_numbered(status, number)
+        begun = shard is not None and shard["state"] in {"draining", "retired"}
+        if begun and is_running(status):
+            done = self._attach(status)
+        elif shard is not None and shard["state"] == "retired":
+            done = status
+        else:
+            done = self._start("REMOVE", number)
+        if done is not None:
+            shard = shard_numbered(done, number)
+            if shard is not None and shard["state"] != "retired":
+                raise _incomplete(done, f"shard {number} still owns {shard['slots']:,} slots")
+            self._say(render.retired_advice(shard) if shard else f"shard {number} is removed")
+
+    def rebalance(self) -> None:
+        status = self.admin.status()
+        # With FORCE, the cluster lets the running plan move large slots.
+        done = self._attach(status) if is_running(status) and not self.force else self._start("REBALANCE")
+        if done is not None:
+            self._say_slots(done)
+
+    def move(self, first: int, last: int, target: int) -> None:
+        status = self.admin.status()
+        planned = slots_of((item["first"], item["last"]) for item in status["plan"] if item["target"] == target)
+        wanted = [{"first": first, "last": last, "target": target}]
+        if is_running(status) and _misplaced(status, wanted) <= planned:
+            done = self._attach(status)
+        else:
+            done = self._start("MOVE", first, last, target)
+        if done is not None:
+            self._say(f"shard {target} owns {'slot' if first == last else 'slots'} {render.slot_range(first, last)}")
+
+    def cancel(self) -> None:
+        if not is_running(self.admin.status()):
+            self._say("no plan is running")
+            return
+        self.admin.change("CANCEL")
+        self._say("the plan is cancelled; slots that have moved stay where they are")
+        if self.wait:
+            self._say_slots(self._follow())
+
+    def watch(self) -> None:
+        status = self.admin.status()
+        if not is_running(status):
+            self._say("no plan is running")
+        elif (done := self._attach(status)) is not None:
+            self._say_slots(done)
+
+    def finish(self) -> None:
+        """With ``--json``, print the plans that were made and the resulting status."""
+        if self.as_json:
+            print(json.dumps({"plans": self._plans, "status": self.admin.status()}))
+
+    # ------------------------------------------------------------------ plans
+    def _start(self, *words: str | int) -> Json | None:
+        """Start a plan. Return the status after it has finished, or None if the command does not wait for that."""
+        try:
+            plan = self.admin.change(*words, dry_run=self.dry_run, force=self.force)
+        except UnknownOutcomeError as error:
+            if self.dry_run:
+                raise
+            message = f"it is unknown whether the plan was started ({error.message}); repeating this command is safe"
+            raise UnknownOutcomeError(message) from error
+        self._plans.append(plan)
+        self._say(render.plan_text(plan))
+        if self.dry_run:
+            self._say("dry run: nothing was changed")
+            return None
+        return self._complete(plan["plan"])
+
+    def _attach(self, status: Json) -> Json | None:
+        """Like :meth:`_start`, for the plan that may be running already."""
+        if not is_running(status):
+            return status
+        self._say("a plan is already running")
+        if self.dry_run:
+            return None
+        if self.force and not status["force"]:
+            self.admin.change("REBALANCE", force=True)
+        return self._complete(status["plan"])
+
+    def _complete(self, transfers: list[Json]) -> Json | None:
+        if not self.wait:
+            self._say(CONTINUES)
+            return None
+        status = self._follow()
+        if left := _misplaced(status, transfers):
+            raise _incomplete(status, f"{len(left):,} of its slots have not moved")
+        return status
+
+    def _follow(self) -> Json:
+        """Show the progress until no plan is running, and return the status."""
+        began, progress = time.monotonic(), Progress.on_stderr()
+        try:
+            while is_running(status := self.admin.status()):
+                if self.wait_s and time.monotonic() - began >= self.wait_s:
+                    text = render.progress_text(status)
+                    raise StillRunningError(f"not finished after {self.wait_s:g} s: {text}. {CONTINUES}")
+                progress(render.progress_text(status))
+                time.sleep(POLL_S)
+        except (OSError, RaftKVError) as error:
+            if isinstance(error, StillRunningError | BrokenPipeError):
+                raise
+            raise RaftKVError(
+                f"the progress cannot be read: {getattr(error, 'message', error)}. {CONTINUES}"
+            ) from error
+        finally:
+            progress.end()
+        return status
+
+    def _say_slots(self, status: Json) -> None:
+        owners = (shard for shard in status["shards"] if shard["state"] != "retired")
+        self._say("slots per shard: " + ", ".join(f"{shard['number']}: {shard['slots']:,}" for shard in owners))
+
+    def _say(self, text: str) -> None:
+        print(text, file=sys.stderr if self.as_json else sys.stdout, flush=True)
+
+
+def _misplaced(status: Json, transfers: list[Json]) -> set[int]:
+    """Return the slots of ``transfers`` that their targets do not own."""
+    owned = {shard["number"]: slots_of(shard["ranges"]) for shard in status["shards"]}
+    return {
+        slot
+        for item in transfers
+        for slot in range(item["first"], item["last"] + 1)
+        if slot not in owned.get(item["target"], ())
+    }
+
+
+def _incomplete(status: Json, what: str) -> RaftKVError:
+    cause = render.printable(status["last_error"] or "it was cancelled")
+    return RaftKVError(f"the plan ended early, and {what}: {cause}. Every slot still has one owner.")

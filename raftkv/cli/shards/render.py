@@ -1,0 +1,133 @@
+"""Formats the replies of ``RAFT.SHARDS`` as text, and derives a verdict from the status. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.admin.shards import Json, is_running
+from raftkv.cli import tables
+from raftkv.cli.cluster.health import DEGRADED, HEALTHY, UNAVAILABLE
+
+BAR_WIDTH: Final = 20
+RANGES_SHOWN: Final = 4
+TRANSFERS_SHOWN: Final = 40
+
+
+def assess(status: Json) -> tuple[str, list[str]]:
+    """Return the verdict and its reasons. The cluster is unavailable if some of its slots cannot be served."""
+    outages, problems = [], []
+    for shard in status["shards"]:
+        name = f"shard {shard['number']}"
+        if shard["state"] == "retired":
+            continue
+        if shard["error"] or not shard["leader"]:
+            reason = f"{name} is unavailable: {shard['error'] or 'it has no leader'}"
+            (outages if shard["slots"] else problems).append(reason)
+        elif down := [member["node_id"] for member in shard["members"] if not member["reachable"]]:
+            problems.append(f"{name}: {', '.join(down)} cannot be reached")
+    problems += [f"the plan is held up: {error}" for error in status["errors"] if is_running(status)]
+    return UNAVAILABLE if outages else DEGRADED if problems else HEALTHY, outages + problems
+
+
+def status_text(status: Json) -> str:
+    """Format the output of ``raftkv shards status``."""
+    if not status["enabled"]:
+        return "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
+    verdict, reasons = assess(status)
+    serving = [shard for shard in status["shards"] if shard["state"] != "retired"]
+    first, *rest = reasons or [_count(len(serving), "shard") + ", all members are up"]
+    lines = [f"{verdict}: {first}", *(f"  {reason}" for reason in rest)]
+    if is_running(status):
+        lines.append(f"rebalancing: {progress_text(status | {'errors': []})}")
+    elif status["last_error"]:
+        lines.append(f"the last plan reported: {status['last_error']}")
+    columns = ("shard", "state", "leader", "clients", "members up", "keys", "memory", "slots", "ranges")
+    table = tables.table(columns, map(_shard_row, status["shards"]), {"members up", "keys", "memory", "slots"})
+    notes = [retired_advice(shard) for shard in status["shards"] if shard["state"] == "retired"]
+    return "\n".join([*map(printable, lines), "", table, *([""] if notes else []), *notes])
+
+
+def _shard_row(shard: Json) -> list[str]:
+    members = shard["members"]
+    leader = next((member for member in members if member["node_id"] == shard["leader"]), None)
+    ranges = [slot_range(*pair) for pair in shard["ranges"]]
+    known = leader is not None and not shard["error"]
+    return [
+        str(shard["number"]),
+        shard["state"],
+        shard["leader"] or "none",
+        leader["client_address"] if leader else "",
+        f"{sum(member['reachable'] for member in members)} of {len(members)}",
+        f"{shard['keys']:,}" if known else "?",
+        size(shard["bytes"]) if known else "?",
+        f"{shard['slots']:,}",
+        " ".join(ranges[:RANGES_SHOWN]) + (f" and {more} more" if (more := len(ranges) - RANGES_SHOWN) > 0 else ""),
+    ]
+
+
+def retired_advice(shard: Json) -> str:
+    """Say whether the nodes of a removed shard are still needed."""
+    text = f"shard {shard['number']} is removed and owns no slots"
+    if shard["sessions"]:
+        return (
+            f"{text}. Keep its nodes running until its {_count(shard['sessions'], 'client session')} can no longer "
+            "retry a write there; `raftkv shards status` shows when."
+        )
+    return f"{text}. Its nodes can be stopped and their data deleted."
+
+
+def plan_text(plan: Json) -> str:
+    """Format the reply to a change: the transfers, their total, and any warnings."""
+    transfers = plan["plan"]
+    warnings = [printable(f"warning: {warning}") for warning in plan["warnings"]]
+    if not transfers:
+        return "\n".join(["no slots need to move", *warnings])
+    rows = (
+        [
+            slot_range(item["first"], item["last"]),
+            str(item["source"]),
+            str(item["target"]),
+            f"{item['keys']:,}",
+            size(item["bytes"]),
+        ]
+        for item in transfers[:TRANSFERS_SHOWN]
+    )
+    columns = ("slots", "from shard", "to shard", "keys", "memory")
+    lines = [tables.table(columns, rows, columns[1:])]
+    if len(transfers) > TRANSFERS_SHOWN:
+        lines.append(f" and {len(transfers) - TRANSFERS_SHOWN} more; --json lists all")
+    total = f"{_count(plan['slots'], 'slot')} with about {_count(plan['keys'], 'key')} ({size(plan['bytes'])})"
+    return "\n".join([*lines, "", f"{total} {'would' if plan['dry_run'] else 'will'} move", *warnings])
+
+
+def progress_text(status: Json) -> str:
+    """Format the progress of the running plan as one line. An obstacle replaces the bar, to fit on a terminal."""
+    moved, total = status["progress"]["slots_moved"], status["progress"]["slots_total"]
+    share = moved / total if total else 1.0
+    if status["errors"]:
+        return printable(f"{int(share * 100)}%, waiting: {status['errors'][0]}")
+    bar = ("#" * int(share * BAR_WIDTH)).ljust(BAR_WIDTH, ".")
+    moves = ", ".join(f"{move['source']} -> {move['target']}" for move in status["moves"])
+    doing = f"shard {moves}" if moves else status["phase"]
+    return f"[{bar}] {int(share * 100):3}%  {moved:,} of {_count(total, 'slot')}  {doing}"
+
+
+def slot_range(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
+
+
+def size(count: float) -> str:
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} TiB"
+
+
+def printable(text: str) -> str:
+    """Escape what a terminal would interpret. Errors may quote keys."""
+    return text if text.isprintable() else ascii(text)[1:-1]
+
+
+def _count(number: int, what: str) -> str:
+    return f"{number:,} {what}" + ("" if number == 1 else "s")

@@ -1,0 +1,60 @@
+"""The checks and options of sharded chaos runs."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from chaos.history import Recorder
+from chaos.run.nemeses import select_nemeses
+from chaos.run.rebalancer import Move, Rebalancer
+from chaos.run.sharded_run import keys_in_use
+from chaos.run.start import select_workloads
+from chaos.shards import slot_of, sole_owners
+from raftkv.errors import ConfigError
+from raftkv.store.slots import SLOTS
+
+
+def test_a_slot_with_two_owners_or_none_is_found():
+    assert sole_owners({0: set(range(1, SLOTS)), 2: {0}})[:2] == [2, 0]
+    with pytest.raises(AssertionError, match=r"slot 7 is claimed by shards \[0, 1\]"):
+        sole_owners({0: set(range(SLOTS)), 1: {7}})
+    with pytest.raises(AssertionError, match=r"slot 0 is claimed by shards \[\]"):
+        sole_owners({0: set(range(1, SLOTS))})
+
+
+def test_moves_are_derived_from_the_ownership_and_not_from_the_plans():
+    def status(*ranges):
+        return {"shards": [{"number": number, "ranges": own} for number, own in enumerate(ranges)]}
+
+    rebalancer = Rebalancer(None, Recorder(), Random(1))
+    for _ in range(2):
+        rebalancer.observe(status([[0, SLOTS - 1]]))
+    assert rebalancer.moves == []
+    rebalancer.observe(status([[10, SLOTS - 1]], [[0, 4]], [[5, 9]]))
+    assert [move[3:] for move in rebalancer.moves] == [(0, 4, 0, 1), (5, 9, 0, 2)]
+
+
+def test_a_key_is_in_use_only_if_it_was_written_before_the_move_and_used_after_it():
+    now = [0.0]
+    recorder = Recorder(monotonic=lambda: now[0])
+    for now[0], action, keys in [
+        (1.0, "write", ["{a}both", "{a}before", "elsewhere"]),
+        (1.5, "read", ["{a}never-written"]),
+        (4.0, "write", ["{a}after"]),
+        (4.5, "read", ["{a}both", "{a}never-written", "elsewhere"]),
+    ]:
+        for key in keys:
+            recorder.invoke(0, "register", action, key).ok(None)
+    move = Move("move", 2.0, 3.0, slot_of("a"), slot_of("a"), 0, 1)
+    assert keys_in_use([move], recorder.operations()) == [["{a}both"]]
+
+
+def test_what_needs_shards_or_excludes_them_is_refused():
+    with pytest.raises(ConfigError, match="--nemesis rebalance needs a sharded cluster"):
+        select_nemeses("kill,rebalance")
+    with pytest.raises(ConfigError, match="eventual databases are not sharded"):
+        select_workloads("append,eventual-list", sharded=True)
+    assert not any(workload.eventual for workload in select_workloads("all", sharded=True))
+    assert len(select_nemeses("partition", sharded=True)) == len(select_nemeses("partition")) + 1
