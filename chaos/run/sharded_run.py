@@ -74,7 +74,7 @@ class ShardedRun(Run):
                     self.load.read_all,
                     shard.addresses[node],
                     process=self.plan.clients + 1 + node,
-                    only=lambda key, number=number: owners[slot_of(key)] == number,
+                    only=partial(_is_in_shard, owners, number),
                 )
                 self._attempt("answer a final read", read)
 
@@ -92,6 +92,10 @@ class ShardedRun(Run):
             checks.append(check | {"verdict": "ok" if count else "unknown", "note": note})
         found = [move._asdict() | {"keys": keys} for move, keys in zip(moves, in_use, strict=True)]
         return {"checks": checks, "moves": found}
+
+
+def _is_in_shard(owners: Sequence[int], shard: int, key: str) -> bool:
+    return owners[slot_of(key)] == shard
 
 
 def keys_in_use(moves: Sequence[Move], operations: Sequence[Operation]) -> list[list[str]]:

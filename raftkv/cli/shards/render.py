@@ -15,7 +15,8 @@ TRANSFERS_SHOWN: Final = 40
 
 def assess(status: Json) -> tuple[str, list[str]]:
     """Return the verdict and its reasons. The cluster is unavailable if some of its slots cannot be served."""
-    outages, problems = [], []
+    outages: list[str] = []
+    problems: list[str] = []
     for shard in status["shards"]:
         name = f"shard {shard['number']}"
         if shard["state"] == "retired":
