@@ -32,6 +32,8 @@ class Candidate:
     cluster_id: str
     node_id: str
     peer_address: str
+    number: int | None = None
+    """Its shard number, if it is or was a shard."""
 
     @classmethod
     def at(cls, endpoint: Endpoint) -> Candidate:
@@ -47,7 +49,9 @@ class Candidate:
                 else:
                     for member in map(report, membership["members"]):
                         if member["node"] == membership["leader_id"]:
-                            return cls(membership["cluster"], member["node"], member["peer_address"])
+                            return cls(
+                                membership["cluster"], member["node"], member["peer_address"], membership.get("shard")
+                            )
                 time.sleep(RETRY_S)
         raise RaftKVError(
             f"{endpoint.address} has no leader; check: raftkv cluster status --address {endpoint.address}"
@@ -58,13 +62,22 @@ class Candidate:
         return "ADD", self.cluster_id, self.node_id, self.peer_address
 
     def shard_in(self, status: Json) -> Json | None:
-        """Return this cluster's entry in ``status``, if it has been added."""
-        return next((shard for shard in status["shards"] if shard["cluster_id"] == self.cluster_id), None)
+        """Return this cluster's entry in ``status``, if it has been added.
+
+        The id alone does not tell: clusters whose nodes have the same ids get the same cluster id by default.
+        """
+        same_id = (shard for shard in status["shards"] if shard["cluster_id"] == self.cluster_id)
+        return next((shard for shard in same_id if shard["number"] == self.number or shard["state"] == "joining"), None)
 
 
 def is_running(status: Json) -> bool:
     """Return whether the cluster is executing a plan."""
     return bool(status["phase"] != "idle")
+
+
+def is_removed(shard: Json) -> bool:
+    """Return whether a shard has given up all its slots for good. It retires when its client sessions have expired."""
+    return shard["state"] in {"draining", "retired"} and not shard["slots"]
 
 
 def shard_numbered(status: Json, number: int) -> Json | None:

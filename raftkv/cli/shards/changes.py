@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.shards import Candidate, Json, ShardAdmin, is_running, shard_numbered, slots_of
+from raftkv.admin.shards import Candidate, Json, ShardAdmin, is_removed, is_running, shard_numbered, slots_of
 from raftkv.cli.progress import Progress
 from raftkv.cli.shards import render
 from raftkv.errors import RaftKVError, UnknownOutcomeError
@@ -42,41 +42,41 @@ class Changes:
 
     def add(self, endpoints: Sequence[Endpoint]) -> None:
         """Add the clusters at ``endpoints`` one after the other."""
-        for candidate in [Candidate.at(endpoint) for endpoint in endpoints]:
-            status = self.admin.status()
-            shard = candidate.shard_in(status) if status["enabled"] else None
+        for endpoint in endpoints:
+            candidate, status = Candidate.at(endpoint), self.admin.status()
+            shard = candidate.shard_in(status)
             if shard is None:
                 if self.wait and not self.dry_run and is_running(status):
                     self._say("waiting for the plan that is already running")
                     self._follow()
                 done = self._start(*candidate.words)
-            elif shard["state"] == "retired":
+                number = self._plans[-1]["shard"]
+            elif is_removed(shard):
                 self._say(f"cluster {candidate.cluster_id} was shard {shard['number']}; it stays removed")
                 continue
             else:
                 self._say(f"cluster {candidate.cluster_id} is already shard {shard['number']}")
-                done = self._attach(status)
+                done, number = self._attach(status), shard["number"]
             if done is not None:
-                shard = candidate.shard_in(done)
+                shard = shard_numbered(done, number)
                 if shard is None or shard["state"] != "active":
-                    raise _incomplete(done, f"cluster {candidate.cluster_id} is not an active shard")
-                self._say(f"shard {shard['number']} is active and owns {shard['slots']:,} slots")
+                    raise _cancelled(f"shard {number} is not active")
+                self._say(f"shard {number} is active and owns {shard['slots']:,} slots")
 
     def remove(self, number: int) -> None:
         status = self.admin.status()
         shard = shard_numbered(status, number)
-        begun = shard is not None and shard["state"] in {"draining", "retired"}
-        if begun and is_running(status):
+        done: Json | None
+        if shard is not None and shard["state"] == "draining" and is_running(status):
             done = self._attach(status)
-        elif shard is not None and shard["state"] == "retired":
+        elif shard is not None and (shard["state"] == "retired" or (is_removed(shard) and not self.force)):
             done = status
         else:
             done = self._start("REMOVE", number)
-        if done is not None:
-            shard = shard_numbered(done, number)
-            if shard is not None and shard["state"] != "retired":
-                raise _incomplete(done, f"shard {number} still owns {shard['slots']:,} slots")
-            self._say(render.retired_advice(shard) if shard else f"shard {number} is removed")
+        if done is not None and (shard := shard_numbered(done, number)) is not None:
+            if not is_removed(shard):
+                raise _cancelled(f"shard {number} still owns {shard['slots']:,} slots")
+            self._say(render.removal_advice(shard))
 
     def rebalance(self) -> None:
         status = self.admin.status()
@@ -100,10 +100,10 @@ class Changes:
         if not is_running(self.admin.status()):
             self._say("no plan is running")
             return
-        self.admin.change("CANCEL")
+        plan = self.admin.change("CANCEL")
         self._say("the plan is cancelled; slots that have moved stay where they are")
         if self.wait:
-            self._say_slots(self._follow())
+            self._say_slots(self._follow(plan["revision"]))
 
     def watch(self) -> None:
         status = self.admin.status()
@@ -120,6 +120,10 @@ class Changes:
     # ------------------------------------------------------------------ plans
     def _start(self, *words: str | int) -> Json | None:
         """Start a plan. Return the status after it has finished, or None if the command does not wait for that."""
+        # Without FORCE, a plan that includes a large slot would never finish.
+        if not (self.dry_run or self.force) and (warnings := self.admin.change(*words, dry_run=True)["warnings"]):
+            more = f" ({len(warnings) - 1} more slots are too large)" if len(warnings) > 1 else ""
+            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}")
         try:
             plan = self.admin.change(*words, dry_run=self.dry_run, force=self.force)
         except UnknownOutcomeError as error:
@@ -132,7 +136,7 @@ class Changes:
         if self.dry_run:
             self._say("dry run: nothing was changed")
             return None
-        return self._complete(plan["plan"])
+        return self._complete(plan)
 
     def _attach(self, status: Json) -> Json | None:
         """Like :meth:`_start`, for the plan that may be running already."""
@@ -143,22 +147,23 @@ class Changes:
             return None
         if self.force and not status["force"]:
             self.admin.change("REBALANCE", force=True)
-        return self._complete(status["plan"])
+        return self._complete(status)
 
-    def _complete(self, transfers: list[Json]) -> Json | None:
+    def _complete(self, started: Json) -> Json | None:
+        """Wait for the plan in ``started``, which is a status or the reply to a change."""
         if not self.wait:
             self._say(CONTINUES)
             return None
-        status = self._follow()
-        if left := _misplaced(status, transfers):
-            raise _incomplete(status, f"{len(left):,} of its slots have not moved")
+        status = self._follow(started["revision"])
+        if left := _misplaced(status, started["plan"]):
+            raise _cancelled(f"{len(left):,} of its slots have not moved")
         return status
 
-    def _follow(self) -> Json:
-        """Show the progress until no plan is running, and return the status."""
+    def _follow(self, revision: int = 0) -> Json:
+        """Show the progress until no plan is running at ``revision`` of the directory or later. Return the status."""
         began, progress = time.monotonic(), Progress.on_stderr()
         try:
-            while is_running(status := self.admin.status()):
+            while is_running(status := self.admin.status()) or status["revision"] < revision:
                 if self.wait_s and time.monotonic() - began >= self.wait_s:
                     text = render.progress_text(status)
                     raise StillRunningError(f"not finished after {self.wait_s:g} s: {text}. {CONTINUES}")
@@ -175,7 +180,7 @@ class Changes:
         return status
 
     def _say_slots(self, status: Json) -> None:
-        owners = (shard for shard in status["shards"] if shard["state"] != "retired")
+        owners = (shard for shard in status["shards"] if not is_removed(shard))
         self._say("slots per shard: " + ", ".join(f"{shard['number']}: {shard['slots']:,}" for shard in owners))
 
     def _say(self, text: str) -> None:
@@ -193,6 +198,5 @@ def _misplaced(status: Json, transfers: list[Json]) -> set[int]:
     }
 
 
-def _incomplete(status: Json, what: str) -> RaftKVError:
-    cause = render.printable(status["last_error"] or "it was cancelled")
-    return RaftKVError(f"the plan ended early, and {what}: {cause}. Every slot still has one owner.")
+def _cancelled(what: str) -> RaftKVError:
+    return RaftKVError(f"the plan was cancelled or superseded, and {what}; see: raftkv shards status")

@@ -42,7 +42,9 @@ ShardNumber = Annotated[int, typer.Argument(metavar="SHARD", min=0, help="Number
 
 
 def _fail(problem: object, code: int = 1) -> NoReturn:
-    print(f"raftkv shards: {getattr(problem, 'message', problem)}", file=sys.stderr)
+    from raftkv.cli.shards.render import printable
+
+    print(f"raftkv shards: {printable(str(getattr(problem, 'message', problem)))}", file=sys.stderr)
     raise typer.Exit(code) from None
 
 
@@ -119,7 +121,11 @@ def _remove(
     wait_timeout: WaitFor = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Move all slots of a shard to the others, and remove it permanently. Shard 0 cannot be removed."""
+    """Move all slots of a shard to the others, and remove it permanently. Shard 0 cannot be removed.
+
+    The emptied shard retires when its client sessions have expired. Repeating the command with --force retires it at
+    once, even if it is down.
+    """
     with _changes(endpoint, dry_run=dry_run, force=force, wait=wait, wait_s=wait_timeout, as_json=as_json) as changes:
         changes.remove(shard)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.admin.shards import Json, is_running
+from raftkv.admin.shards import Json, is_removed, is_running
 from raftkv.cli import tables
 from raftkv.cli.cluster.health import DEGRADED, HEALTHY, UNAVAILABLE
 
@@ -26,7 +26,8 @@ def assess(status: Json) -> tuple[str, list[str]]:
             (outages if shard["slots"] else problems).append(reason)
         elif down := [member["node_id"] for member in shard["members"] if not member["reachable"]]:
             problems.append(f"{name}: {', '.join(down)} cannot be reached")
-    problems += [f"the plan is held up: {error}" for error in status["errors"] if is_running(status)]
+    reported = {shard["error"] for shard in status["shards"]}
+    problems += [error for error in status["errors"] if error not in reported]
     return UNAVAILABLE if outages else DEGRADED if problems else HEALTHY, outages + problems
 
 
@@ -35,16 +36,14 @@ def status_text(status: Json) -> str:
     if not status["enabled"]:
         return "not sharded: one Raft group owns all slots. To add a shard: raftkv shards add HOST:PORT"
     verdict, reasons = assess(status)
-    serving = [shard for shard in status["shards"] if shard["state"] != "retired"]
+    serving = [shard for shard in status["shards"] if not is_removed(shard)]
     first, *rest = reasons or [_count(len(serving), "shard") + ", all members are up"]
     lines = [f"{verdict}: {first}", *(f"  {reason}" for reason in rest)]
     if is_running(status):
         lines.append(f"rebalancing: {progress_text(status | {'errors': []})}")
-    elif status["last_error"]:
-        lines.append(f"the last plan reported: {status['last_error']}")
     columns = ("shard", "state", "leader", "clients", "members up", "keys", "memory", "slots", "ranges")
     table = tables.table(columns, map(_shard_row, status["shards"]), {"members up", "keys", "memory", "slots"})
-    notes = [retired_advice(shard) for shard in status["shards"] if shard["state"] == "retired"]
+    notes = [removal_advice(shard) for shard in status["shards"] if is_removed(shard)]
     return "\n".join([*map(printable, lines), "", table, *([""] if notes else []), *notes])
 
 
@@ -66,13 +65,13 @@ def _shard_row(shard: Json) -> list[str]:
     ]
 
 
-def retired_advice(shard: Json) -> str:
+def removal_advice(shard: Json) -> str:
     """Say whether the nodes of a removed shard are still needed."""
     text = f"shard {shard['number']} is removed and owns no slots"
-    if shard["sessions"]:
+    if shard["state"] != "retired":
         return (
-            f"{text}. Keep its nodes running until its {_count(shard['sessions'], 'client session')} can no longer "
-            "retry a write there; `raftkv shards status` shows when."
+            f"{text}. Keep its nodes running until it is retired, which happens when its client sessions "
+            f"({shard['sessions']:,} now) have expired."
         )
     return f"{text}. Its nodes can be stopped and their data deleted."
 
@@ -126,7 +125,8 @@ def size(count: float) -> str:
 
 
 def printable(text: str) -> str:
-    """Escape what a terminal would interpret. Errors may quote keys."""
+    """Adapt a server's message: name subcommands instead of commands, and escape what a terminal would interpret."""
+    text = text.replace("RAFT.SHARDS REBALANCE FORCE", "--force").replace("RAFT.SHARDS CANCEL", "raftkv shards cancel")
     return text if text.isprintable() else ascii(text)[1:-1]
 
 

@@ -102,7 +102,7 @@ def raft_members(context: ServerContext, _argv: Argv) -> Reply:
         ],
         b"eventual_databases": list(context.node.machine.eventual),
         b"cluster_version": context.node.machine.cluster_version,
-    }
+    } | ({} if context.node.machine.shards.number is None else {b"shard": context.node.machine.shards.number})
 
 
 def _versions(member: Member, status: ReplicationStatus, node: Node) -> dict[bytes, Reply]:

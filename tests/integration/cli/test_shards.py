@@ -69,11 +69,15 @@ def test_a_plan_outlives_the_command_and_the_nodes_and_can_be_cancelled(make_sha
     move = ("move", slot_of(key), 1)
     with cluster.connect() as connection:
         connection.request("SETRANGE", key, 20 << 20, "x")
-    assert "force" in shards(cluster, *move, code=1).stderr.lower()
+    assert "allow the pause with --force" in shards(cluster, *move, code=1).stderr
+    assert "no plan is running" in shards(cluster, "wait").stdout
 
-    # A frozen target holds the plan up for as long as the test needs.
+    # A plan without FORCE waits at the large slot for as long as the test needs.
     output = tmp_path / "output"
-    shards(cluster, *move, "--force", "--no-wait")
+    cluster.move_key(key, 1, wait=False)
+    assert "a rebalance is in progress" in shards(cluster, "remove", 1, code=1).stderr
+    assert "the plan is cancelled" in shards(cluster, "cancel").stdout
+    cluster.move_key(key, 1, wait=False)
     cluster[1].kill(0)
     cluster[0].kill(0)
     cluster[0].heal()
@@ -89,6 +93,10 @@ def test_a_plan_outlives_the_command_and_the_nodes_and_can_be_cancelled(make_sha
     assert "no plan is running" in shards(cluster, "cancel").stdout
     assert sizes(cluster) == [0, 1]
     cluster.assert_one_owner_per_slot()
+
+
+def test_another_cluster_with_the_same_ids_is_not_taken_for_shard_0(make_sharded, make_cluster):
+    assert "its own cluster_id" in shards(make_sharded(2), "add", make_cluster(1).addresses[0], code=1).stderr
 
 
 @pytest.mark.parametrize(
