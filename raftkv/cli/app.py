@@ -198,7 +198,7 @@ def _dev(
         ],
         restart=restart,
         user="admin" if settings.admin_password else "",
-        password=settings.admin_password or settings.requirepass,
+        password=(settings.admin_password or settings.requirepass).reveal(),
         has_console=settings.console != "no",
         tls_flags=tls_flags,
         api_ports=api_ports,

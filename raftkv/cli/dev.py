@@ -131,6 +131,8 @@ class Cluster:
         size = member.log.stat().st_size if member.log.exists() else 0
         api = f"{LOOPBACK}:{self.api_ports[member.node_id]}" if member.node_id in self.api_ports else ""
         extra = [*self.extra, "--api-listen", api]
+        if member.shard:  # eventual databases exist only on shard 0
+            extra += ["--eventual", ""]
         if member.node_id in self.proxy_ports:
             extra += ["--proxy-listen", f"{LOOPBACK}:{self.proxy_ports[member.node_id]}"]
         return NodeProcess(member, spawn(member, self.shards[member.shard], extra), size)

@@ -199,7 +199,7 @@ def test_a_directory_with_data_grows_to_three_shards_and_restarts_with_them(tmp_
     members = sharded_layout(3, 1, port, tmp_path)
     keys = [f"key:{number}" for number in range(90)]
     for shards in (["--shards", "1"], ["--shards", "3"], []):
-        dev = Dev(wait_until, tmp_path, port, "--nodes", "1", *shards)
+        dev = Dev(wait_until, tmp_path, port, "--nodes", "1", "--eventual", "1", *shards)
         try:
             dev.wait_ready()
             if shards == ["--shards", "1"]:

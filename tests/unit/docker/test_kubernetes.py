@@ -184,7 +184,8 @@ def selects(selector, labels):
 
 @pytest.mark.parametrize("release", ["raftkv", "r" * 53])
 def test_each_shard_is_a_cluster_of_its_own_and_a_job_adds_it(release):
-    made = documents(render(release=release, shards=3, proxy={"enabled": True}, tls={"secretName": "certs"}))
+    values = {"proxy": {"enabled": True}, "tls": {"secretName": "certs"}, "settings": {"eventual": [1]}}
+    made = documents(render(release=release, shards=3, **values))
     assert not any(map(validation_error, made))
     assert len({(item["kind"], item["metadata"]["name"]) for item in made}) == len(made)
     shards = [item for item in made if item["kind"] == "StatefulSet"]
@@ -202,6 +203,7 @@ def test_each_shard_is_a_cluster_of_its_own_and_a_job_adds_it(release):
         assert env["RAFTKV_PEERS"].startswith(f"{pod}={pod}.{shard['spec']['serviceName']}.")
         addresses.append(env["RAFTKV_ADVERTISE"].replace("$(RAFTKV_NODE_ID)", pod))
         envs.append(env)
+    assert [env.get("RAFTKV_EVENTUAL") for env in envs] == ["1", None, None]
     assert len({env["RAFTKV_CLUSTER_ID"] for env in envs}) == 3
     assert len({(env["RAFTKV_TLS_PEER_DOMAIN"], env["RAFTKV_PROXY_LISTEN"]) for env in envs}) == 1
     assert len({str(shard["spec"]["template"]["spec"]["volumes"]) for shard in shards}) == 1, "they share the secrets"

@@ -107,7 +107,8 @@ spec:
             {{- end }}
             {{- range $name, $value := .Values.settings }}
             {{- $name = replace "-" "_" $name }}
-            {{- if not (kindIs "invalid" $value) }}
+            {{- /* Eventual databases exist only on shard 0. */}}
+            {{- if not (or (kindIs "invalid" $value) (and (eq $name "eventual") (ne $release.Name $.Release.Name))) }}
             - name: RAFTKV_{{ upper $name }}
               {{- if has $name (list "requirepass" "admin_password" "peer_secret") }}
               value: {{ include "raftkv.password" $value }}
