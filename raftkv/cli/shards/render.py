@@ -48,6 +48,8 @@ def status_text(status: Json) -> str:
 
 
 def _shard_row(shard: Json) -> list[str]:
+    if shard["state"] == "retired":
+        return [str(shard["number"]), shard["state"]]
     members = shard["members"]
     leader = next((member for member in members if member["node_id"] == shard["leader"]), None)
     ranges = [slot_range(*pair) for pair in shard["ranges"]]
