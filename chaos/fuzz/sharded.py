@@ -13,6 +13,7 @@ from dataclasses import replace
 from random import Random
 from typing import Final
 
+from chaos.fuzz import fixtures
 from chaos.fuzz.cases import Step, group_of
 from chaos.fuzz.checks import CheckError, check_equal
 from chaos.fuzz.replicated import Replicas
@@ -36,6 +37,8 @@ from raftkv.versions import LATEST
 _TAGS: Final = (b"{a}", b"{b}")
 _SLOTS: Final = tuple(map(key_slot, _TAGS))
 _DIRECTORY: Final = Directory(1, (Shard(0, "c0"), Shard(1, "c1")))
+_DEFINITIONS: Final = group_of(batch.PLAIN, 0, fixtures.DEFINITIONS)
+"""Scripts, functions and indexes, which each shard gets before it is enlisted."""
 _STRAY_SHARE: Final = 0.02
 """The share of keys that do not get the hash tag of their request."""
 
@@ -68,9 +71,9 @@ def with_hash_tags(steps: Sequence[Step], rng: Random) -> list[Step]:
         watches = tuple(replace(watched, key=_in_slot(watched.key, tag)) for watched in group.watches)
         return group._replace(data=encode_commands(commands), watches=watches)
 
-    opening, fixtures = steps[0].groups
+    opening, keys = steps[0].groups
     return [
-        steps[0]._replace(groups=[opening, *(request(fixtures, tag) for tag in _TAGS)]),
+        steps[0]._replace(groups=[opening, _DEFINITIONS, *(request(keys, tag) for tag in _TAGS)]),
         *(
             step._replace(
                 groups=[request(group, rng.choice(_TAGS)) for group in step.groups],
@@ -99,7 +102,10 @@ def _next_orders(machines: Sequence[StateMachine], rng: Random) -> Iterator[tupl
         if move.phase != "frozen" and staged == []:
             yield number, orders.Done(move.id)
         elif move.phase == "given":
-            yield other, orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
+            yield (
+                other,
+                orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index),
+            )
         elif move.phase == "aborted":
             yield other, orders.Discard(number, move.id)
         elif rng.random() < 0.1:
@@ -136,8 +142,8 @@ class _Cluster:
         for number, (shard, machine) in enumerate(zip(self.shards, machines, strict=True)):
             mine = [order for applier, order in pending if applier == number]
             at = rng.randrange(len(step.groups)) if step.groups else 0  # never last, where an alarm must be
-            if machine.shards.number is None:  # after the session is opened, so that its ID is the same on both shards
-                mine, at = [orders.Enlist(number, _DIRECTORY)], sum(group.kind == batch.OPEN for group in step.groups)
+            if machine.shards.number is None:  # after the definitions and the session, which both shards then share
+                mine, at = [orders.Enlist(number, _DIRECTORY)], 2
             groups = [*step.groups[:at], *map(orders.order_group, mine), *step.groups[at:]]
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
@@ -177,6 +183,7 @@ class _Log:
 def _compare_with_one_shard(steps: Sequence[Step]) -> None:
     log, unmoved, machines = _Log(), StateMachine(), [StateMachine(), StateMachine()]
     for number, machine in ((0, unmoved), *enumerate(machines)):
+        log.apply(machine, _DEFINITIONS)
         log.apply(machine, orders.order_group(orders.Enlist(number, _DIRECTORY)))
     for step in steps:
         rng = Random(step.position)  # noqa: S311 -- seeded on purpose

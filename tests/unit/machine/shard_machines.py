@@ -84,7 +84,9 @@ class ShardMachine:
 
     def take_order(self):
         move = self.shards.outgoing
-        return orders.Take(self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
+        return orders.Take(
+            self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index
+        )
 
     def finish(self, target, give):
         results = [self.order(give), target.order(self.take_order()), self.order(orders.Done(give.move))]
