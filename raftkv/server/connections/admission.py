@@ -7,6 +7,7 @@ from typing import Final
 
 from raftkv.access.permissions import Rights
 from raftkv.access.scripts import SCRIPTS
+from raftkv.commands.cluster_wide import not_alone_error
 from raftkv.commands.registry import Argv, Command
 from raftkv.errors import AuthError, CommandError
 from raftkv.machine.batch import SESSION_ID_BYTES
@@ -15,6 +16,7 @@ from raftkv.server.access import session_signature
 from raftkv.server.client_state import LINEARIZABLE, SESSION_RUN_WORDS, Client, ResolvedCommand
 from raftkv.server.commands.memory_settings import is_shared
 from raftkv.server.commands.topology import is_cluster_node
+from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.host import ConnectionHost
 from raftkv.server.connections.once import ONCE
 
@@ -51,6 +53,8 @@ def admit(node: ConnectionHost, client: Client, resolved: ResolvedCommand) -> No
         )
     if client.transaction is not None and "no_multi" in command.flags:
         raise CommandError("Command not allowed inside a transaction")
+    if client.transaction is not None and is_cluster_wide(node, client, command):
+        raise not_alone_error(command)
     if command.group == "cluster" and not is_cluster_node(node):
         raise CommandError("This instance has cluster support disabled")
     if command.group == "sentinel" and node.machine.shards.number is not None:

@@ -190,7 +190,12 @@ def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, ligh
 def test_nemesis_name_selects_all_nemeses_with_that_prefix():
     assert {nemesis.name for nemesis in select_nemeses("kill")} == {"kill-leader", "kill-follower", "kill-all"}
     assert [nemesis.name for nemesis in select_nemeses("transfer,none")] == ["transfer"]
-    assert {nemesis.name for nemesis in select_nemeses("all")} == NEMESES.keys() - {"upgrade"}
+    assert {nemesis.name for nemesis in select_nemeses("all")} == NEMESES.keys() - {
+        "upgrade",
+        "rebalance",
+        "partition-shard",
+    }
+    assert {nemesis.name for nemesis in select_nemeses("all", sharded=True)} == NEMESES.keys() - {"upgrade"}
     assert [workload.name for workload in select_workloads("queue,append")] == ["queue", "append"]
     with pytest.raises(ConfigError, match="unknown nemesis 'x'"):
         select_nemeses("kill,x")

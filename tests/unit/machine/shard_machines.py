@@ -5,6 +5,7 @@ from random import Random
 
 from raftkv.errors import CommandError
 from raftkv.machine.batch import PLAIN, Group, encode_group, header
+from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
 from raftkv.machine.shards.directory import Directory, Shard
@@ -49,6 +50,14 @@ class ShardMachine:
         result = self.apply(group_of(*lines, **fields))
         return [*map(code_of, result)] if isinstance(result, list) else code_of(result)
 
+    def define(self, line):
+        """Run a cluster-wide command, as shard 0 does, or log a copy of its result."""
+        home = self if self.shards.number == 0 else ShardMachine(0)
+        reply = home.apply(catalog_group(Run(0, words(line))))
+        for order in () if home is self else home.machine.catalog.content().orders_after(None):
+            self.apply(catalog_group(order))
+        return code_of(reply)
+
     def error(self, line, **fields):
         (reply,) = self.apply(group_of(line, **fields))
         assert isinstance(reply, CommandError), reply
@@ -75,7 +84,9 @@ class ShardMachine:
 
     def take_order(self):
         move = self.shards.outgoing
-        return orders.Take(self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
+        return orders.Take(
+            self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index
+        )
 
     def finish(self, target, give):
         results = [self.order(give), target.order(self.take_order()), self.order(orders.Done(give.move))]
