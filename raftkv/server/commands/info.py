@@ -1,4 +1,4 @@
-"""INFO: this node's state, under Redis' field names where they exist, plus an extra ``# Raft`` section.
+"""INFO: this node's state, under Redis' field names where they exist, plus ``# Sharding`` and ``# Raft``.
 
 A Redis field with no raftkv equivalent is omitted rather than given a made-up value. The output contains no secrets.
 Source of the names: https://redis.io/docs/latest/commands/info/ (7.0).
@@ -9,6 +9,7 @@ from __future__ import annotations
 import platform
 import sys
 from collections.abc import Callable
+from dataclasses import asdict
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -285,6 +286,11 @@ def _cluster(node: Node, _status: ReplicationStatus) -> Fields:
     return {"cluster_enabled": int(node.settings.cluster_enabled)}
 
 
+def _sharding(node: Node, _status: ReplicationStatus) -> Fields:
+    figures = asdict(node.shards.statistics()) if node.shards.enabled else {}
+    return {"sharding_enabled": int(node.shards.enabled)} | {f"shard_{name}": value for name, value in figures.items()}
+
+
 def _mean_ttl_ms(database: Database, now_ms: int) -> int:
     ttls = [max(0, at_ms - now_ms) for at_ms in islice(database.expiries.values(), TTL_SAMPLE)]
     return sum(ttls) // len(ttls) if ttls else 0
@@ -350,6 +356,7 @@ SECTIONS: Final[dict[str, Callable[[Node, ReplicationStatus], Fields]]] = {
     "Latencystats": _latencystats,
     "Cluster": _cluster,
     "Keyspace": _keyspace,
+    "Sharding": _sharding,
     "Raft": _raft,
 }
 """Maps each section's title to the function that fills it, in reply order."""

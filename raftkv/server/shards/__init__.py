@@ -10,14 +10,15 @@ coordinator     takes a plan through its stages
 mover           moves slots
 spreading       spreads the leaders over the hosts
 status          ``RAFT.SHARDS STATUS``
+statistics      the figures for INFO and the metrics
 replica, tasks  what is passed in, and the coroutines on top of it
 """
 
 from raftkv.server.shards.control import ShardControl
 from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
-from raftkv.server.shards.mover import outstanding
 from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
 from raftkv.server.shards.service import ShardService
+from raftkv.server.shards.statistics import ShardStatistics
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
 
@@ -36,6 +37,6 @@ __all__ = [
     "Replica",
     "ShardControl",
     "ShardService",
+    "ShardStatistics",
     "ShardView",
-    "outstanding",
 ]

@@ -121,7 +121,6 @@ class Administration:
     def _first_directory(self, change: Change, now_ms: int) -> Directory:
         if not isinstance(change, Add):
             raise CommandError("this cluster is not sharded; add a shard first")
-        _check_version("this cluster", self._replica.machine.cluster_version)
         status = self._replica.status()
         own = Shard(0, status.cluster_id, listed_members(status.members))
         return Directory(shards=(own,), id=f"{status.cluster_id}-{now_ms:x}")
@@ -151,7 +150,8 @@ class Administration:
         for shard in directory.live_shards:
             if shard.cluster_id == change.cluster_id:
                 raise CommandError(
-                    f"cluster '{change.cluster_id}' is already shard {shard.number}; a new shard needs its own cluster_id"
+                    f"cluster '{change.cluster_id}' is already shard {shard.number}; a new shard needs its own "
+                    "cluster_id and node ids"
                 )
         _require_idle(directory)
         number = directory.shards[-1].number + 1
@@ -236,7 +236,8 @@ def _require_idle(directory: Directory) -> None:
         raise CommandError("a rebalance is in progress; wait for it, or stop it with RAFT.SHARDS CANCEL")
 
 
-def _check_version(name: str, version: int) -> None:
+def check_version(name: str, version: int) -> None:
+    """Raise CommandError if a group's cluster version is too low for sharding."""
     if version < V7:
         raise CommandError(
             f"sharding needs cluster version {V7}, and {name} is at version {version}. Upgrade and start all its "
@@ -245,7 +246,7 @@ def _check_version(name: str, version: int) -> None:
 
 
 def _check_candidate(name: str, candidate: Candidate, directory: Directory) -> None:
-    _check_version(name, candidate.cluster_version)
+    check_version(name, candidate.cluster_version)
     if candidate.number is not None:
         raise CommandError(
             f"{name} is or was shard {candidate.number} of a sharded cluster; start it with empty directories"

@@ -7,7 +7,7 @@ from typing import Final, TypeAlias
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import RaftKVError
-from raftkv.server.shards.administration import MEASURE_S, Administration
+from raftkv.server.shards.administration import MEASURE_S, Administration, check_version
 from raftkv.server.shards.coordinator import Coordinator
 from raftkv.server.shards.gossip import Gossip
 from raftkv.server.shards.messages import CHANGE, DESCRIBE, Change, Description, Plan, ShardReport, ShardStatus
@@ -88,7 +88,9 @@ class ShardControl:
     # ------------------------------------------------------------ administration
     def status(self, done: Done) -> None:
         """Pass ``done`` the status of all shards, as a value for JSON."""
-        Task(self._replica.call_later, cluster_status(self._replica, self.view, self.gossip), done)
+        Task(
+            self._replica.call_later, cluster_status(self._replica, self.view, self.gossip, self.rpc.unreachable), done
+        )
 
     def administer(self, change: Change, done: Done) -> None:
         """Have shard 0 plan and log a change. ``done`` gets the :class:`Plan`."""
@@ -100,6 +102,8 @@ class ShardControl:
         while True:
             try:
                 if replica.state.number is None:
+                    await replica.barrier()
+                    check_version("this cluster", replica.machine.cluster_version)
                     status = replica.status()
                     own = [TunnelTarget(status.cluster_id, status.node_id, "")]
                     return await self.rpc.request_group(own, CHANGE, change, timeout_s)
@@ -111,13 +115,20 @@ class ShardControl:
             await replica.sleep(RETRY_S)
 
     # ------------------------------------------------------------ describing this shard
+    @property
+    def errors(self) -> tuple[str, ...]:
+        """What is holding up the plan, as far as this node knows as a leader."""
+        state = self._replica.state
+        if not (state.rebalancing or state.directory.is_busy):
+            return ()
+        return tuple(filter(None, (self.coordinator.error, *self.mover.errors)))[:ERRORS_MAX]
+
     def _report(self) -> ShardReport:
         replica, state = self._replica, self._replica.state
         number, sessions = state.number or 0, 0
         if (listed := state.directory.shard(number)) is not None and listed.state == "draining":
             now_ms = replica.clock.wall_ms()
             sessions = sum(item.used_ms + item.ttl_ms > now_ms for item in replica.machine.sessions.by_id.values())
-        errors = [error for error in (self.coordinator.error, *self.mover.errors) if error]
         return ShardReport(
             status=_shard_status(number, replica.status()),
             ranges=tuple(item for item in state.map.ranges() if item.shard == number),
@@ -126,7 +137,7 @@ class ShardControl:
             remaining=sum(item.last + 1 - item.first for item in outstanding(state)),
             move=state.outgoing,
             sessions=sessions,
-            errors=tuple(errors[:ERRORS_MAX]) if state.rebalancing or state.directory.is_busy else (),
+            errors=self.errors,
             last_error=self.mover.last_error,
         )
 

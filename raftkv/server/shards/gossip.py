@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.orders import Learn, SetDirectory
-from raftkv.server.shards.messages import DESCRIBE, POLL, REPORT, Cursor, Description, ShardReport, Update
+from raftkv.server.shards.messages import DESCRIBE, POLL, REPORT, Cursor, Description, Poll, ShardReport, Update
 from raftkv.server.shards.replica import Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Rpc
 from raftkv.server.shards.tasks import Done, Task
@@ -39,6 +39,8 @@ class Gossip:
         self._upstream: int | None = None
         """The shard from which updates are arriving."""
         self._cursors: dict[int, Cursor] = {}
+        self._has_own_opinion = False
+        """Whether this node, as a hub, has marked a shard as down. Only a whole update would correct that."""
         self._refreshing: set[int] = set()
         rpc.register(REPORT, self._serve_report)
         rpc.register_steps(POLL, self._serve_poll)
@@ -65,7 +67,10 @@ class Gossip:
     async def _follow(self, shard: int, *, is_fallback: bool) -> None:
         """Take updates from a shard until it fails, or until a better source seems to be back."""
         while True:
-            update = await self._rpc.request(shard, POLL, self._cursors.get(shard, Cursor()), HEARTBEAT_S + TIMEOUT_S)
+            if self._has_own_opinion:
+                self._cursors, self._has_own_opinion = {}, False
+            poll = self._view.poll(self._cursors.get(shard, Cursor()))
+            update = await self._rpc.request(shard, POLL, poll, HEARTBEAT_S + TIMEOUT_S)
             self._cursors[shard] = update.cursor
             self._view.learn_update(update)
             if is_fallback and update.connected:
@@ -75,15 +80,13 @@ class Gossip:
                 self._view.changed.notify()
             await self._replica.sleep(PAUSE_S)
 
-    async def _serve_poll(self, seen: Cursor) -> Update:
+    async def _serve_poll(self, poll: Poll) -> Update:
         view, clock, status = self._view, self._replica.clock, self._replica.status()
         source = f"{status.node_id} {status.term}"  # a term has one leader, so this differs after a restart
         deadline, upstream = clock.monotonic() + HEARTBEAT_S, self._upstream
-        while (
-            seen == view.cursor(source) and upstream == self._upstream and (left_s := deadline - clock.monotonic()) > 0
-        ):
-            await view.changed.wait(max(left_s, PAUSE_S))
-        return view.update(source, seen, connected=self._replica.state.number == 0 or self._upstream is not None)
+        while not view.has_news(source, poll) and upstream == self._upstream and clock.monotonic() < deadline:
+            await view.changed.wait(max(deadline - clock.monotonic(), PAUSE_S))
+        return view.update(source, poll, connected=self._replica.state.number == 0 or self._upstream is not None)
 
     async def log_updates(self) -> None:
         """Copy the directory and the slot map into this shard's log, from which it starts. Runs on the leader."""
@@ -149,8 +152,9 @@ class Gossip:
         try:
             description = await self._rpc.request(shard, DESCRIBE, None)
         except RaftKVError as error:
-            if shard != self._replica.state.number:
+            if shard != self._replica.state.number and self._upstream is None:
                 self._view.learn_silence(shard, self._rpc.unreachable)
+                self._has_own_opinion = True
             raise name_shard(shard, error) from None
         self._view.learn_report(description.report)
         if description.directory is not None:

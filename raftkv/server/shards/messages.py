@@ -39,7 +39,7 @@ class ShardStatus(Struct, frozen=True, array_like=True):
     members: tuple[MemberView, ...]
 
 
-class ShardReport(Struct, frozen=True):
+class ShardReport(Struct, frozen=True, array_like=True):
     """What a leader says about its shard. Apart from ``status`` and the errors, this is committed state."""
 
     status: ShardStatus
@@ -74,11 +74,28 @@ class Cursor(Struct, frozen=True, array_like=True):
     serial: int = 0
 
 
-class Update(Struct, frozen=True):
-    """The changes to a view since a cursor."""
+class Poll(Struct, frozen=True, array_like=True):
+    """Asks for what a view lacks. ``revision`` and ``digest`` identify its directory."""
 
     cursor: Cursor
-    directory: Directory | None
+    revision: int
+    digest: int
+
+
+class DirectoryChange(Struct, frozen=True, array_like=True):
+    """A directory without the shards that are the same in the one with the digest ``base``, or whole if that is 0."""
+
+    base: int
+    directory: Directory
+    same_plan: bool = False
+    """Whether the plan is left out too."""
+
+
+class Update(Struct, frozen=True, array_like=True):
+    """The response to a poll."""
+
+    cursor: Cursor
+    directory: DirectoryChange | None
     shards: list[ShardStatus]
     ranges: list[SlotRange]
     connected: bool
@@ -86,7 +103,7 @@ class Update(Struct, frozen=True):
 
 
 REPORT: Final = Method[ShardReport, None]("report", ShardReport, None, leader_only=True)
-POLL: Final = Method[Cursor, Update]("poll", Cursor, Update, leader_only=True)
+POLL: Final = Method[Poll, Update]("poll", Poll, Update, leader_only=True)
 DESCRIBE: Final = Method[None, Description]("describe", None, Description, leader_only=True)
 
 # ---------------------------------------------------------------- moves

@@ -7,6 +7,7 @@ given one is sent to the target until it confirms, and an aborted one is discard
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -36,6 +37,7 @@ GIVE_WITHIN_S: Final = 1.0
 """How long a move waits for replies to blocked clients to be confirmed, before it is aborted."""
 RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 2.0
+LARGE_RETRY_S: Final = 60.0
 IDLE_S: Final = 1.0
 
 
@@ -176,8 +178,8 @@ class Mover:
                 return
             self.moving, began = True, replica.clock.monotonic()
             move = await replica.commit(orders.Freeze(batch.first, batch.last, batch.target))
-            parts, size = await self._stage(move, batch)
-            if self._is_planned(batch):
+            if (staged := await self._stage(move, batch)) is not None and self._is_planned(batch):
+                parts, size = staged
                 await self._give(move, parts)
                 self._count(batch, size, replica.clock.monotonic() - began)
         except RaftKVError as error:
@@ -204,18 +206,28 @@ class Mover:
         for hook in self.before_move:
             await Operation(partial(hook, batch.target))
 
-    async def _stage(self, move: int, batch: Batch) -> tuple[int, int]:
-        """Send the frozen keys, and return the number of parts and bytes. Other work runs while each part travels."""
+    async def _stage(self, move: int, batch: Batch) -> tuple[int, int] | None:
+        """Send the frozen keys, and return the number of parts and bytes, or None if a slot turns out too large.
+
+        Other work runs while each part travels.
+        """
         state = self._replica.state
         parts = size = 0
         for data in pack_slots(self._replica.machine, batch.first, batch.last):
             size += len(data)
-            if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:  # it has grown, or the sample misled
-                raise CommandError(too_large(batch.first, size))
+            if size > SLOT_BYTES_MAX + BATCH_BYTES and not state.directory.force:
+                self._note_large_slot(batch, size)
+                return None
             order = orders.Stage(state.number or 0, move, batch.first, batch.last, parts, data)
             await self._order(batch.target, order, TIMEOUT_S + len(data) / STAGE_BYTES_PER_S)
             parts += 1
         return parts, size
+
+    def _note_large_slot(self, batch: Batch, packed: int) -> None:
+        """Find the slot that the samples underestimated. Trying it pauses its writes, so it is rarely tried again."""
+        databases = used_databases(self._replica.machine.keyspace)
+        size, slot = max((slot_size(databases, s, sys.maxsize, 0)[1], s) for s in range(batch.first, batch.last + 1))
+        self._set_back(self._large_slots, slot, too_large(slot, max(size, packed)), LARGE_RETRY_S)
 
     async def _give(self, move: int, parts: int) -> None:
         replica = self._replica
@@ -265,9 +277,9 @@ class Mover:
         message = f"shard {self._replica.state.number} cannot move slots to shard {target}: {error.message}"
         self._set_back(self._failed_targets, target, message)
 
-    def _set_back(self, setbacks: dict[int, _Setback], key: int, message: str) -> None:
+    def _set_back(self, setbacks: dict[int, _Setback], key: int, message: str, least_s: float = RETRY_MIN_S) -> None:
         earlier = setbacks.get(key)
-        delay_s = RETRY_MIN_S if earlier is None else min(2 * earlier.delay_s, RETRY_MAX_S)
+        delay_s = max(least_s, 0 if earlier is None else min(2 * earlier.delay_s, RETRY_MAX_S))
         setbacks[key] = _Setback(message, self._replica.clock.monotonic() + delay_s, delay_s)
         self.last_error = message
         if earlier is None:

@@ -104,6 +104,8 @@ class Rpc:
                 response = await self._exchange(target, data, left_s)
             except RaftKVError as error:
                 problems[target.node_id], in_doubt = error.message, in_doubt or not error.definite
+                if recipient is not None:
+                    self.unreachable.add(target.node_id)
                 if in_doubt and not method.repeatable:
                     break
                 continue
@@ -131,7 +133,6 @@ class Rpc:
                 reply = await Operation(partial(self._replica.send, target, data, timeout_s))
             except RaftKVError:
                 self.failed += 1
-                self.unreachable.add(target.node_id)
                 raise
             self.unreachable.discard(target.node_id)
         response: _Response = _decode(reply, _Response)

@@ -18,6 +18,7 @@ from raftkv.server.shards.control import ShardControl
 from raftkv.server.shards.messages import Method, PinLeader, Q
 from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
 from raftkv.server.shards.rpc import TIMEOUT_S, Handler
+from raftkv.server.shards.statistics import ShardStatistics, read_statistics
 from raftkv.server.shards.tasks import Done, Task
 from raftkv.server.shards.transport import TunnelTransport
 from raftkv.server.shards.view import ShardView
@@ -113,6 +114,9 @@ class ShardService(Component):
         for number in [item.number for item in self.shards()] if shard is None else [shard]:
             self.control.gossip.refresh(number)
 
+    def statistics(self) -> ShardStatistics:
+        return read_statistics(self._machine.shards, self.control, is_leader=self._raft.is_leader)
+
     # ------------------------------------------------------------ calls
     def register(self, method: Method[Q, Any], handler: Handler[Q]) -> None:
         """Serve a method with a function that takes the request and a callback."""
@@ -145,7 +149,7 @@ class ShardService(Component):
             if self._announcing is None:
                 self._announcing = Task(self._call_later, self._announce())
             self.control.step()
-            self.transport.close_idle()
+        self.transport.close_idle()
 
     async def stop(self) -> None:
         self.control.stop()
@@ -160,7 +164,7 @@ class ShardService(Component):
     async def _announce(self) -> None:
         signal, seen = self._view.changed, -1
         while True:
-            await signal.wait(60, seen)
+            await signal.wait(1.0, seen)
             if seen != signal.count:
                 seen = signal.count
                 self.changed.emit()

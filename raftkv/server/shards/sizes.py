@@ -24,8 +24,12 @@ def used_databases(keyspace: Keyspace) -> list[Database]:
     return [database for database in keyspace.databases if database.size]
 
 
-def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) -> tuple[int, int]:
-    """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database."""
+def slot_size(
+    databases: list[Database], slot: int, samples: int = KEY_SAMPLES, elements: int = ELEMENT_SAMPLES
+) -> tuple[int, int]:
+    """Return the number of keys in a slot, and their bytes as extrapolated from ``samples`` keys per database and
+    ``elements`` elements per value (0 for all).
+    """
     keys = size = 0
     for database in databases:
         if bucket := database.bucket(slot):
@@ -34,7 +38,7 @@ def slot_size(databases: list[Database], slot: int, samples: int = KEY_SAMPLES) 
             sampled = weigh(islice(bucket, samples)) + weigh(strings) + KEY_BYTES * len(values)
             if len(strings) < len(values):
                 others = (value for value in values if type(value) is not bytes)
-                sampled += sum(value_type_of(value).measure_memory(value, ELEMENT_SAMPLES) for value in others)
+                sampled += sum(value_type_of(value).measure_memory(value, elements) for value in others)
             keys, size = keys + len(bucket), size + sampled * len(bucket) // len(values)
     return keys, size
 

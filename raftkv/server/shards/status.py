@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, TypeAlias
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from raftkv.errors import RaftKVError
 from raftkv.machine.shards.directory import Directory
@@ -21,7 +21,8 @@ from raftkv.server.shards.view import ClusterView, ShardView
 Json: TypeAlias = dict[str, Any]
 
 
-async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip) -> Json:
+async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip, unreachable: set[str]) -> Json:
+    """``unreachable`` is the set in which calls record the nodes that did not answer."""
     if replica.state.number is None:
         return _unsharded(replica)
     answers: dict[int, Description | RaftKVError] = {}
@@ -31,7 +32,7 @@ async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip) ->
     directory, ranges = view.directory, view.ranges()
     reports = [answer.report for answer in answers.values() if isinstance(answer, Description)]
     shards = [
-        _shard(shard, ranges, answers.get(shard.number))
+        _shard(shard, ranges, answers.get(shard.number), unreachable)
         for shard in filter(None, (view.shard(listed.number) for listed in directory.shards))
     ]
     errors = [error for report in reports for error in report.errors]
@@ -42,7 +43,7 @@ async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip) ->
 
 def _unsharded(replica: Replica) -> Json:
     status, ranges = replica.status(), replica.state.map.ranges()
-    shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None)
+    shard = _shard(ShardView(0, "active", status.cluster_id, status.leader_id, status.members), ranges, None, set())
     shard["keys"], shard["bytes"] = total_size(replica.machine.keyspace)
     return _status(Directory(), [shard], ranges, [], [])
 
@@ -69,8 +70,13 @@ def _status(
     }
 
 
-def _shard(shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None) -> Json:
+def _shard(
+    shard: ShardView, ranges: list[SlotRange], answer: Description | RaftKVError | None, unreachable: set[str]
+) -> Json:
     description = answer if isinstance(answer, Description) else None
+    if isinstance(answer, RaftKVError):
+        members = tuple(replace(member, reachable=member.node_id not in unreachable) for member in shard.members)
+        shard = shard._replace(leader="", members=members)
     owned = [[item.first, item.last] for item in ranges if item.shard == shard.number]
     return {
         "number": shard.number,

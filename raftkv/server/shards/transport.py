@@ -71,9 +71,13 @@ class _Link:
         self._unsent: dict[int, bytes] = {}
         self._pending: dict[int, tuple[Done, asyncio.TimerHandle]] = {}
         self._number = self._received = 0
-        self.used_at = self._loop.time()
+        self._used_at = self._loop.time()
         self.closed = False
         self._opening = self._loop.create_task(self._open(tunnels))
+
+    @property
+    def is_idle(self) -> bool:
+        return self.closed or (not self._pending and self._loop.time() > self._used_at + IDLE_S)
 
     async def _open(self, tunnels: Tunnels) -> None:
         try:
@@ -91,7 +95,7 @@ class _Link:
             self._frames.write(number, data)
 
     def send(self, data: bytes, timeout_s: float, done: Done) -> None:
-        frames, self.used_at = self._frames, self._loop.time()
+        frames, self._used_at = self._frames, self._loop.time()
         waiting = sum(map(len, self._unsent.values())) if frames is None else frames.transport.get_write_buffer_size()
         if len(data) > MAX_FRAME_BYTES:
             done(None, RaftKVError(f"a message of {len(data)} bytes exceeds the limit of {MAX_FRAME_BYTES}"))
@@ -169,8 +173,7 @@ class TunnelTransport:
         return frames
 
     def close_idle(self) -> None:
-        now = asyncio.get_running_loop().time()
-        for target in [target for target, link in self._links.items() if link.closed or now > link.used_at + IDLE_S]:
+        for target in [target for target, link in self._links.items() if link.is_idle]:
             self._links.pop(target).close()
 
     def close(self) -> None:

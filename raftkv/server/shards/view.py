@@ -10,17 +10,21 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
 
 from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.machine.shards.directory import Directory, Shard, ShardPhase
 from raftkv.machine.shards.slot_map import SlotMap, SlotRange
-from raftkv.server.shards.messages import Cursor, ShardReport, ShardStatus, Update
+from raftkv.server.shards.messages import Cursor, DirectoryChange, Poll, ShardReport, ShardStatus, Update
 from raftkv.server.shards.replica import MemberView, Replica
 from raftkv.server.shards.tasks import Signal
 
 RANGE_CHANGES_MAX: Final = 512
 """How many changes to the slot map are remembered. A node that has missed more gets the whole map."""
+DIRECTORIES_MAX: Final = 8
+"""How many revisions of the directory are remembered. A node with an older one gets the whole directory."""
 TERM_TRUST_S: Final = 5.0
 """How long a status overrides those of earlier terms. A shard's term can fall when it is restored from a backup."""
 
@@ -44,11 +48,12 @@ class ClusterView:
         self.reports: dict[int, ShardReport] = {}
         """The last report of each shard that reports to this node, or that this node has asked."""
         self.heard_at: dict[int, float] = {}
-        self._directory = Directory()
+        self._directory, self._digest = Directory(), 0
+        self._directories: dict[int, Directory] = {}
         self._statuses: dict[int, ShardStatus] = {}
         self._hints = SlotMap()
         self._ranges: list[SlotRange] | None = None
-        self._serial = self._directory_serial = self._forgotten_serial = 0
+        self._serial = self._forgotten_serial = 0
         self._status_serials: dict[int, int] = {}
         self._range_changes: deque[tuple[int, SlotRange]] = deque()
         self._shards: dict[int, Shard] = {}
@@ -130,7 +135,11 @@ class ClusterView:
         if state.number == 0 or directory.id != state.directory.id:
             directory = state.directory
         if directory.revision > self._directory.revision or directory.id != self._directory.id:
-            self._directory, self._directory_serial = directory, self._advance()
+            self._directory, self._digest = directory, xxh3_64_intdigest(msgspec.msgpack.encode(directory))
+            self._directories[self._digest] = directory
+            if len(self._directories) > DIRECTORIES_MAX:
+                del self._directories[next(iter(self._directories))]
+            self._advance()
             self._shards = {shard.number: shard for shard in directory.shards}
 
     def learn_status(self, status: ShardStatus) -> None:
@@ -174,8 +183,13 @@ class ClusterView:
             self.changed.notify()
 
     def learn_update(self, update: Update) -> None:
-        if update.directory is not None:
-            self.learn_directory(update.directory)
+        if (change := update.directory) is not None:
+            if not change.base:
+                self.learn_directory(change.directory)
+            elif (base := self._directories.get(change.base)) is not None:
+                shards = {shard.number: shard for shard in (*base.shards, *change.directory.shards)}
+                plan = base.plan if change.same_plan else change.directory.plan
+                self.learn_directory(replace(change.directory, shards=tuple(shards.values()), plan=plan))
         for status in update.shards:
             if status.number != self._replica.state.number:
                 self.learn_status(status)
@@ -187,20 +201,34 @@ class ClusterView:
         return self._serial
 
     # ------------------------------------------------------------ passing changes on
-    def cursor(self, source: str) -> Cursor:
-        """Return the cursor of a node that has seen everything. ``source`` names this view."""
-        return Cursor(source, self._serial)
+    def poll(self, cursor: Cursor) -> Poll:
+        """Return the request for what this view lacks."""
+        return Poll(cursor, self._directory.revision, self._digest)
 
-    def update(self, source: str, seen: Cursor, *, connected: bool) -> Update:
-        """Return the changes since ``seen``, or everything if that is a cursor of another view."""
-        since = seen.serial if seen.source == source else -1
+    def has_news(self, source: str, poll: Poll) -> bool:
+        """Return whether :meth:`update` has anything to say. ``source`` names this view."""
+        return poll.cursor != Cursor(source, self._serial) or poll.revision < self._directory.revision
+
+    def update(self, source: str, poll: Poll, *, connected: bool) -> Update:
+        """Return the changes since the poll's cursor, or everything if that is a cursor of another view."""
+        since = poll.cursor.serial if poll.cursor.source == source else -1
         recent = [item for serial, item in self._range_changes if serial > since]
         return Update(
-            self.cursor(source),
-            self._directory if self._directory_serial > since else None,
+            Cursor(source, self._serial),
+            self._directory_change(poll.digest) if poll.revision < self._directory.revision else None,
             [self._statuses[number] for number, serial in self._status_serials.items() if serial > since],
             self._hints.ranges() if since < self._forgotten_serial else recent,
             connected,
+        )
+
+    def _directory_change(self, digest: int) -> DirectoryChange:
+        directory, base = self._directory, self._directories.get(digest)
+        if base is None:
+            return DirectoryChange(0, directory)
+        known, same_plan = set(base.shards), base.plan == directory.plan
+        shards = tuple(shard for shard in directory.shards if shard not in known)
+        return DirectoryChange(
+            digest, replace(directory, shards=shards, plan=() if same_plan else directory.plan), same_plan
         )
 
 
