@@ -13,7 +13,7 @@ from typing import Final
 
 EMPTY_SLOT_BYTES: Final = 64
 CLOSE_ENOUGH: Final = 0.02
-"""A shard within this fraction of the goal does not search further for slots that would fill the gap."""
+"""A shard within this fraction of the goal is not given a few more slots, which would only lengthen the slot map."""
 WORTHWHILE: Final = 0.05
 """A rebalance must narrow the gap between the largest and the smallest shard by this fraction of the goal."""
 
@@ -38,10 +38,11 @@ def balance(
         floors = {shard: _floor(held[shard], weights, immovable) for shard in shards}
     goal, level = _goal(sum(weights), floors)
     loads, planned = dict(before), list(owners)
+    receivers = [shard for shard in level if leaving or before[shard] < (1 - CLOSE_ENOUGH) * goal]
     for donor in leaving or sorted(held, key=lambda shard: -loads[shard]):
         offered = _giving_order([slot for slot in held[donor] if leaving or slot not in immovable])
         keep = 0 if leaving else max(goal, floors[donor])
-        for receiver in sorted(level, key=lambda shard: (loads[shard], shard)):
+        for receiver in sorted(receivers, key=lambda shard: (loads[shard], shard)):
             wanted = min(goal - loads[receiver], loads[donor] - keep)
             for slot in _pick(offered, weights, wanted, CLOSE_ENOUGH * goal):
                 _reassign(planned, loads, slot, weights[slot], receiver)
