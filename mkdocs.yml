@@ -65,6 +65,7 @@ nav:
       - internals/architecture.md
       - internals/consensus.md
       - internals/storage.md
+      - internals/sharding.md
       - internals/eventual.md
       - internals/formats.md
       - internals/performance.md
