@@ -13,7 +13,11 @@ from tempfile import NamedTemporaryFile
 import pytest
 
 from raftkv.admin.connection import Connection
-from raftkv.admin.topology import Member, fixed_layout, log_tail
+from raftkv.admin.topology import (
+    Member,
+    fixed_layout,
+    log_tail,
+)
 from tests.forks import FORKS
 from tests.integration.cli import forked_dev
 from tests.ports import free_fixed_layout
