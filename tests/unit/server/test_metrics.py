@@ -94,6 +94,7 @@ def node():
         disk=DiskStatus(),
         clients=ClientRegistry(),
         archiver=None,
+        shards=SimpleNamespace(enabled=False),
         eventual=None,
         clock=SimpleNamespace(monotonic=lambda: 12.5),
         started=2.0,
