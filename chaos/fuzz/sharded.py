@@ -17,10 +17,12 @@ from chaos.fuzz.cases import Step, group_of
 from chaos.fuzz.checks import CheckError, check_equal
 from chaos.fuzz.replicated import Replicas
 from raftkv.access.scripts import unwrap_script
+from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import data_command, slot_keys
 from raftkv.machine import batch
 from raftkv.machine.batch import Group, commands_in
+from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.idempotency import RECEIPTS
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import orders
@@ -132,13 +134,13 @@ class _Cluster:
     def apply(self, step: Step) -> None:
         rng = Random(step.position)  # noqa: S311 -- seeded on purpose
         machines = [shard.leader for shard in self.shards]
-        pending = [*_next_orders(machines, rng)]
+        pending, shared = [*_next_orders(machines, rng)], _catalog_groups(machines, step)
         for number, (shard, machine) in enumerate(zip(self.shards, machines, strict=True)):
             mine = [order for applier, order in pending if applier == number]
             at = rng.randrange(len(step.groups)) if step.groups else 0  # never last, where an alarm must be
             if machine.shards.number is None:  # after the session is opened, so that its ID is the same on both shards
                 mine, at = [orders.Enlist(number, _DIRECTORY)], sum(group.kind == batch.OPEN for group in step.groups)
-            groups = [*step.groups[:at], *map(orders.order_group, mine), *step.groups[at:]]
+            groups = [*step.groups[:at], *map(orders.order_group, mine), *shared[number], *step.groups[at:]]
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = _contents(machine, frozen, now_ms)
@@ -149,6 +151,19 @@ class _Cluster:
         for slot in _SLOTS:
             if all(machine.shards.map.owner(slot) == machine.shards.number for machine in machines):
                 raise CheckError("a slot has two owners", str(slot))
+
+
+def _catalog_groups(machines: Sequence[StateMachine], step: Step) -> list[list[Group]]:
+    """Return the step's cluster-wide commands as orders for shard 0, and a copy of its earlier ones for shard 1."""
+    runs = [
+        Run(group.database, argv)
+        for group in step.groups
+        for argv in (commands_in(group) if group.kind == batch.PLAIN else ())
+        if (command := data_command(argv)) is not None and cluster_wide_handler(command)
+    ]
+    home, other = (machine.catalog for machine in machines)
+    copies = home.content().orders_after(None) if other.revision < home.revision else ()
+    return [[*map(catalog_group, runs)], [*map(catalog_group, copies)]]
 
 
 def _check_no_foreign_keys(machine: StateMachine) -> None:

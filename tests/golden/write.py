@@ -42,6 +42,7 @@ from raftkv.access.users import Selector, User
 from raftkv.commands.registry import Context
 from raftkv.consensus.membership.configuration import Configuration, Member, wrap
 from raftkv.consensus.repair import aborts
+from raftkv.documents.indexes import Definition
 from raftkv.errors import Position
 from raftkv.eventual.chunks import CHUNK_MARK, Chunk
 from raftkv.eventual.disk_format import dump, encode_entry, load, replay
@@ -49,6 +50,7 @@ from raftkv.eventual.operations import encode
 from raftkv.eventual.runner import EventualRunner
 from raftkv.eventual.states import STRIPE_MARK, StripeState
 from raftkv.eventual.store import Store
+from raftkv.machine import catalog
 from raftkv.machine.batch import (
     ALARM,
     DIGEST,
@@ -510,6 +512,35 @@ def read_progress(path: Path) -> Any:
     return {"finished": progress.finished, "interrupted": progress.interrupted(), "promise": progress.promise._asdict()}
 
 
+def write_catalog_orders(path: Path) -> None:
+    library = b"#!lua name=lib\nredis.register_function('f', function() return 1 end)"
+    sent = (
+        catalog.Run(2, [b"FUNCTION", b"LOAD", library]),
+        catalog.Run(0, [b"FUNCTION", b"DELETE", b"lib"]),
+        catalog.AddScripts(3, [b"return 1"]),
+        catalog.Copy(9, None, {"ada": ADA}, [(b"lib", library)], [[], [Definition(b"users", b"u:", b"$.age")]]),
+    )
+    path.write_bytes(header(STAMP_MS, V7) + b"".join(encode_group(catalog.catalog_group(order)) for order in sent))
+
+
+def read_catalog_orders(path: Path) -> Any:
+    """Apply the orders on shard 0 and on another shard. Each refuses those meant for the other."""
+    found = []
+    for number in (0, 1):
+        machine = StateMachine()
+        machine.apply(1, header(STAMP_MS, V7) + encode_group(orders.order_group(orders.Enlist(number, Directory()))))
+        machine.apply(2, path.read_bytes())
+        found.append(
+            {
+                "packed": machine.catalog.packed().hex(),
+                **msgspec.to_builtins(
+                    machine.catalog.content()._asdict() | {"scripts": [*machine.keyspace.library.scripts.values()]}
+                ),
+            }
+        )
+    return found
+
+
 def write_manifest(path: Path) -> None:
     parts = (
         manifest.Part(0, "shard-0.backup", "c-0", 70, 2, ((0, 99), (8192, 16383))),
@@ -527,6 +558,7 @@ READERS = {
     "backup": read_backup,
     "entries": read_archived,
     "abort": lambda path: explain(path.read_bytes(), 9),
+    "catalog": read_catalog_orders,
     "manifest": lambda path: msgspec.to_builtins(manifest.read_manifest(path)),
     "progress": read_progress,
     "orders": read_shard_orders,
@@ -587,6 +619,7 @@ def current() -> Iterator[tuple[str, Any]]:
     for version in range(1, raftkv.machine.batch.VERSION + 1):
         yield f"batch-{version}", lambda path, item=version: write_batch(path, item)
     yield f"abort-{aborts.VERSION}", lambda path: path.write_bytes(aborts.AbortRecord(7, Position(1, 2)).encode())
+    yield f"catalog-{V7}", write_catalog_orders
     yield f"manifest-{manifest.FORMAT_VERSION}", write_manifest
     yield f"progress-{apply_progress.VERSION}", write_progress
     yield f"eventual-{raftkv.eventual.disk_format.VERSION}", write_eventual

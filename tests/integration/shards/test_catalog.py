@@ -1,10 +1,12 @@
 """Users, scripts, functions and index definitions are the same on all shards."""
 
+from contextlib import suppress
+
 import pytest
 import redis
 
 from chaos.cluster import wait_until
-from raftkv.admin.connection import ReplyError
+from raftkv.admin.connection import Connection, ReplyError
 from raftkv.client import RaftKV
 
 LIBRARY = "#!lua name=lib\nredis.register_function('seven', function() return 7 end)"
@@ -80,3 +82,28 @@ def test_followers_accept_changes_and_enforce_them(make_sharded):
                     assert connection.request("AUTH", f"user{shard}", "pw") == "OK"
     for cluster in sharded.shards:
         cluster.wait_converged()
+
+
+@pytest.mark.soak
+def test_the_admin_of_a_new_shard_is_replaced_and_reset_admin_reaches_all_shards(make_sharded):
+    def accepts(shard, password):
+        with suppress(OSError), Connection("127.0.0.1", sharded[shard].ports[0], timeout_s=10) as connection:
+            return connection.call("AUTH", "admin", password) == "OK"
+        return False
+
+    def restart(**env):
+        sharded[1].kill(0)
+        sharded[1].extra_env[0] = {f"RAFTKV_{name.upper()}": value for name, value in env.items()}
+        sharded[1].start(0)
+
+    sharded = make_sharded(1, spares=1)
+    with sharded.connect(0) as home, sharded.connect(1) as spare:
+        home.request("ACL", "SETUSER", "admin", "on", ">cluster-password", "+@all")
+        spare.request("ACL", "SETUSER", "admin", "on", ">bootstrap-password", "+@all")
+    sharded.add(1)
+    restart(admin_password="bootstrap-password")
+    wait_until(lambda: accepts(1, "cluster-password"), "the cluster's admin")
+    assert not accepts(0, "bootstrap-password")
+    assert not accepts(1, "bootstrap-password")
+    restart(admin_password="a-new-password", reset_admin="true")
+    wait_until(lambda: accepts(0, "a-new-password") and accepts(1, "a-new-password"), "the new password")

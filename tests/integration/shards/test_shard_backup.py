@@ -1,6 +1,9 @@
 """``raftkv backup``, ``restore`` and ``recover`` on a sharded cluster."""
 
 import json
+import time
+
+import pytest
 
 from chaos.cluster import wait_until
 from chaos.shards import ShardedCluster, slot_of
@@ -82,3 +85,29 @@ def test_a_hold_postpones_moves_until_its_connection_closes_or_its_lease_ends(ma
         holder.request("RAFT.BACKUP", "HOLD", 300)
         sharded.move_key(key, 0)
     assert sharded.owner(key) == 0
+
+
+@pytest.mark.soak
+def test_the_archives_of_all_shards_restore_to_one_time(tmp_path):
+    sharded, archives = ShardedCluster(tmp_path / "old", ports=free_ports, archive_file_s=1), []
+    for number in range(2):
+        archives.append(tmp_path / f"archive{number}")
+        sharded.prepare().extra_env[0] = {"RAFTKV_ARCHIVE_DIR": str(archives[-1])}
+    try:
+        sharded.start(2)
+        on_owners(sharded, "SET", "first")
+        with sharded.connect(1) as connection:
+            connection.request("ACL", "SETUSER", "ada")
+        moment = time.time() + 0.01
+        wait_until(lambda: time.time() > moment + 0.01, "a clock that has gone on")
+        sharded.move(0, 12_000, 1)
+        on_owners(sharded, "SET", "second")
+        for shard in sharded.shards:
+            shard.stop(0)
+    finally:
+        sharded.close()
+    early = [f"{archive}@{moment:.3f}" for archive in archives]
+    assert "they moved" in run("backup", "combine", "-o", tmp_path / "then", archives[0], early[1], code=1)
+    run("backup", "combine", "-o", tmp_path / "then", *early)
+    assert "verified" in run("backup", "verify", tmp_path / "then")
+    restore_and_check(tmp_path / "then", tmp_path / "new", b"first")
