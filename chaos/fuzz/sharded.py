@@ -21,7 +21,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.cluster_wide import cluster_wide_handler
 from raftkv.commands.registry import Argv
 from raftkv.commands.slots import data_command, slot_keys
-from raftkv.machine import batch
+from raftkv.machine import batch, memory
 from raftkv.machine.batch import Group, commands_in
 from raftkv.machine.catalog import Run, catalog_group
 from raftkv.machine.idempotency import RECEIPTS
@@ -150,6 +150,9 @@ class _Cluster:
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = _contents(machine, frozen, now_ms)
+            if before and rng.random() < 0.2:
+                database, key = rng.choice([*before])
+                groups.insert(0, memory.evict_group(database, [key], 0, expiring=False))
             shard.apply(step._replace(groups=groups))
             if machine.shards.outgoing == move:
                 check_equal("a frozen slot has changed", before, _contents(machine, frozen, now_ms))

@@ -273,7 +273,6 @@ def test_a_move_that_loses_deadlines_is_found(monkeypatch):
     assert first_failure("sharded")[1].kind in {"a move changed a reply", "a move changed the data"}
 
 
-@pytest.mark.soak
 def test_an_eviction_from_a_frozen_slot_is_found(monkeypatch):
     monkeypatch.setattr(memory, "key_slot", lambda _key: -1)
     assert first_failure("sharded")[1].kind == "a frozen slot has changed"

@@ -72,8 +72,6 @@ class Handover(NamedTuple):
     other: int
     """The shard on the other side."""
     epoch: int
-    index: int
-    """The index of ``Give`` in the source's log, on both sides."""
 
 
 class _Packed(msgspec.Struct, array_like=True):
@@ -234,7 +232,7 @@ class ShardState:
         )
         self.map.assign(SlotRange(move.first, move.last, move.target, epoch))
         self._set_state(FOREIGN, move.first, move.last)
-        self._hand_over(Handover(True, move.first, move.last, move.target, epoch, context.index))
+        self._hand_over(Handover(True, move.first, move.last, move.target, epoch))
         self._host.watches.drop_slots(move.first, move.last)
         drop_slots(self._host, move.slots)
 
@@ -303,7 +301,7 @@ class ShardState:
         assert self.number is not None
         self.map.assign(SlotRange(order.first, order.last, self.number, order.epoch))
         self._set_state(OWNED, order.first, order.last)
-        self._hand_over(Handover(False, order.first, order.last, order.source, order.epoch, order.index))
+        self._hand_over(Handover(False, order.first, order.last, order.source, order.epoch))
 
     def _discard(self, order: orders.Discard) -> None:
         known = self.incoming.get(order.source)

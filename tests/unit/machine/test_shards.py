@@ -51,13 +51,12 @@ def test_a_slot_moves_with_its_deadlines_and_has_at_most_one_owner_at_each_step(
     assert (target.read("LLEN {a}list"), source.read("DBSIZE"), source.shards.outgoing) == (1, 1, None)
 
 
-def test_both_sides_of_a_handover_learn_the_index_of_its_commit(source, target):
+def test_both_sides_of_a_handover_report_the_same_epoch(source, target):
     seen = []
     for shard in (source, target):
         shard.shards.handover_listeners.append(seen.append)
     source.move(target)
-    given_at = source.machine.index - 1
-    assert seen == [(True, SLOT, SLOT, 1, 1, given_at), (False, SLOT, SLOT, 0, 1, given_at)]
+    assert seen == [(True, SLOT, SLOT, 1, 1), (False, SLOT, SLOT, 0, 1)]
 
 
 def test_keys_of_several_slots_are_refused_before_anything_changes(source):
