@@ -33,7 +33,10 @@ def test_tls_and_passwords(tmp_path):
                 connection.request("SET", key, value)
                 assert connection.request("GET", key) == value
                 assert connection.request("BLPOP", f"{{{key}}}list", "0.01") is None
-        with redis.Redis(port=port, password="secret", retry=None) as plain, pytest.raises(redis.RedisError, match="TLS"):
+        with (
+            redis.Redis(port=port, password="secret", retry=None) as plain,
+            pytest.raises(redis.RedisError, match="TLS"),
+        ):
             plain.get(key)
     finally:
         for shard in sharded.shards:
