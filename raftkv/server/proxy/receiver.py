@@ -59,7 +59,9 @@ class UpstreamReceiver(RelayedConnection):
     def _enter_context(self, context: Context) -> None:
         client = self.client
         client.db, client.proto, client.name, client.address = context.db, context.proto, context.name, context.address
-        client.consistency = LINEARIZABLE if context.consistency == LINEARIZABLE else context.consistency
+        # The index of "at least" belongs to the log of the proxy's own shard, which it reaches without a tunnel.
+        is_foreign = context.consistency.mode == "at least" and self._stream is not None
+        client.consistency = LINEARIZABLE if is_foreign or context.consistency == LINEARIZABLE else context.consistency
         if not context.watching:
             leave_transaction(client)
         if context.multi:

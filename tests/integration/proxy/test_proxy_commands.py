@@ -78,6 +78,11 @@ def test_the_owner_sees_the_clients_name_and_read_mode(sharded, proxy):
     assert line.endswith(b"read=bounded-250")
 
 
+def test_a_read_token_of_one_shard_is_not_applied_to_another(sharded, proxy):
+    proxy.request("READ", "AT", "LEAST", 10**9)  # an index of shard 0, which shard 1 would wait for in vain
+    assert proxy.request("GET", sharded.key_in(1)) is None
+
+
 def test_it_presents_itself_as_a_single_master(proxy):
     fill(proxy)
     proxy.request("EXPIRE", NAMES[0], 100)
