@@ -12,7 +12,7 @@ def test_every_node_serves_every_key(webs, key):
     written = webs[0](f"POST /kv/{name}", {"value": "a"})
     assert written.status == 200
     for web in webs:
-        read = web(f"GET /kv/{name}?consistency=at-least-{written.headers['Raft-Index']}")
+        read = web(f"GET /kv/{name}")
         assert read.ok == {"value": "a"}
         assert read.headers["Raft-Index"].split(":")[0] == written.headers["Raft-Index"].split(":")[0]
         assert web("POST /preview", {"commands": [["GET", name]]}).ok["replies"] == ["a"]
