@@ -121,7 +121,7 @@ class ShardControl:
         state = self._replica.state
         if not (state.rebalancing or state.directory.is_busy):
             return ()
-        return tuple(filter(None, (self.coordinator.error, *self.mover.errors)))[:ERRORS_MAX]
+        return (*self.coordinator.errors, *self.mover.errors)[:ERRORS_MAX]
 
     def _report(self) -> ShardReport:
         replica, state = self._replica, self._replica.state

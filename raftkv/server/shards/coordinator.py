@@ -25,6 +25,8 @@ from raftkv.server.shards.view import ClusterView
 
 RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
+CONFIRM_S: Final = 5.0
+"""A shard that has not confirmed a revision of a plan for this long is reported."""
 
 
 def listed_members(members: Iterable[MemberView]) -> tuple[ShardMember, ...]:
@@ -44,13 +46,29 @@ class Coordinator:
         self._replica = replica
         self._view = view
         self._rpc = rpc
-        self.error = ""
-        """Why the joining shard cannot be enlisted."""
+        self._join_error = ""
+        self._revision_since = (0, 0.0)
+        """The current revision, and when this leader first saw it."""
         self._foreign_revision = 0
         """The highest revision that a shard has and that shard 0 has lost, by being restored from an earlier point."""
 
+    @property
+    def errors(self) -> list[str]:
+        """What keeps the plan from its next stage."""
+        if self._join_error:
+            return [self._join_error]
+        directory, (revision, since) = self._replica.state.directory, self._revision_since
+        if revision != directory.revision or self._replica.clock.monotonic() < since + CONFIRM_S:
+            return []
+        return [
+            f"shard {shard.number} has not confirmed the plan; check that its leader can reach shard 0's peer ports"
+            for shard in directory.live_shards
+            if self._current_report(shard, revision) is None
+        ]
+
     async def run(self) -> None:
         replica, view = self._replica, self._view
+        self._join_error, self._revision_since = "", (0, 0.0)
         while True:
             try:
                 await replica.barrier()
@@ -62,6 +80,8 @@ class Coordinator:
                 await replica.sleep(RETRY_S)
 
     async def _advance(self, before: Directory) -> None:
+        if before.revision != self._revision_since[0]:
+            self._revision_since = (before.revision, self._replica.clock.monotonic())
         newest = max((report.revision for report in self._view.reports.values()), default=0)
         if newest > before.revision:
             self._foreign_revision = newest
@@ -89,12 +109,12 @@ class Coordinator:
                 await self._rpc.request_group(self._view.targets(shard.number), ORDER, Enlist(shard.number, directory))
             except RaftKVError as error:
                 message = f"shard {shard.number} cannot join: {error.message}"
-                if not self.error:
+                if not self._join_error:
                     self._replica.log.warning("shard cannot join", shard=shard.number, reason=error.message)
-                self.error = message
+                self._join_error = message
                 raise
             directory = with_shard(directory, replace(shard, state="active"))
-        self.error = ""
+        self._join_error = ""
         return directory
 
     def _current_report(self, shard: Shard, revision: int) -> ShardReport | None:

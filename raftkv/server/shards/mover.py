@@ -260,9 +260,7 @@ class Mover:
                 await self._order(move.target, orders.Discard(source, move.id))
                 await replica.commit(orders.Done(move.id))
             else:
-                take = orders.Take(
-                    source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index
-                )
+                take = orders.Take(source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
                 await self._order(move.target, take)
                 await replica.commit(orders.Done(move.id))
                 self._view.learn_ranges([SlotRange(move.first, move.last, move.target, move.epoch)])

@@ -35,8 +35,8 @@ async def cluster_status(replica: Replica, view: ClusterView, gossip: Gossip, un
         _shard(shard, ranges, answers.get(shard.number), unreachable)
         for shard in filter(None, (view.shard(listed.number) for listed in directory.shards))
     ]
-    errors = [error for report in reports for error in report.errors]
-    errors += [shard["error"] for shard in shards if shard["error"] and shard["state"] in ("active", "draining")]
+    errors = [shard["error"] for shard in shards if shard["error"] and shard["state"] in ("active", "draining")]
+    errors += [error for report in reports for error in report.errors]
     errors += _duplicate_ids(view.shards())
     return _status(directory, shards, ranges, reports, errors)
 
@@ -52,13 +52,14 @@ def _status(
     directory: Directory, shards: list[Json], ranges: list[SlotRange], reports: list[ShardReport], errors: list[str]
 ) -> Json:
     owners, plan = SlotMap(ranges).owners, directory.plan
+    pinned = {shard.number: shard.pinned_leader for shard in directory.shards}
     passed = [report.last_error for report in reports if report.last_error and plan]
     return {
         "enabled": bool(directory.shards),
         "revision": directory.revision,
         "phase": _phase(directory, reports),
         "force": directory.force,
-        "shards": shards,
+        "shards": [shard | {"pinned_leader": pinned.get(shard["number"], "")} for shard in shards],
         "plan": [asdict(item) for item in plan],
         "progress": {
             "slots_total": sum(item.last + 1 - item.first for item in plan),

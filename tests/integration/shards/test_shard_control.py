@@ -7,6 +7,7 @@ import pytest
 from chaos.cluster import wait_until
 from chaos.shards import slot_of
 from raftkv.errors import RaftKVError
+from tests.ports import free_ports
 
 CLOCK_AHEAD = """
 from raftkv.util.clock import SystemClock
@@ -56,14 +57,14 @@ def test_a_cluster_grows_and_shrinks(make_sharded):
         assert f"raftkv_shard_moved_keys_total {figures['shard_moved_keys']}.0" in response.read().decode()
 
 
-def test_a_shard_with_another_secret_is_refused(make_sharded):
-    cluster = make_sharded(shards=1)
-    other = cluster.prepare()
+def test_a_shard_with_another_secret_is_refused_also_behind_a_route(make_sharded):
+    cluster = make_sharded(shards=0)
+    first, other = cluster.prepare(), cluster.prepare()
+    first.extra_env[0] = {"RAFTKV_PEER_ROUTES": f"s1-n1=127.0.0.1:{other.members[0].peer_port}"}
     other.extra_env[0] = {"RAFTKV_PEER_SECRET": "another secret, just as long as the first"}
-    other.start_all()
-    other.wait_ready()
+    cluster.start(shards=1, spares=1)
     with pytest.raises(RaftKVError, match=r"peer secret differs.*nothing was done"):
-        cluster.add(1)
+        cluster.admin("ADD", other.status(0)["cluster"], "s1-n1", f"127.0.0.1:{free_ports(1)[0]}")
     assert not cluster.status()["enabled"]
 
 
@@ -119,3 +120,7 @@ def test_a_rebalance_waits_for_a_shard_without_quorum_and_survives_failovers(mak
     keys = [shard["keys"] for shard in cluster.wait_idle()["shards"]]
     assert (sum(keys), min(keys) > 9000) == (20_000, True)
     cluster.assert_one_owner_per_slot()
+    chosen = cluster[1].members[cluster[1].follower()].node_id
+    with cluster.connect(1) as target:
+        target.request("RAFT.TRANSFER", chosen)
+    wait_until(lambda: cluster.status()["shards"][1]["pinned_leader"] == chosen, "the chosen leader is recorded")

@@ -98,6 +98,8 @@ class World:
         self.now, self._timers, self._order = 0.0, [], count()
         self.events, self.messages, self.bytes = [], 0, 0
         self.groups = []
+        self.unreachable = set()
+        """The ids of clusters that accept no connections."""
         for _ in range(shards + spares):
             self.start(size)
         for index in range(1, shards):
@@ -132,7 +134,7 @@ class World:
         finished, self.messages, self.bytes = [], self.messages + 1, self.bytes + len(data)
         nodes = [node for group in self.groups if group.cluster_id == target.cluster_id for node in group.nodes]
         node = next((node for node in nodes if node.node_id == target.node_id and node.up), None)
-        if node is None:
+        if node is None or target.cluster_id in self.unreachable:
             self.later(DELAY_S, lambda: finish(None, RaftKVError(f"cannot reach {target.node_id}")))
             return
         self.later(DELAY_S, lambda: node.up and node.control.rpc.serve(data, reply))

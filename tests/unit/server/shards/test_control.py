@@ -211,6 +211,16 @@ class TestFailures:
         world.finish()
         assert world[0].run(["HLEN", "a"]) == [501]
 
+    def test_a_shard_that_cannot_reach_shard_0_is_named(self):
+        world = World(shards=2)
+        world.unreachable.add("c0")
+        world.wait(2)
+        world.change(MoveSlots(0, 9, 1))
+        world.wait(6)
+        assert "shard 1 has not confirmed the plan" in world.status()["last_error"]
+        world.unreachable.clear()
+        world.finish()
+
     def test_a_hook_can_postpone_a_move(self):
         world, problems = World(shards=2), [RaftKVError("its users are not current")]
         world[0].nodes[0].control.mover.before_move.append(lambda _target, done: done(None, problems[-1]))
