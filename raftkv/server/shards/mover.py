@@ -212,6 +212,9 @@ class Mover:
         Other work runs while each part travels.
         """
         state = self._replica.state
+        # A deposed leader's order is forwarded, so its result can arrive before the earlier writes are applied here.
+        if state.outgoing is None or (state.outgoing.id, state.outgoing.phase) != (move, "frozen"):
+            raise CommandError("the move was interrupted before its keys were sent")
         parts = size = 0
         for data in pack_slots(self._replica.machine, batch.first, batch.last):
             size += len(data)

@@ -175,6 +175,25 @@ class TestFailures:
         assert world[0].keys() + world[1].keys() == 100
         assert ("move aborted" in world.events) == (step is orders.Stage or (step is orders.Freeze and victim == 0))
 
+    def test_keys_are_not_packed_from_a_state_that_lags_behind_the_freeze(self):
+        world = World(shards=2)
+        source = world[1]
+        source.run(["SET", "a", "old"])
+
+        def lag():
+            """A deposed leader gets the result of Freeze from its successor, before it has applied the log."""
+            move, source.state.outgoing = source.state.outgoing, None
+            world.later(0.002, lambda: catch_up(move))
+
+        def catch_up(move):
+            source.machine.keyspace.databases[0].set(b"a", b"new")
+            source.state.outgoing = move
+
+        once_after(source, orders.Freeze, lag)
+        world.change(MoveSlots(SLOT, SLOT, 0))
+        world.finish()
+        assert world[0].run(["GET", "a"]) == [b"new"]
+
     def test_clocks_that_drift_apart_stop_the_moves_before_any_slot_is_frozen(self):
         world = World(shards=2)
         seen, world[1].skew_ms = watch(world), 1500
