@@ -20,7 +20,9 @@ def sim(
             help="Fault profiles, or all.",
         ),
     ] = "all",
-    nodes: Annotated[int, typer.Option("--nodes", metavar="3|5", help="Cluster size.")] = 3,
+    nodes: Annotated[
+        int, typer.Option("--nodes", metavar="1|3|5", help="Nodes in each Raft group; 1 needs --shards.")
+    ] = 3,
     engine: Annotated[
         str,
         typer.Option(
@@ -64,6 +66,10 @@ def sim(
         bool,
         typer.Option("--coverage", help="Print which faults hit which roles in which phases."),
     ] = False,
+    shards: Annotated[
+        int,
+        typer.Option("--shards", metavar="N", help="Number of shards. With several, slots migrate throughout a run."),
+    ] = 1,
 ) -> None:
     """Search for invariant violations in a simulated cluster: production code, virtual time, seeded faults.
 
@@ -81,6 +87,7 @@ def sim(
         storm,
         None if faults is None else plan.parse_faults(faults),
         engine,
+        shards,
     )
     plan.check_range("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
     plan.check_range("--trace-lines", trace_lines, 1, plan.TRACE_LINES_MAX)

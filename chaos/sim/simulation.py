@@ -14,16 +14,18 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from random import Random
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from unittest import mock
 
 from chaos.sim.checkers.history import check_history
 from chaos.sim.checkers.invariants import Violation
 from chaos.sim.cluster.member import SimMember
 from chaos.sim.cluster.scheduler import START_S
-from chaos.sim.cluster.sim_cluster import SimCluster
+from chaos.sim.cluster.sim_cluster import SimCluster, Timeline
+from chaos.sim.cluster.trace import Trace
 from chaos.sim.explore import coverage
 from chaos.sim.faults.apply_failures import buggy_command
+from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.faults.nemesis import FAULTS
 from chaos.sim.profiles import CHUNK_BYTES, PROFILES, Profile
 from chaos.sim.workloads.acl import Administrators
@@ -92,11 +94,29 @@ class Result:
         return self.violation.partition(":")[0]
 
 
+class Runnable(Protocol):
+    """A simulation of one cluster or of several shards."""
+
+    trace: Trace
+
+    def run(self) -> None: ...
+    def note(self, kind: str, where: str, text: str) -> None: ...
+    def result(self, violation: str, lines: int) -> Result: ...
+
+
 class Simulation(SimCluster):
     """A simulated cluster with its workloads, its nemesis and the phases of a run."""
 
-    def __init__(self, seed: int, profile: Profile, nodes: int, only_faults: frozenset[int] | None = None) -> None:
-        super().__init__(seed, profile, nodes)
+    def __init__(
+        self,
+        seed: int,
+        profile: Profile,
+        nodes: int,
+        only_faults: frozenset[int] | None = None,
+        timeline: Timeline | None = None,
+        prefix: str = "",
+    ) -> None:
+        super().__init__(seed, profile, nodes, timeline, prefix)
         self.only_faults = only_faults
         self.rng = Random(f"{self.label}/faults")  # noqa: S311 -- seeded on purpose
         self.clients: list[Client | SequentialClient | Pipeliner] = [
@@ -138,12 +158,10 @@ class Simulation(SimCluster):
             self._require(in_time, "no progress", "no leader after the start")
             self.scheduler.run_until(self.scheduler.now + SETTLED_POLL_S)
         steady = self._leadership()
-        self.storming = True
-        self._storm_began = self.scheduler.now
-        self.scheduler.after(0.0, self._storm)
+        self.begin_storm()
         self.scheduler.run_until(self.scheduler.now + self.profile.storm_s)
-        self._heal()
-        healed = self.healed_s = self.scheduler.now
+        self.heal()
+        healed = self.healed_s
         # A node blocked on a stalled sync resumes only when that sync ends, and its clients wait too.
         calm = max(healed, *(member.busy_until for member in self.members.values() if member.up))
         while self.history.last_acknowledged_s <= healed:
@@ -166,12 +184,26 @@ class Simulation(SimCluster):
         if not holds:
             raise Violation(kind, text)
 
+    def begin_storm(self) -> None:
+        """Inject faults from now until :meth:`heal` is called."""
+        self.storming = True
+        self._storm_began = self.scheduler.now
+        self.scheduler.after(0.0, self._storm)
+
+    def next_fault_number(self) -> int:
+        self.fault_number += 1
+        return self.fault_number
+
+    def inject(self, kind: str, rng: Random) -> InjectedFault | None:
+        """Inject one fault. Return None if it is not possible now."""
+        return FAULTS[kind](self, rng)
+
     def _storm(self) -> None:
         if not self.storming or not self.profile.faults:
             return
         # Draw everything before deciding whether to skip the fault, and give each fault its own generator, so that
         # skipping one fault changes no other.
-        self.fault_number = number = self.fault_number + 1
+        number = self.next_fault_number()
         kinds = list(self.profile.faults)
         kind = self.rng.choices(kinds, [self.profile.faults[kind] for kind in kinds])[0]
         gap_s = self.profile.fault_gap_s * self.rng.expovariate(1.0)
@@ -200,15 +232,17 @@ class Simulation(SimCluster):
     def _inject_fault(self, number: int, kind: str) -> None:
         rng = Random(f"{self.label}/fault/{number}")  # noqa: S311 -- seeded on purpose
         before = coverage.observe(self)
-        fault = FAULTS[kind](self, rng)
+        fault = self.inject(kind, rng)
         if fault is not None:
             self.faults[kind] += 1
             self.done[number] = self.scheduler.now - self._storm_began
             self.coverage.update((kind, *item) for node_id in fault.nodes for item in before[node_id])
             self.note(f"fault {number}", kind, fault.text)
 
-    def _heal(self) -> None:
+    def heal(self) -> None:
+        """End all faults, and restart the nodes that are down."""
         self.storming = False
+        self.healed_s = self.scheduler.now
         self.note("healed", "", "")
         self.network.heal_all()
         for member in [self.members[node_id] for node_id in self.ids]:
@@ -223,10 +257,14 @@ class Simulation(SimCluster):
     def _drain(self) -> None:
         self.draining = True
         end = self.scheduler.now + self.profile.drain_s
-        while not self._settled():
+        while not self.is_settled():
             if self.scheduler.now >= end:
-                raise Violation("left behind", "; ".join(self._state(self.members[item]) for item in self.ids))
+                raise Violation("left behind", self.describe_nodes())
             self.scheduler.run_until(self.scheduler.now + SETTLED_POLL_S)
+        self.check_final_state()
+
+    def check_final_state(self) -> None:
+        """Check that the replicas of the settled cluster are equal, and agree with what the clients saw."""
         digests = {
             member.id: (
                 member.machine.digest(),
@@ -239,17 +277,21 @@ class Simulation(SimCluster):
         self._require(len(set(digests.values())) == 1, "digest", f"states differ: {digests}")
         leader = self.leader()
         if leader is not None:
-            check_history(self.history, leader)
-            self.jobs.final_check(leader)
-            self.channels.final_check()
+            self.check_workloads(leader)
             for check in self.final_checks:
                 check(leader)
-            for member in map(self.members.__getitem__, self.ids):
-                self.documents.check_final_state(member)
-                self.administrators.check_final_state(member, leader)
-            self.memory.check_final_state(leader)
 
-    def _settled(self) -> bool:
+    def check_workloads(self, leader: SimMember) -> None:
+        check_history(self.history, leader)
+        self.jobs.final_check(leader)
+        self.channels.final_check()
+        for member in map(self.members.__getitem__, self.ids):
+            self.documents.check_final_state(member)
+            self.administrators.check_final_state(member, leader)
+        self.memory.check_final_state(leader)
+
+    def is_settled(self) -> bool:
+        """Return whether no client is waiting, and every node has applied the whole log."""
         leader = self.leader()
         if leader is None or any(client.busy for client in self.clients):
             return False
@@ -262,6 +304,9 @@ class Simulation(SimCluster):
             and not (member.registers and member.replica.membership.repairing)
             for member in map(self.members.__getitem__, self.ids)
         )
+
+    def describe_nodes(self) -> str:
+        return "; ".join(self._state(self.members[item]) for item in self.ids)
 
     def _state(self, member: SimMember) -> str:
         if not member.up:
@@ -366,14 +411,16 @@ def simulate(
     ``lines`` is the number of trace lines to return even without a violation.
     """
     chosen = PROFILES[profile] if isinstance(profile, str) else profile
-    log_slice = Random(f"{seed}/{chosen.name}/{nodes}/slice").choice(LOG_SLICES)  # noqa: S311 -- seeded on purpose
-    limits = pinned(chosen.chunk_bytes, log_slice)
-    return run_checked(lambda: Simulation(seed, chosen, nodes, only_faults), lines, limits)
+    return run_checked(lambda: Simulation(seed, chosen, nodes, only_faults), lines, limits_of(seed, chosen, nodes))
 
 
-def run_checked(
-    make: Callable[[], Simulation], lines: int, limits: AbstractContextManager[None] | None = None
-) -> Result:
+def limits_of(seed: int, profile: Profile, nodes: int) -> AbstractContextManager[None]:
+    """Return :func:`pinned` with the sizes that this run uses."""
+    log_slice = Random(f"{seed}/{profile.name}/{nodes}/slice").choice(LOG_SLICES)  # noqa: S311 -- seeded on purpose
+    return pinned(profile.chunk_bytes, log_slice)
+
+
+def run_checked(make: Callable[[], Runnable], lines: int, limits: AbstractContextManager[None] | None = None) -> Result:
     """Create a simulation by calling ``make``, run it, and return its result with ``lines`` lines of the event trace.
 
     ``limits`` is a context manager that patches globals, such as chunk sizes, during the run. It defaults to
@@ -384,7 +431,7 @@ def run_checked(
         return _simulate(make(), lines)
 
 
-def _simulate(world: Simulation, lines: int) -> Result:
+def _simulate(world: Runnable, lines: int) -> Result:
     violation = ""
     try:
         world.run()

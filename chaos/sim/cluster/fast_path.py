@@ -32,7 +32,7 @@ class FastPathMachine(StateMachine):
 
 def machine_of(node_id: str, digest_interval: int) -> StateMachine:
     """Return a fast-path state machine for odd-numbered nodes, and the general one for the rest."""
-    if int(node_id[1:]) % 2:
+    if int(node_id.rpartition("n")[2]) % 2:
         return FastPathMachine(digest_interval=digest_interval)
     machine = StateMachine(digest_interval=digest_interval)
     machine.runner.run_scalars = lambda *_: []  # type: ignore[method-assign]  # leaves every command to its handler

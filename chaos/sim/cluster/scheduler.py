@@ -17,14 +17,14 @@ class Scheduler:
         self.now = START_S
         self.steps = 0
         self._order = 0
-        self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
+        self._queue: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
 
-    def after(self, delay_s: float, work: Callable[..., None], *args: object) -> None:
+    def after(self, delay_s: float, work: Callable[..., object], *args: object) -> None:
         """Call ``work(*args)`` in ``delay_s`` seconds."""
         self._order += 1
         heapq.heappush(self._queue, (self.now + delay_s if delay_s > 0 else self.now, self._order, work, args))
 
-    def at(self, time_s: float, work: Callable[..., None], *args: object) -> None:
+    def at(self, time_s: float, work: Callable[..., object], *args: object) -> None:
         """Call ``work(*args)`` at ``time_s``, or now if that has passed."""
         self._order += 1
         heapq.heappush(self._queue, (max(time_s, self.now), self._order, work, args))

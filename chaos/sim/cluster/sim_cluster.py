@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from random import Random
 from typing import Final
 
@@ -22,6 +23,20 @@ SPARE_DELAY_S: Final = 0.02
 """Twice the default of a real node, because simulated clients write less often."""
 
 
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The virtual time and the trace of a run, which all its clusters share."""
+
+    scheduler: Scheduler = field(default_factory=Scheduler)
+    trace: Trace = field(default_factory=Trace)
+    notes: list[str] = field(default_factory=list)
+
+    def note(self, kind: str, where: str, text: str) -> None:
+        """Add an event to the trace."""
+        self.trace.note(self.scheduler.now, kind, where, text)
+        self.notes.append(line(self.scheduler.now, where, kind, text))
+
+
 class SimCluster:
     """The nodes, network, scheduler, checkers and history of one run."""
 
@@ -30,10 +45,13 @@ class SimCluster:
     never does it. If set, clients switch to a new key after such a write, which keeps the checks simple.
     """
 
-    def __init__(self, seed: int, profile: Profile, nodes: int) -> None:
+    def __init__(
+        self, seed: int, profile: Profile, nodes: int, timeline: Timeline | None = None, prefix: str = ""
+    ) -> None:
+        """Several clusters can share a ``timeline``, if each has its own ``prefix`` for its node ids."""
         self.seed = seed
         self.profile = profile
-        self.label = f"{seed}/{profile.name}/{nodes}"
+        self.label = f"{seed}/{profile.name}/{nodes}{prefix}"
         least_s, most_s = profile.election_s
         self.timing = Timing(
             election_min_s=least_s,
@@ -42,12 +60,13 @@ class SimCluster:
             read_lease=profile.read_lease,
             spare_delay_s=SPARE_DELAY_S,
         )
-        self.scheduler = Scheduler()
+        self._timeline = timeline = timeline or Timeline()
+        self.scheduler, self.trace, self.notes = timeline.scheduler, timeline.trace, timeline.notes
         self.checks = self.make_checks()
         self.history = History()
-        self.ids = [f"n{number}" for number in range(1, nodes + 1)]
+        self.ids = [f"{prefix}n{number}" for number in range(1, nodes + 1)]
         """The ids of the nodes in use."""
-        reserve = [f"n{number}" for number in range(nodes + 1, nodes + 1 + profile.reserve)]
+        reserve = [f"{prefix}n{number}" for number in range(nodes + 1, nodes + 1 + profile.reserve)]
         everybody = [*self.ids, *reserve]
         self.members: dict[str, SimMember] = {}
         rng = Random(f"{self.label}/network")  # noqa: S311 -- seeded on purpose
@@ -59,7 +78,6 @@ class SimCluster:
         """Checks added by faults. Each is called with the leader once the cluster has settled, and may raise
         Violation.
         """
-        self.notes: list[str] = []
         self.guards: Counter[str] = Counter()
         self.read_only_until = 0.0
         """Clients only read until this time."""
@@ -70,7 +88,6 @@ class SimCluster:
         self.storming = False
         self.healed_s = float("inf")
         self.draining = False
-        self.trace = Trace()
 
     # -- factories
     def make_checks(self) -> InvariantChecker:
@@ -91,8 +108,7 @@ class SimCluster:
 
     def note(self, kind: str, where: str, text: str) -> None:
         """Add an event to the trace."""
-        self.trace.note(self.scheduler.now, kind, where, text)
-        self.notes.append(line(self.scheduler.now, where, kind, text))
+        self._timeline.note(kind, where, text)
 
     # -- what faults use
     def leader(self) -> SimMember | None:

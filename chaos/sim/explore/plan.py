@@ -12,9 +12,13 @@ from typing import Final
 
 from chaos.sim.faults.guards import GUARDS
 from chaos.sim.profiles import PROFILES, Profile
+from chaos.sim.shards.guards import SHARD_GUARDS
 from raftkv.errors import ConfigError
 
 NODES: Final = (3, 5)
+SHARD_NODES: Final = (1, *NODES)
+SHARDS_MAX: Final = 64
+ALL_GUARDS: Final = GUARDS | SHARD_GUARDS
 CLIENTS_MAX: Final = 100
 STORM_MAX_S: Final = 10_000.0
 JOBS_MAX: Final = 256
@@ -49,6 +53,8 @@ class Plan:
     faults: frozenset[int] | None = None
     """The numbers of the faults to inject; None for all."""
     engine: str = RAFTKV
+    shards: int = 1
+    """The number of Raft groups, each of ``nodes`` nodes (:mod:`chaos.sim.shards`)."""
 
     def effective_profile(self) -> Profile:
         """Return the plan's simulation profile, with the client count and the fault phase's duration replaced if the
@@ -65,6 +71,7 @@ class Plan:
         """Return the command line that replays this plan."""
         parts = ["raftkv sim", f"--seeds {self.seed}", f"--profile {self.profile}", f"--nodes {self.nodes}"]
         parts += [f"--engine {self.engine}"] if self.engine != RAFTKV else []
+        parts += [f"--shards {self.shards}"] if self.shards > 1 else []
         parts += [f"--off {name}" for name in self.off]
         if self.clients is not None:
             parts.append(f"--clients {self.clients}")
@@ -90,17 +97,26 @@ class PlanSet:
     storm_s: float | None = None
     faults: frozenset[int] | None = None
     engine: str = RAFTKV
+    shards: int = 1
 
     def __post_init__(self) -> None:
         for name in self.profiles:
             _one_of("--profile", name, ["all", *PROFILES])
-        _one_of("--nodes", self.nodes, NODES)
+        check_range("--shards", self.shards, 1, SHARDS_MAX)
+        is_sharded = self.shards > 1
+        _one_of("--nodes", self.nodes, SHARD_NODES if is_sharded else NODES)
         for name in self.off:
-            _one_of("--off", name, sorted(GUARDS))
+            if name in SHARD_GUARDS and not is_sharded:
+                raise ConfigError(f"--off is {name}, which guards slot migration: add --shards 2 or more")
+            _one_of("--off", name, sorted(ALL_GUARDS if is_sharded else GUARDS))
         _one_of("--engine", self.engine, ENGINES)
         if self.off and self.engine != RAFTKV:
             raise ConfigError(
                 f"--off is {self.off[0]}; --engine {self.engine} has no guards: omit one of the two options"
+            )
+        if is_sharded and self.engine != RAFTKV:
+            raise ConfigError(
+                f"--shards is {self.shards}; --engine {self.engine} has no shards: omit one of the two options"
             )
         check_range("--clients", self.clients, 1, CLIENTS_MAX)
         check_range("--storm", self.storm_s, 0, STORM_MAX_S)
@@ -110,7 +126,9 @@ class PlanSet:
         ``profile``.
         """
         for seed in self.seeds:
-            yield Plan(seed, profile, self.nodes, self.off, self.clients, self.storm_s, self.faults, self.engine)
+            yield Plan(
+                seed, profile, self.nodes, self.off, self.clients, self.storm_s, self.faults, self.engine, self.shards
+            )
 
 
 def ranges_text(numbers: frozenset[int]) -> str:

@@ -13,7 +13,7 @@ from multiprocessing import get_context
 from typing import Final
 
 from chaos.sim.explore.coverage import matrix
-from chaos.sim.explore.plan import EVENTUAL, STOCK, Plan, PlanSet
+from chaos.sim.explore.plan import ALL_GUARDS, EVENTUAL, STOCK, Plan, PlanSet
 from chaos.sim.explore.report import (
     PlanResult,
     Totals,
@@ -28,6 +28,7 @@ from chaos.sim.explore.report import (
 from chaos.sim.explore.shrink import Shrinker, size
 from chaos.sim.faults.guards import switched_off
 from chaos.sim.profiles import PROFILES
+from chaos.sim.shards.simulation import simulate_shards
 from chaos.sim.simulation import Result, simulate
 from chaos.sim.variants.eventual import simulate_eventual
 from chaos.sim.variants.stock import simulate_stock
@@ -55,7 +56,11 @@ def run(plan: Plan, lines: int = 0) -> Result:
         return simulate_stock(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
     if plan.engine == EVENTUAL:
         return simulate_eventual(plan.seed, plan.effective_profile(), plan.nodes, plan.faults)
-    with switched_off(plan.off):
+    with switched_off(plan.off, ALL_GUARDS):
+        if plan.shards > 1:
+            return simulate_shards(
+                plan.seed, plan.effective_profile(), plan.nodes, plan.shards, plan.faults, lines=lines
+            )
         return simulate(plan.seed, plan.effective_profile(), plan.nodes, plan.faults, lines=lines)
 
 

@@ -9,7 +9,7 @@ exists only during a simulation.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -26,6 +26,7 @@ from raftkv.commands.registry import TABLE, Argv, Context
 from raftkv.errors import RaftKVError
 from raftkv.machine.batch import PLAIN, TXN, Group, encode_group
 from raftkv.machine.quarantine import clear_group
+from raftkv.machine.shards.guard import SlotError
 from raftkv.protocol.replies import Reply
 
 NAME: Final = b"SIM.BUG"
@@ -97,7 +98,9 @@ class BuggyRequest:
         whole, nothing, skipped = [b"1"] * 4, [None] * 4, [b"1", None, None, b"1"]
         outcome = self.outcome[0] if self.outcome else None
         allowed: list[Any]
-        if isinstance(outcome, list):
+        if isinstance(outcome, list) and isinstance(outcome[0], SlotError):
+            allowed = [nothing]
+        elif isinstance(outcome, list):
             allowed = [skipped] if isinstance(outcome[1], RaftKVError) else [whole]
         elif outcome is not None and outcome.definite:
             allowed = [nothing]
@@ -107,15 +110,20 @@ class BuggyRequest:
             raise Violation("failed apply", f"{self} left {found} on {member.id}")
 
 
-def bad_command(world: SimCluster, rng: Random) -> InjectedFault | None:
-    """Send a command that fails on one replica, on several or on all."""
+def bad_command(
+    world: SimCluster, rng: Random, tag: bytes = b"", holder: Callable[[], SimMember] | None = None
+) -> InjectedFault | None:
+    """Send a command that fails on one replica, on several or on all.
+
+    In a sharded cluster, its keys begin with the hash tag ``tag``, and ``holder`` returns a node that has them at the end.
+    """
     leader = world.leader()
     if leader is None:
         return None
     everywhere = rng.random() < 0.5
     victims = world.ids if everywhere else rng.sample(world.ids, rng.randrange(1, len(world.ids)))
     request = BuggyRequest(
-        b"bug%d" % len(world.final_checks),
+        b"%sbug%d" % (tag, len(world.final_checks)),
         rng.choice(WHEN),
         rng.choices(HOW, (3, 1, 1))[0],
         victims,
@@ -125,5 +133,5 @@ def bad_command(world: SimCluster, rng: Random) -> InjectedFault | None:
     if rng.random() < 0.8:  # otherwise the third abort would quarantine the command for the rest of the run
         leader.propose(encode_group(clear_group()), lambda _result, _error: None)
     request.send(leader)
-    world.final_checks.append(request.check)
+    world.final_checks.append(lambda last_leader: request.check(last_leader if holder is None else holder()))
     return InjectedFault(f"{request.how} {request.when} the write on {', '.join(victims)}", tuple(victims))

@@ -6,7 +6,7 @@ prevents. For each, ``tests/simulation`` has a profile and seeds with which the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -43,7 +43,7 @@ Replacement = tuple[type, str, Any]
 
 @dataclass(frozen=True, slots=True)
 class GuardSwitch:
-    """How to disable one safety check of the consensus code in a simulation.
+    """How to disable one safety check in a simulation.
 
     ``stops`` describes the failure that the check prevents. ``replacements`` holds the patches that disable the check.
     """
@@ -356,10 +356,10 @@ GUARDS: Final[dict[str, GuardSwitch]] = {
 
 
 @contextmanager
-def switched_off(names: Iterable[str]) -> Iterator[None]:
-    """Disable the named safety checks of the consensus code (keys of :data:`GUARDS`) inside the ``with`` block."""
+def switched_off(names: Iterable[str], guards: Mapping[str, GuardSwitch] = GUARDS) -> Iterator[None]:
+    """Disable the named safety checks (keys of ``guards``) inside the ``with`` block."""
     with ExitStack() as stack:
         for name in names:
-            for owner, attribute, replacement in GUARDS[name].replacements:
+            for owner, attribute, replacement in guards[name].replacements:
                 stack.enter_context(mock.patch.object(owner, attribute, replacement))
         yield

@@ -17,6 +17,7 @@ elements the node delivered. Those elements are not requeued.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -106,15 +107,17 @@ class JobQueueChecker:
                 "forgotten",
                 f"{self.consumers} clients are blocked, but the state machine has {len(member.machine.blocked)}",
             )
+        self.check_elements(found, member.others.values())
+
+    def check_elements(self, found: list[bytes], members: Iterable[SimMember]) -> None:
+        """Check that each acknowledged element was either delivered or is among ``found``, the list's final content."""
         for element in found:
             if element in self.delivered and not self.delivered[element].may_be_redelivered():
                 raise Violation(
                     "given twice",
                     f"{element.decode()} was delivered to {self.delivered[element].consumer}, but is still in the list",
                 )
-        excused = {
-            word for member in member.others.values() for answer in member.unwitnessed for word in answer.split()
-        }
+        excused = {word for member in members for answer in member.unwitnessed for word in answer.split()}
         known = {*self.delivered, *found, *excused}
         lost = [item for item, is_sure in self.pushed.items() if is_sure and item not in known]
         if lost:

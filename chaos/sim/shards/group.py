@@ -1,0 +1,210 @@
+"""One simulated shard: an ordinary simulated cluster whose nodes also run the production sharding control."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, Final, Protocol, cast
+
+from chaos.sim.checkers.invariants import InvariantChecker
+from chaos.sim.cluster.member import SimMember
+from chaos.sim.cluster.node import Done, Node
+from chaos.sim.cluster.sim_cluster import Timeline
+from chaos.sim.faults.basic import InjectedFault
+from chaos.sim.profiles import Profile
+from chaos.sim.shards.checkers import Ownership
+from chaos.sim.shards.tunnels import Tunnels
+from chaos.sim.simulation import Simulation
+from raftkv.consensus.outcomes import Cause
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.machine.batch import Group, encode_group
+from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
+
+STEP_S: Final = 0.1
+RETRY_S: Final = 0.02
+"""The delay before an order that no leader accepted is submitted again."""
+UNCONFIRMED_SHARE: Final = 0.08
+"""The share of orders that fail with an unknown outcome as soon as they are sent, as when a connection breaks."""
+
+
+class Surroundings(Protocol):
+    """What the shards of a run share."""
+
+    seed: int
+    timeline: Timeline
+    tunnels: Tunnels
+    ownership: Ownership
+    only_faults: frozenset[int] | None
+    size: int
+    """The number of shards."""
+
+    def inject(self, group: ShardGroup, kind: str, rng: Random) -> InjectedFault | None: ...
+
+
+class _TracedLog:
+    """Adds a node's log messages to the trace."""
+
+    def __init__(self, member: SimMember) -> None:
+        self._member = member
+
+    def info(self, event: str, /, **fields: object) -> None:
+        self._member.world.note(event, self._member.id, " ".join(f"{name}={value}" for name, value in fields.items()))
+
+    warning = error = info
+
+
+class ShardNode(SimMember):
+    """A node of a shard."""
+
+    def __init__(self, group: ShardGroup, node_id: str) -> None:
+        super().__init__(group, node_id, group.ids)
+        self.group = group
+        self.cluster_id = group.cluster_id
+        self.connection_ids = count(1)
+        self.control: ShardControl
+
+    @property
+    def is_serving(self) -> bool:
+        return self.up and not self.replica.core.halted and self.is_member
+
+    def owner(self, slot: int) -> int | None:
+        """Return the shard to which this node would redirect a client, or None if its group is not a shard yet."""
+        return None if self.machine.shards.number is None else self.control.view.owner(slot)
+
+    def _boot(self) -> None:
+        super()._boot()
+        self.control = ShardControl(
+            Replica(
+                machine=self.machine,
+                clock=self.serving.time,
+                call_later=self.later,
+                submit=self._submit,
+                read_barrier=self.read_barrier,
+                status=self._status,
+                send=partial(self.group.tunnels.request, self),
+                log=_TracedLog(self),
+            )
+        )
+        others = self.replica.on_leader_change
+
+        def on_leader_change(*args: Any) -> None:
+            if others is not None:
+                others(*args)
+            self.later(0.0, self.control.step)
+
+        self.replica.on_leader_change = on_leader_change
+        self.later(STEP_S * self.rng.random(), self._step)
+
+    def _step(self) -> None:
+        self.later(STEP_S, self._step)
+        if not self.replica.core.halted:
+            self.control.step()
+
+    def serve(self, data: bytes, reply: Callable[[bytes], None]) -> None:
+        """Handle a request from another shard."""
+        if not self.replica.core.halted:
+            self.control.rpc.serve(data, reply)
+
+    def _status(self) -> GroupStatus:
+        replica, reaches = self.replica, self.group.network.reaches
+        members = tuple(
+            MemberView(
+                peer.node_id,
+                peer.address,
+                f"{peer.node_id}:6379",
+                peer.voter,
+                peer.node_id == self.id or reaches(self.id, peer.node_id),
+            )
+            for peer in replica.membership.latest.members
+        )
+        return GroupStatus(self.cluster_id, self.id, replica.leader_id, replica.core.term, members)
+
+    def _submit(self, order: Group, done: Done) -> None:
+        """Stand in for the forwarder: send ``order`` to the leader, and retry after definite failures until it times out.
+
+        Orders claim to be safe when they are repeated or late, so they suffer the faults of messages between shards.
+        """
+        waiting, incarnation = [done], self.incarnation
+
+        def end(result: Any, error: RaftKVError | None) -> None:
+            if waiting:
+                waiting.pop()(result, error)
+
+        def on_reply(result: Any, error: RaftKVError | None) -> None:
+            if waiting and self.incarnation == incarnation:
+                if error is not None and error.definite:
+                    self.later(RETRY_S, send, on_reply)
+                else:
+                    self.later(0.0, end, result, error)
+
+        def send(reply: Done) -> None:
+            leader = self.others.get(self.replica.leader_id)
+            if leader is not None and leader.up and (leader is self or self.group.network.reaches(self.id, leader.id)):
+                self.scheduler.after(0.0, _propose, leader, encode_group(order), reply)
+            else:
+                reply(None, Cause.WAIT_HOPELESS.error())
+
+        first_s, *copies_s = self.group.tunnels.delays_s() or [0.0]
+        self.later(first_s, send, on_reply)
+        for delay_s in copies_s:
+            self.later(delay_s, send, _ignore_result)
+        is_cut_short = self.group.storming and self.rng.random() < UNCONFIRMED_SHARE
+        patience_s = first_s if is_cut_short else self.timing.request_s
+        self.later(patience_s, end, None, UnknownOutcomeError("the order was not confirmed"))
+
+
+def _propose(leader: SimMember, order: bytes, done: Done) -> None:
+    if leader.up:
+        leader.propose(order, done)
+
+
+def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
+    return None
+
+
+class _ShardChecker(InvariantChecker):
+    """Also reports each step to the checker of slot ownership."""
+
+    def __init__(self, group: ShardGroup, ownership: Ownership) -> None:
+        super().__init__(group.on_leader)
+        self._observe = partial(ownership.observe, group.cluster_id)
+
+    def after_step(self, member: Node) -> None:
+        super().after_step(member)
+        self._observe(member)
+
+
+class ShardGroup(Simulation):
+    """The Raft group at ``position`` among the groups of a run, with its own network, operator and nemesis."""
+
+    def __init__(self, world: Surroundings, position: int, profile: Profile, nodes: int) -> None:
+        self._surroundings = world
+        self._position = position
+        self.cluster_id = f"g{position}"
+        self.tunnels = world.tunnels
+        super().__init__(world.seed, profile, nodes, world.only_faults, world.timeline, f"{self.cluster_id}-")
+        self.clients.clear()  # the clients of a sharded cluster belong to no shard
+
+    def make_checks(self) -> InvariantChecker:
+        return _ShardChecker(self, self._surroundings.ownership)
+
+    def make_member(self, node_id: str) -> ShardNode:
+        node = self.tunnels.nodes[node_id] = ShardNode(self, node_id)
+        return node
+
+    @property
+    def nodes(self) -> list[ShardNode]:
+        """The nodes in use."""
+        return [cast("ShardNode", self.members[node_id]) for node_id in self.ids]
+
+    def check_workloads(self, leader: SimMember) -> None:
+        """The sharded simulation checks the workloads, since their keys may be in any shard."""
+
+    def next_fault_number(self) -> int:
+        """Interleave the numbers of the groups, so that each names one fault of the run."""
+        return (super().next_fault_number() - 1) * self._surroundings.size + self._position + 1
+
+    def inject(self, kind: str, rng: Random) -> InjectedFault | None:
+        return self._surroundings.inject(self, kind, rng)
