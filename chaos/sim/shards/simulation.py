@@ -35,8 +35,7 @@ from raftkv.machine.batch import encode_group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards import transfer
 from raftkv.server.shards import mover
-from raftkv.server.writes import tick_group
-from raftkv.server.writes.leader_time import JUMP_MS
+from raftkv.server.writes import JUMP_MS, tick_group
 from raftkv.store.slots import key_slot
 
 POLL_S: Final = 0.1
