@@ -31,6 +31,11 @@ class UpstreamReceiver(RelayedConnection):
         """The start of an incomplete frame."""
         self._is_survey = self._is_unrestricted = False
 
+    def _accept(self) -> None:
+        super()._accept()
+        # Only the proxy closes an idle connection. The idle timeout could cross a write, and leave its outcome unknown.
+        self.client.has_pending_replies = lambda: True
+
     def data_received(self, data: bytes) -> None:
         if self._frame or not (self._parser.buffered or data.startswith(b"*")):
             try:

@@ -91,6 +91,37 @@ def test_clients_that_share_batches_follow_moves(sharded):
         client.close()
 
 
+def test_a_slow_shard_does_not_hold_up_the_other_clients_of_a_batch(sharded, proxy):
+    here, there = sharded.key_in(0), sharded.key_in(1)
+    with sharded.connect_proxy() as bystander:
+        assert [proxy.request("INCR", there), bystander.request("INCR", here)] == [1, 1]
+        sharded[1].pause(0)
+        sharded[0].pause(0)  # so that it reads both commands at once
+        try:
+            proxy.send(encode(("INCR", there)))
+            bystander.send(encode(("INCR", here)))
+            sharded[0].resume(0)
+            assert bystander.read() == 2
+        finally:
+            sharded.heal()
+    assert proxy.read() == 2
+
+
+def test_a_shards_idle_timeout_spares_the_proxy(sharded, proxy):
+    key = sharded.key_in(1)
+    proxy.request("WATCH", key)
+    with sharded.connect(1) as direct, sharded.connect(1) as idle:
+        direct.request("CONFIG", "SET", "timeout", 1)
+        try:
+            number = idle.request("CLIENT", "ID")
+            wait_until(lambda: not direct.request("CLIENT", "LIST", "ID", number), "an idle client is closed")
+        finally:
+            direct.request("CONFIG", "SET", "timeout", 0)
+    proxy.request("MULTI")
+    proxy.request("INCR", key)
+    assert proxy.request("EXEC") == [1]
+
+
 def test_an_unanswered_write_is_not_sent_again(make_sharded):
     sharded = make_sharded(2, proxy=True, request_timeout_ms=500)
     here, there = sharded.key_in(0), sharded.key_in(1)
