@@ -32,7 +32,8 @@ class RateLimiter:
         A rejected request is not counted.
         """
         window, into = divmod(now_s, self._window_s)
-        this, before = f"rate:{who}:{window:.0f}", f"rate:{who}:{window - 1:.0f}"
+        # The hash tag in braces keeps both keys in one slot, as a transaction on a sharded cluster requires.
+        this, before = f"rate:{{{who}}}:{window:.0f}", f"rate:{{{who}}}:{window - 1:.0f}"
         batch = self._client.pipeline(transaction=True)
         batch.incr(this)
         batch.expire(this, 2 * self._window_s, nx=True)

@@ -23,7 +23,7 @@ class TaskQueue:
 
     def __init__(self, client: RaftKV[str], name: str, alive_ms: int) -> None:
         self._client = client
-        self._name = name
+        self._name = f"{{{name}}}"  # a hash tag: on a sharded cluster, the keys of a transaction must share a slot
         self._alive_ms = alive_ms
 
     def clear(self) -> None:

@@ -17,7 +17,7 @@ from raftkv.commands.registry import Argv, Command, all_commands
 from raftkv.fast.plain import Permit
 
 ALWAYS_ALLOWED: Final = frozenset(
-    {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
+    {"RAFT.SESSION OPEN", "RAFT.SESSION RUN", "RAFT.SLOTS", "RAFT.STATUS", "RAFT.TOKEN", "RAFT.UNWATCH", "READ"}
 )
 """Commands that every user may run. They only control how other commands run, and those commands are checked."""
 UNRESTRICTED_ONLY: Final = frozenset({"RAFT.AS"})

@@ -16,6 +16,7 @@ from raftkv.client.diskdb import DiskDB, DiskDBError, TypeMismatchError, Unreach
 from raftkv.client.errors import (
     ClosedError,
     ConnectionLostError,
+    CrossSlotError,
     LockError,
     LockNotOwnedError,
     NoAnswerError,
@@ -60,6 +61,7 @@ __all__ = [
     "CommandError",
     "ConfigError",
     "ConnectionLostError",
+    "CrossSlotError",
     "DiskDB",
     "DiskDBError",
     "Lock",

@@ -11,11 +11,13 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import AsyncChanges, AsyncMessages
 from raftkv.client.commands import T
-from raftkv.client.conversion import Shape, Word, split_name, to_bytes
+from raftkv.client.conversion import Shape, Word, decoded, split_name, to_bytes
+from raftkv.client.effects import Effect, Exchange, Exchanges, Outcome, Wait
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.lock import AsyncLock
-from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind, Wait
+from raftkv.client.policy import Policy
 from raftkv.client.pubsub import AsyncPubSub
+from raftkv.client.requests import Request, RequestKind
 from raftkv.client.scripts import AsyncScript
 from raftkv.client.streams import Connection, Pool
 from raftkv.client.stubs import AsyncCommands, PipelineCommands
@@ -72,6 +74,11 @@ class AsyncRaftKV(AsyncCommands[T]):
         """
         nodes, options = parse_url(url, kwargs)
         return cls(nodes, **options)
+
+    @property
+    def sharded(self) -> bool:
+        """Whether the client has found the cluster to be sharded."""
+        return self._policy.topology.sharded
 
     async def connect(self) -> Self:
         """Connect now, so that a wrong address or password fails here instead of at the first command."""
@@ -184,11 +191,12 @@ class AsyncRaftKV(AsyncCommands[T]):
                 return
 
     def changes(
-        self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None
+        self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | str | None = None
     ) -> AsyncChanges[T]:
         """Stream every change to these keys, exactly once and in order across node failures.
 
-        The stream starts now, or after the log index ``after``.
+        The stream starts now, or after ``after``: the ``index`` of an earlier stream, or a :meth:`token`. On a sharded
+        cluster, each key's changes are in order, but those of different keys need not be.
 
         ``async with client.changes(prefix="config:") as changes: async for change in changes: ...``
         """
@@ -201,11 +209,15 @@ class AsyncRaftKV(AsyncCommands[T]):
         """
         return AsyncMessages(self._policy, channels, decode=self._decode)
 
-    async def token(self) -> int:
-        """Return a token that covers all writes acknowledged so far. Any client can pass it to :meth:`read_after`."""
-        return int(await self._call("RAFT.TOKEN"))
+    async def token(self) -> int | str:
+        """Return a token that covers all writes acknowledged so far. Any client can pass it to :meth:`read_after`.
 
-    def read_after(self, token: int) -> None:
+        It is a log index, or on a sharded cluster a string with one index per shard.
+        """
+        token: int | str = await self._call("RAFT.TOKEN", shape=decoded)
+        return token
+
+    def read_after(self, token: int | str) -> None:
         """Make this client's later reads (with ``reads="token"``) see the writes that ``token`` covers, on any node."""
         self._policy.read_after(token)
 
@@ -247,6 +259,8 @@ async def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         while True:
             if isinstance(effect, Exchange):
                 outcome = await pool.perform(effect)
+            elif isinstance(effect, Exchanges):
+                outcome = Outcome(await pool.perform_all(effect.exchanges))
             elif isinstance(effect, Wait):
                 await asyncio.sleep(effect.seconds)
                 outcome = Outcome()
@@ -368,4 +382,4 @@ class AsyncTransaction(AsyncCommands[T]):
     async def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:
             raise CommandError("use the transaction inside its with block")
-        return await drive(self._policy.run_pinned(request, self._address, self._connection), self._pool)
+        return await drive(self._policy.run_pinned(request, self._address, self._connection, self._keys), self._pool)

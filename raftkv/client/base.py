@@ -10,8 +10,10 @@ from typing import Any
 
 from raftkv.client.block_timeouts import blocking_timeout_s
 from raftkv.client.conversion import Shape, Word, convert_reply, to_argv
-from raftkv.client.kinds import kind_of
-from raftkv.client.policy import DEADLINE_S, Options, Policy, Request, RequestKind
+from raftkv.client.kinds import ORDINARY, kind_of
+from raftkv.client.policy import DEADLINE_S, Options, Policy
+from raftkv.client.requests import Request, RequestKind
+from raftkv.client.spanning import SPANNING
 from raftkv.client.tls import TlsArguments
 from raftkv.errors import RaftKVError
 
@@ -66,7 +68,10 @@ def make_policy(options: Options, new_event: Callable[[], Any]) -> Policy:
 def single_request(words: Sequence[Word]) -> Request:
     """Build the request for one command."""
     argv = to_argv(words)
-    return Request([argv], kind_of(argv), False, blocking_timeout_s(argv))
+    name = argv[0].upper()
+    if name in ORDINARY:
+        return Request([argv], ORDINARY[name])
+    return Request([argv], kind_of(argv), block_s=blocking_timeout_s(argv), spans_shards=name in SPANNING)
 
 
 @dataclass(slots=True)
@@ -99,7 +104,8 @@ class Batch:
             return requests
         writes = any(request.kind is not RequestKind.READ for request in requests)
         argvs = [request.commands[0] for request in requests]
-        return [Request(argvs, RequestKind.WRITE if writes else RequestKind.READ, atomic=True)]
+        spans = any(request.spans_shards for request in requests)
+        return [Request(argvs, RequestKind.WRITE if writes else RequestKind.READ, atomic=True, spans_shards=spans)]
 
     def results(self, requests: Sequence[Request], *, raise_on_error: bool) -> list[Any]:
         """Return one result per command, in order. With ``raise_on_error``, raise the first error instead.

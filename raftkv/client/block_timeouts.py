@@ -16,12 +16,12 @@ _MILLISECONDS_AT: Final = dict.fromkeys((b"WAIT", b"WAITAOF", b"CRDT.WAIT"), -1)
 """Like ``TIMEOUT_AT``, for the server commands that wait. Their timeouts are in milliseconds instead of seconds."""
 _STREAM_READS: Final = frozenset({b"XREAD", b"XREADGROUP"})
 _STREAM_OPTION_WORDS: Final = {b"BLOCK": 2, b"COUNT": 2, b"GROUP": 3, b"NOACK": 1}
-_BLOCKING: Final = frozenset({*TIMEOUT_AT, *_MILLISECONDS_AT, *_STREAM_READS})
+BLOCKING: Final = frozenset({*TIMEOUT_AT, *_MILLISECONDS_AT, *_STREAM_READS})
 
 
 def blocking_timeout_s(argv: Sequence[bytes]) -> float:
     """Return how many seconds ``argv`` asks the server to block: 0 if it does not block, infinity for no timeout."""
-    if argv[0].upper() not in _BLOCKING:
+    if argv[0].upper() not in BLOCKING:
         return 0.0
     seconds = -1.0
     with suppress(IndexError, ValueError):  # the server reports the syntax error
@@ -42,7 +42,7 @@ def streams_read_from_end(argv: Sequence[bytes]) -> dict[int, bytes]:
     if argv[0].upper() != b"XREAD":
         return {}
     with suppress(IndexError, ValueError):
-        first = _stream_option_index(argv, b"STREAMS") + 1
+        first = stream_option_index(argv, b"STREAMS") + 1
         count = (len(argv) - first) // 2
         return {at: argv[at - count] for at in range(first + count, first + 2 * count) if argv[at] == b"$"}
     return {}
@@ -50,10 +50,10 @@ def streams_read_from_end(argv: Sequence[bytes]) -> dict[int, bytes]:
 
 def _timeout_index(argv: Sequence[bytes]) -> int:
     name = argv[0].upper()
-    return TIMEOUT_AT.get(name) or _MILLISECONDS_AT.get(name) or _stream_option_index(argv, b"BLOCK") + 1
+    return TIMEOUT_AT.get(name) or _MILLISECONDS_AT.get(name) or stream_option_index(argv, b"BLOCK") + 1
 
 
-def _stream_option_index(argv: Sequence[bytes], wanted: bytes) -> int:
+def stream_option_index(argv: Sequence[bytes], wanted: bytes) -> int:
     """Return the index of an option of XREAD or XREADGROUP. Raises IndexError or ValueError if it is absent."""
     at = 1
     while (word := argv[at].upper()) != wanted:

@@ -11,11 +11,13 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import Changes, Messages
 from raftkv.client.commands import Commands, T
-from raftkv.client.conversion import Shape, Word, split_name, to_bytes
+from raftkv.client.conversion import Shape, Word, decoded, split_name, to_bytes
+from raftkv.client.effects import Effect, Exchange, Exchanges, Outcome, Wait
 from raftkv.client.errors import ConnectionLostError, WatchError
 from raftkv.client.lock import Lock
-from raftkv.client.policy import Effect, Exchange, Outcome, Policy, Request, RequestKind, Wait
+from raftkv.client.policy import Policy
 from raftkv.client.pubsub import PubSub
+from raftkv.client.requests import Request, RequestKind
 from raftkv.client.scripts import Script
 from raftkv.client.sockets import Connection, Pool
 from raftkv.client.stubs import PipelineCommands
@@ -72,6 +74,11 @@ class RaftKV(Commands[T]):
         """
         nodes, options = parse_url(url, kwargs)
         return cls(nodes, **options)
+
+    @property
+    def sharded(self) -> bool:
+        """Whether the client has found the cluster to be sharded."""
+        return self._policy.topology.sharded
 
     def connect(self) -> Self:
         """Connect now, so that a wrong address or password fails here instead of at the first command."""
@@ -178,10 +185,13 @@ class RaftKV(Commands[T]):
             if cursor == 0:
                 return
 
-    def changes(self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | None = None) -> Changes[T]:
+    def changes(
+        self, *keys: Word, prefix: Word | list[Word] | None = None, after: int | str | None = None
+    ) -> Changes[T]:
         """Stream every change to these keys, exactly once and in order across node failures.
 
-        The stream starts now, or after the log index ``after``.
+        The stream starts now, or after ``after``: the ``index`` of an earlier stream, or a :meth:`token`. On a sharded
+        cluster, each key's changes are in order, but those of different keys need not be.
 
         ``with client.changes(prefix="config:") as changes: for change in changes: ...``
         """
@@ -194,11 +204,15 @@ class RaftKV(Commands[T]):
         """
         return Messages(self._policy, channels, decode=self._decode)
 
-    def token(self) -> int:
-        """Return a token that covers all writes acknowledged so far. Any client can pass it to :meth:`read_after`."""
-        return int(self._call("RAFT.TOKEN"))
+    def token(self) -> int | str:
+        """Return a token that covers all writes acknowledged so far. Any client can pass it to :meth:`read_after`.
 
-    def read_after(self, token: int) -> None:
+        It is a log index, or on a sharded cluster a string with one index per shard.
+        """
+        token: int | str = self._call("RAFT.TOKEN", shape=decoded)
+        return token
+
+    def read_after(self, token: int | str) -> None:
         """Make this client's later reads (with ``reads="token"``) see the writes that ``token`` covers, on any node."""
         self._policy.read_after(token)
 
@@ -234,6 +248,8 @@ def drive(flow: Generator[Effect, Outcome, R], pool: Pool) -> R:
         while True:
             if isinstance(effect, Exchange):
                 outcome = pool.perform(effect)
+            elif isinstance(effect, Exchanges):
+                outcome = Outcome(pool.perform_all(effect.exchanges))
             elif isinstance(effect, Wait):
                 time.sleep(effect.seconds)
                 outcome = Outcome()
@@ -350,4 +366,4 @@ class Transaction(Commands[T]):
     def _run_pinned(self, request: Request) -> bool:
         if self._connection is None:
             raise CommandError("use the transaction inside its with block")
-        return drive(self._policy.run_pinned(request, self._address, self._connection), self._pool)
+        return drive(self._policy.run_pinned(request, self._address, self._connection, self._keys), self._pool)

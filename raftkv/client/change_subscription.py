@@ -1,21 +1,27 @@
-"""The sans-I/O logic of a change stream: tracks the log index to resume from, and handles compacted history."""
+"""Merges the change streams of all shards, without I/O, so that each key's changes stay in order when its slot moves.
+
+A shard's stream has a marker where the shard took slots, which names the log index at which their source gave them up.
+The stream is held there until the source's stream has been delivered up to that index. A give always precedes its take,
+so the streams cannot wait for each other in a cycle, and one log index per shard is enough to resume.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic
+from typing import Final, Generic
 
+from raftkv.client.change_stream import ChangeStream, Taken
 from raftkv.client.commands import T
 from raftkv.client.conversion import Word, convert_reply, to_bytes
-from raftkv.client.errors import ResponseError
 from raftkv.client.policy import Policy
-from raftkv.client.subscription import Subscription
-from raftkv.client.tls import check_tls_required
-from raftkv.errors import NoLeaderError, RaftKVError
-from raftkv.protocol.replies import Push
+from raftkv.client.subscription import EventStream, Link
+from raftkv.errors import RaftKVError
+from raftkv.protocol.slots import SLOTS
+from raftkv.protocol.tokens import format_token, parse_token
 
-_TOO_OLD: Final = "TOOOLD"
+ENDED: Final = 10**18 - 1
+"""The position in the stream of a retired shard once all its changes have been delivered."""
 
 
 @dataclass(frozen=True)
@@ -33,67 +39,126 @@ class Change(Generic[T]):
     """The new value if the key is a string, otherwise None."""
     expires_ms: int | None
     """The key's expiry time in milliseconds since the epoch, if any."""
+    shard: int = 0
+    """The shard whose log ``index`` belongs to."""
 
 
-class ChangeSubscription(Subscription[Change[T]]):
+class ChangeSubscription(EventStream[Change[T]]):
     """The state shared by the blocking and asyncio iterators over changes."""
 
-    _subject = "changes"
-
     def __init__(
-        self, policy: Policy, keys: Iterable[Word], prefix: Word | list[Word] | None, after: int | None, *, decode: bool
+        self,
+        policy: Policy,
+        keys: Iterable[Word],
+        prefix: Word | list[Word] | None,
+        after: int | str | None,
+        *,
+        decode: bool,
     ) -> None:
         prefixes: list[Word] = prefix if isinstance(prefix, list) else [] if prefix is None else [prefix]
         named = [*((b"KEY", key) for key in keys), *((b"PREFIX", prefix) for prefix in prefixes)]
         if not named:
             raise ValueError('name a key or a prefix; prefix="" stands for all keys')
-        super().__init__(policy, decode=decode)
+        self._policy = policy
+        self._decode = decode
         self._watch_args = [to_bytes(word) for pair in named for word in pair]
-        self._received_index = after
-        """The log index up to which all changes have been received."""
-        self._too_old: dict[str, RaftKVError] = {}
+        self._streams: dict[int, ChangeStream] = {}
+        self._is_starting = after is None
+        """Whether the streams are still agreeing on where "now" is."""
+        self._next_shard = 0
+        """The shard whose change is delivered next."""
+        positions = {} if after is None else parse_token(to_bytes(after))
+        self._add(0, None if after is None else 0)
+        for shard, index in positions.items():
+            self._add(shard, index)
 
     @property
-    def index(self) -> int | None:
-        """The log index up to which all changes have been delivered; pass it as ``after`` to resume. None at first."""
-        return self._arrived[0][0] - 1 if self._arrived else self._received_index
+    def index(self) -> int | str | None:
+        """The position up to which all changes have been delivered; pass it as ``after`` to resume. None at first.
+
+        It is a log index, or on a sharded cluster a string with one index per shard.
+        """
+        if self._is_starting:
+            return None
+        positions = {shard: _position(stream) for shard, stream in self._streams.items()}
+        return format_token(positions).decode() if len(positions) > 1 else positions[0]
+
+    def _add(self, shard: int, after: int | None) -> None:
+        stream = self._streams[shard] = ChangeStream(self._policy, shard, self._watch_args, after)
+        stream.has_ended = after == ENDED
+
+    def _settle(self) -> None:
+        """Add a stream for each newly named shard, and finish the start once all streams have one."""
+        for stream in [stream for stream in self._streams.values() if stream.peers]:
+            peers, stream.peers = stream.peers, {}
+            for shard, retired in peers.items():
+                if shard not in self._streams:  # after the start, it is a new shard, whose whole log is news
+                    self._add(shard, ENDED if retired else None if self._is_starting else 0)
+        if self._is_starting and all(stream.received_index is not None for stream in self._streams.values()):
+            early = _started_before_a_move(self._streams)
+            for stream in early:
+                stream.restart()
+            self._is_starting = bool(early)
+
+    def _links(self) -> Sequence[Link]:
+        """Leave out the streams that are held at a marker, so that they do not fill the memory."""
+        return [stream for stream in self._streams.values() if not stream.entries and not stream.has_ended]
+
+    def _has_started(self) -> bool:
+        self._settle()
+        return not self._is_starting and all(link._subscribed for link in self._links())
+
+    def _has_event(self) -> bool:
+        if self._is_next_ready():
+            return True
+        self._settle()
+        is_released = not self._is_starting
+        while is_released:
+            is_released = False
+            for shard, stream in self._streams.items():
+                while stream.entries and self._is_given(stream.entries[0][1]):
+                    stream.entries.popleft()
+                    is_released = True
+                self._next_shard = shard
+                if self._is_next_ready():
+                    return True
+        return False
+
+    def _is_next_ready(self) -> bool:
+        entries = self._streams[self._next_shard].entries
+        return bool(entries) and not self._is_starting and not isinstance(entries[0][1], Taken)
+
+    def _is_given(self, item: object) -> bool:
+        return isinstance(item, Taken) and _position(self._streams[item.source]) >= item.given_at
 
     def _take(self) -> Change[T]:
-        index, (key, cause, kind, value, expires_ms) = self._arrived.popleft()
+        index, (key, cause, kind, value, expires_ms) = self._streams[self._next_shard].entries.popleft()
         key, value = convert_reply([key, value], None, decode=self._decode)
-        return Change(index, key, cause.decode(), kind.decode(), value, expires_ms)
+        return Change(index, key, cause.decode(), kind.decode(), value, expires_ms, self._next_shard)
 
-    def _requests(self) -> list[list[bytes]]:
-        start: list[bytes] = [] if self._received_index is None else [b"FROM", b"%d" % (self._received_index + 1)]
-        return [[b"RAFT.WATCH", *self._watch_args, *start]]
+    def _fail(self, error: RaftKVError) -> None:
+        self._settle()
+        for stream in self._streams.values():
+            stream._on_error(error)
 
-    def _on_replies(self, replies: Iterable[Any]) -> None:
-        for reply in replies:
-            if isinstance(reply, Push):
-                kind, index, content = reply
-                if index != self._received_index:
-                    self._received_index, self._budget, self._too_old = index, None, {}
-                if kind == b"unwatched":
-                    raise ResponseError(content.decode())
-                # Once the connection has outlasted the retry budget, it counts as stable even if no changes arrived.
-                if self._budget is not None and self._budget.left_s() <= 0:
-                    self._budget = None
-                self._arrived.extend((index, row) for row in content)
-            elif len(self._handshake_replies) < self._policy.hello()[1]:
-                check_tls_required(self._address, [reply])
-                self._handshake_replies.append(reply)
-            else:
-                self._policy.check_handshake(self._address, self._handshake_replies)
-                if isinstance(reply, RaftKVError):
-                    raise reply
-                self._received_index, self._subscribed = reply, True
 
-    def _on_error(self, error: RaftKVError) -> float:
-        pause_s = super()._on_error(error)
-        if error.code == _TOO_OLD:
-            self._too_old[self._address] = error
-        if len(self._too_old) >= len(self._policy.nodes.known):
-            self._failure = error
-        elif self._too_old and isinstance(self._failure, NoLeaderError):  # more informative than a timeout
-            self._failure = next(iter(self._too_old.values()))
-        return 0.0 if self._failure else pause_s
+def _position(stream: ChangeStream) -> int:
+    return ENDED if stream.has_ended and not stream.entries else stream.delivered_index or 0
+
+
+def _started_before_a_move(streams: dict[int, ChangeStream]) -> list[ChangeStream]:
+    """Return the streams that started while their shard owned a slot that had moved on when another stream started.
+
+    They would deliver changes from before the move, while the first changes after it would be missing.
+    """
+    if len(streams) == 1:
+        return []
+    newest = [0] * SLOTS
+    ranges = [item for stream in streams.values() for item in stream.start_ranges]
+    for first, last, _, epoch in sorted(ranges, key=lambda item: item[3]):
+        newest[first : last + 1] = [epoch] * (last + 1 - first)
+    return [
+        stream
+        for shard, stream in streams.items()
+        if any(owner == shard and max(newest[a : z + 1]) > epoch for a, z, owner, epoch in stream.start_ranges)
+    ]

@@ -1,6 +1,6 @@
 """Blocking and asyncio iterators over key changes and pub/sub messages.
 
-Each iterator has its own connection and must be used by one thread or task.
+Each iterator has its own connections, one per shard, and must be used by one thread or task.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from raftkv.client.channel_subscription import ChannelSubscription, Message
 from raftkv.client.commands import T
 from raftkv.client.errors import ClosedError
 from raftkv.client.receivers import AsyncReceiver, BlockingReceiver
-from raftkv.client.subscription import Event, Subscription
+from raftkv.client.subscription import Event, EventStream
 
 
-class _Closable(Subscription[Event]):
+class _Closable(EventStream[Event]):
     def close(self) -> None:
         """Stop listening, as leaving the ``with`` block does."""
-        self._on_error(ClosedError("the subscription was closed"))
+        self._fail(ClosedError("the subscription was closed"))
 
 
 class _BlockingIterator(BlockingReceiver[Event], _Closable[Event]):
     def __enter__(self) -> Self:
-        while not self._subscribed and not self._arrived:
+        while not self._has_started() and not self._has_event():
             self._step()
         return self
 
@@ -34,14 +34,14 @@ class _BlockingIterator(BlockingReceiver[Event], _Closable[Event]):
         return self
 
     def __next__(self) -> Event:
-        while not self._arrived:
+        while not self._has_event():
             self._step()
         return self._take()
 
 
 class _AsyncIterator(AsyncReceiver[Event], _Closable[Event]):
     async def __aenter__(self) -> Self:
-        while not self._subscribed and not self._arrived:
+        while not self._has_started() and not self._has_event():
             await self._step()
         return self
 
@@ -52,7 +52,7 @@ class _AsyncIterator(AsyncReceiver[Event], _Closable[Event]):
         return self
 
     async def __anext__(self) -> Event:
-        while not self._arrived:
+        while not self._has_event():
             await self._step()
         return self._take()
 

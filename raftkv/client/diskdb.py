@@ -15,7 +15,7 @@ from raftkv.client.base import Batch, ClientOptions
 from raftkv.client.blocking import Pipeline, RaftKV
 from raftkv.client.conversion import Word
 from raftkv.client.errors import ResponseError
-from raftkv.client.policy import Request
+from raftkv.client.requests import Request
 from raftkv.errors import NoLeaderError, RaftKVError, WrongTypeError
 
 DiskDBError = RaftKVError

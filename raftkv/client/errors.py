@@ -40,6 +40,13 @@ class TlsError(ConnectionLostError):
     code = "TLS"
 
 
+class CrossSlotError(ResponseError):
+    """On a sharded cluster, the keys of a command or transaction are in different slots. Nothing has run.
+
+    Give the keys a common hash tag, as in ``{user:1}:name`` and ``{user:1}:email``.
+    """
+
+
 class ClosedError(RaftKVError):
     """The client was used after ``close()``."""
 
@@ -59,6 +66,7 @@ class LockNotOwnedError(LockError):
 __all__ = [
     "ClosedError",
     "ConnectionLostError",
+    "CrossSlotError",
     "LockError",
     "LockNotOwnedError",
     "NoAnswerError",

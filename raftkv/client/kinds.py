@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from raftkv.client.block_timeouts import BLOCKING
 from raftkv.client.command_table import DATA_READS, DATA_WRITES
-from raftkv.client.policy import RequestKind
+from raftkv.client.requests import RequestKind
+from raftkv.client.spanning import SPANNING
 from raftkv.errors import CommandError
 
 
@@ -19,8 +21,8 @@ def _names(text: str) -> frozenset[bytes]:
 
 
 _SERVER_READS: Final = _names("""
-    ANALYZE ANOMALIES CLUSTER COMMAND ECHO HEALTH HOTKEYS INFO LOLWUT PING RAFT.MEMBERS RAFT.NODES RAFT.STATUS RAFT.TOKEN
-    ROLE STATS SUGGEST-TTL TIME
+    ANALYZE ANOMALIES CLUSTER COMMAND ECHO HEALTH HOTKEYS INFO LOLWUT PING PUBSUB RAFT.MEMBERS RAFT.NODES RAFT.SLOTS
+    RAFT.STATUS RAFT.TOKEN ROLE STATS SUGGEST-TTL TIME
 """)
 """The server commands that are safe to repeat on any node."""
 READS: Final = DATA_READS | _SERVER_READS
@@ -31,6 +33,8 @@ BOUND_TO_CONNECTION: Final = _names("""
 """)
 """Commands that change the connection's state, which would leak to the next user of a pooled connection."""
 _KINDS: Final = dict.fromkeys(WRITES, RequestKind.WRITE) | dict.fromkeys(READS, RequestKind.READ)
+ORDINARY: Final = {name: kind for name, kind in _KINDS.items() if name not in BLOCKING and name not in SPANNING}
+"""The kinds of the commands that neither block nor span shards."""
 
 
 def kind_of(argv: Sequence[bytes]) -> RequestKind:

@@ -9,6 +9,9 @@ counter starts at the cluster's clock in microseconds, so tokens keep increasing
 
 The locks ``name`` and ``name:fence`` therefore need the same key. Neither key can be renamed, because clients of all
 releases must agree on both. Instead, whichever of the two locks finds the other's value there raises LockError.
+
+A sharded cluster needs the counter in the lock's slot. Unless the name has a hash tag, the counter gets another key
+there, which starts at the clock and so continues above the tokens of the old one.
 """
 
 from __future__ import annotations
@@ -19,12 +22,15 @@ import secrets
 import threading
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import lru_cache
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, Final, Self
 
 from raftkv.client.conversion import Word, text, to_bytes
-from raftkv.client.errors import LockError, LockNotOwnedError
+from raftkv.client.errors import CrossSlotError, LockError, LockNotOwnedError
 from raftkv.errors import RaftKVError
+from raftkv.protocol.slots import key_slot
 
 _ACQUIRE: Final = """
 if redis.call('EXISTS', KEYS[1]) == 1 then
@@ -71,6 +77,17 @@ def _milliseconds(seconds: float) -> int:
     return math.ceil(seconds * 1000)
 
 
+@lru_cache(maxsize=256)
+def _counter_in_slot(name: bytes) -> bytes:
+    """Return the key of a lock's counter on a sharded cluster. It starts with the name, to match the same ACL rules."""
+    slot, usual = key_slot(name), name + b":fence"
+    for key in (usual, b"%b{%b}" % (usual, name)):
+        if key_slot(key) == slot:
+            return key
+    # Stray braces in the name defeat a hash tag, so try suffixes: one in 16,384 fits.
+    return next(key for number in count() if key_slot(key := b"%b:%d" % (usual, number)) == slot)
+
+
 class _BaseLock:
     """The base of :class:`Lock` and :class:`AsyncLock`. With asyncio, the ``_send`` methods return awaitables."""
 
@@ -113,9 +130,9 @@ class _BaseLock:
         wait_s = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         return math.inf if wait_s is None else time.monotonic() + wait_s
 
-    def _send_acquire(self, owner: bytes) -> Any:
-        ttl_ms = _milliseconds(self.timeout) if self.timeout else 0
-        return self._acquire([self.name, to_bytes(self.name) + b":fence"], [owner, ttl_ms])
+    def _send_acquire(self, owner: bytes, *, sharded: bool) -> Any:
+        ttl_ms, name = _milliseconds(self.timeout) if self.timeout else 0, to_bytes(self.name)
+        return self._acquire([self.name, _counter_in_slot(name) if sharded else name + b":fence"], [owner, ttl_ms])
 
     def _is_granted(self, owner: bytes, reply: int | bytes | str | None) -> bool:
         """Process the reply to an attempt: a fencing token, None if the lock is held, or why its name is unusable."""
@@ -169,11 +186,17 @@ class Lock(_BaseLock):
         """Try to take the lock every ``sleep`` seconds, and return whether it was taken. ``token`` is the owner id."""
         owner, give_up_at = _owner_id(token), self._give_up_at(blocking, blocking_timeout)
         pause_s = self.sleep if sleep is None else sleep
-        while not self._is_granted(owner, self._send_acquire(owner)):
+        while not self._is_granted(owner, self._attempt(owner)):
             if time.monotonic() + pause_s > give_up_at:
                 return False
             time.sleep(pause_s)
         return True
+
+    def _attempt(self, owner: bytes) -> Any:
+        try:
+            return self._send_acquire(owner, sharded=self._client.sharded)
+        except CrossSlotError:  # the client did not know yet
+            return self._send_acquire(owner, sharded=True)
 
     def release(self) -> None:
         """Release the lock. Raises LockNotOwnedError if it has expired."""
@@ -229,7 +252,7 @@ class AsyncLock(_BaseLock):
 
     async def _try_acquire(self, owner: bytes) -> Any:
         """Make one attempt. If the caller is cancelled, finish it in the background and release what it acquired."""
-        attempt: asyncio.Future[Any] = asyncio.ensure_future(self._send_acquire(owner))
+        attempt: asyncio.Future[Any] = asyncio.ensure_future(self._attempt(owner))
         try:
             return await asyncio.shield(attempt)
         except asyncio.CancelledError:
@@ -237,6 +260,12 @@ class AsyncLock(_BaseLock):
             _CLEANUPS.add(cleanup)
             cleanup.add_done_callback(_CLEANUPS.discard)
             raise
+
+    async def _attempt(self, owner: bytes) -> Any:
+        try:
+            return await self._send_acquire(owner, sharded=self._client.sharded)
+        except CrossSlotError:  # the client did not know yet
+            return await self._send_acquire(owner, sharded=True)
 
     async def _release_abandoned(self, attempt: asyncio.Future[Any], owner: bytes) -> None:
         with suppress(RaftKVError):  # no caller is left to report it to; the lock's timeout still applies

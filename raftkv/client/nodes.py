@@ -1,10 +1,13 @@
-"""The client's view of the cluster: the known nodes, the leader, and the nodes that recently failed."""
+"""The client's view of one shard: the known nodes, the leader, and the nodes that recently failed."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+
+from raftkv.errors import RaftKVError
+from raftkv.protocol.slots import SLOTS
 
 NODES_MAX: Final = 64
 """Maximum number of discovered addresses, in addition to the seed addresses."""
@@ -26,6 +29,17 @@ def can_serve(status: Any) -> bool:
     return not status.get(b"halted") and bool(status.get(b"role") == b"leader" or status.get(b"leader"))
 
 
+def redirect_target(reply: RaftKVError, sender: str) -> tuple[int, str] | None:
+    """Return the slot and the address in a MOVED error from the node at ``sender``, or None for any other error."""
+    words = reply.message.split()
+    if reply.code != "MOVED" or len(words) != 2 or not words[0].isdigit():
+        return None
+    host, _, port = words[1].rpartition(":")
+    host = host or sender.rpartition(":")[0]  # an empty host means the host that replied
+    address = f"[{host}]:{port}" if ":" in host and host[0] != "[" else f"{host}:{port}"
+    return (int(words[0]) % SLOTS, address) if port.isdigit() else None
+
+
 class Nodes:
     """The known nodes, as host:port addresses. Shared by all operations of a client, and thread-safe."""
 
@@ -44,6 +58,10 @@ class Nodes:
     def check_at(self) -> float:
         """The time after which the next request should also ask which node is the leader."""
         return self._checked + (LEADER_CHECK_S if self.leader else LEADER_SEARCH_S)
+
+    def check_soon(self) -> None:
+        """Make the next request ask for the node's status."""
+        self._checked -= LEADER_CHECK_S + LEADER_SEARCH_S
 
     def pick(self, *, spread: bool = False) -> str:
         """Return the leader if it is known and healthy, otherwise the next node in round-robin order.

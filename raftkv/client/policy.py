@@ -15,6 +15,8 @@ When a request is retried
 A blocking command is retried like any other, with the remainder of its timeout. The time for which it is blocked on a
 working node does not count against the deadline (:mod:`raftkv.client.liveness`).
 
+On a sharded cluster, :mod:`raftkv.client.router` chooses the shard of each attempt.
+
 Caveats: a pipeline keeps its order on one connection, but a command rejected during a leader change is retried after
 later commands that succeeded. Use a transaction for commands that must stay together. If the session has expired on the
 server, the outcome of an in-doubt write cannot be recovered (SessionExpiredError).
@@ -27,18 +29,29 @@ import re
 import threading
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from enum import Enum
+from functools import partial
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-import hiredis
-
-from raftkv.client.block_timeouts import TIMEOUT_S_MIN, streams_read_from_end, with_timeout
+from raftkv.client.block_timeouts import streams_read_from_end
 from raftkv.client.conversion import to_bytes
-from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, TlsError, WatchError
+from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor
+from raftkv.client.errors import (
+    ConnectionLostError,
+    CrossSlotError,
+    NoAnswerError,
+    SessionExpiredError,
+    TlsError,
+    WatchError,
+)
+from raftkv.client.key_slots import slot_of
 from raftkv.client.liveness import Liveness
-from raftkv.client.nodes import STATUS, Nodes, can_serve
+from raftkv.client.nodes import STATUS, Nodes, can_serve, redirect_target
+from raftkv.client.read_tokens import ReadTokens
+from raftkv.client.requests import PACKED_STATUS, Request, RequestKind, Session, is_stored_refusal, pack
+from raftkv.client.router import Router, keep_slot_order
 from raftkv.client.tls import Contexts, TlsOptions
+from raftkv.client.topology import Shard, Topology
 from raftkv.errors import (
     AuthError,
     BusyError,
@@ -50,13 +63,14 @@ from raftkv.errors import (
 )
 from raftkv.protocol.decoder import ResponseError
 from raftkv.protocol.encoder import encode_commands
+from raftkv.protocol.slots import key_slot
+
+__all__ = ["DEADLINE_S", "Options", "Policy", "Request", "RequestKind", "RetryBudget"]
 
 EXCHANGE_COMMANDS_MAX: Final = 512
 """A longer pipeline is split into several exchanges, because the server drops clients that send without reading."""
 EXCHANGE_BYTES_MAX: Final = 4 * 1024 * 1024
 """The same limit in bytes. A single larger request is sent on its own."""
-OUTSTANDING_MAX: Final = 1024
-"""Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
 DEADLINE_S: Final = 10.0
 BACKOFF_S_MIN: Final = 0.01
 BACKOFF_S_MAX: Final = 0.5
@@ -71,162 +85,10 @@ _FULL: Final = "NOSPACE"
 The server returns this error before it checks the session for a duplicate.
 """
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
-_pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub accepts only tuples of one item
-_MULTI: Final = _pack((b"MULTI",))
-_STATUS: Final = _pack(tuple(STATUS))
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
-class RequestKind(Enum):
-    """The class of a request, which determines whether it may be retried. See the module docstring."""
-
-    READ = "read"
-    WRITE = "write"
-    OTHER = "other"
-
-
 _WRITE: Final = RequestKind.WRITE  # looking up an enum's member is slow in Python 3.11
-
-
-@dataclass(slots=True)  # not frozen, like all that is created per command: that would make it several times slower
-class Exchange:
-    """Send ``payload`` to a node and read ``replies`` replies."""
-
-    address: str
-    payload: bytes
-    replies: int
-    timeout_s: float
-    """Timeout for the node, counted from when a connection is obtained or starts being opened."""
-    wait_s: float
-    """Overall timeout, including the wait for a pooled connection."""
-    connection: Any = None
-    """A held connection to use instead of one from the pool."""
-    hold: bool = False
-    """Whether to keep the connection after a success and return it in the outcome, instead of releasing it."""
-    block_s: float = 0.0
-    """Extra time allowed for the replies of blocking commands, added to both timeouts."""
-    needs_leader: bool = True
-    """Whether a new connection is dropped if its handshake shows that another node is the leader."""
-    reuse: bool = True
-    """Whether the connection may return to the pool afterwards."""
-
-
-@dataclass(frozen=True, slots=True)
-class Wait:
-    """An effect that sleeps for ``seconds``."""
-
-    seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class WaitFor:
-    """An effect that waits until another operation sets ``event``, which it does by its own deadline."""
-
-    event: Any
-
-
-Effect: TypeAlias = "Exchange | Wait | WaitFor"
-
-
-@dataclass(slots=True)
-class Outcome:
-    """The result of performing an effect."""
-
-    replies: Sequence[Any] = ()
-    """The replies in order. There may be fewer than requested if ``error`` is set."""
-    error: RaftKVError | None = None
-    sent: bool = True
-    """False if no part of the payload can have reached the node."""
-    connection: Any = None
-
-
-Flow: TypeAlias = Generator[Effect, Outcome, None]
-
-
-@dataclass(slots=True, eq=False)
-class Session:
-    """The client's side of a session: assigns sequence numbers to writes and tracks the unanswered ones."""
-
-    identity: bytes
-    acknowledged: int = 0
-    """The highest sequence number up to which nothing will be retried, so that the server may drop those replies."""
-    _next: int = 1
-    _outstanding: dict[int, None] = field(default_factory=dict)  # ascending: sequences are handed out in order
-    _lock: threading.Lock = field(default_factory=threading.Lock)
-
-    def take(self) -> int | None:
-        """Return the next sequence number, or None if another could exceed the number of replies the server caches."""
-        with self._lock:
-            sequence = self._next
-            if sequence - self.acknowledged > OUTSTANDING_MAX:
-                return None
-            self._next = sequence + 1
-            self._outstanding[sequence] = None
-            return sequence
-
-    def release(self, sequence: int) -> None:
-        """Record that ``sequence`` will not be retried."""
-        with self._lock:
-            self._outstanding.pop(sequence, None)
-            self.acknowledged = next(iter(self._outstanding), self._next) - 1
-
-
-@dataclass(slots=True, eq=False)
-class Request:
-    """One command or one transaction, with its retry state and eventually its reply."""
-
-    commands: Sequence[Sequence[bytes]]
-    kind: RequestKind
-    atomic: bool = False
-    """Whether the commands are wrapped in MULTI and EXEC."""
-    block_s: float = 0.0
-    """How long the command may block on the server. That time does not count against any deadline."""
-    reply: Any = None
-    """The server's reply; an exception instance if it failed."""
-    done: bool = False
-    in_doubt: bool = False
-    """Whether an attempt may have taken effect without returning a reply."""
-    session: Session | None = None
-    sequence: int = 0
-    block_until: float | None = None
-    """When the command's timeout ends, once it has been sent."""
-
-    @property
-    def replies(self) -> int:
-        """How many replies the server sends."""
-        return len(self.commands) + 2 if self.atomic else 1
-
-    def finish(self, reply: Any) -> None:
-        """Complete the request with ``reply``."""
-        self.release_sequence()
-        self.reply = reply
-        self.done = True
-
-    def release_sequence(self) -> None:
-        """Release the sequence number, if there is one, so that the server may drop the cached reply."""
-        if self.session is not None:
-            self.session.release(self.sequence)
-
-    def update_timeout(self, now: float, limit_s: float) -> None:
-        """Start a blocking command's timeout at its first attempt. Later ones send what is left, up to ``limit_s``."""
-        if self.block_until is None:
-            self.block_until = now + self.block_s
-        else:
-            self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
-            self.commands = [with_timeout(self.commands[0], min(self.block_s, limit_s))]
-
-    def may_block_at(self, now: float) -> bool:
-        """Return whether a blocking command that has been sent has any of its timeout left."""
-        return self.block_until is not None and now < self.block_until
-
-    def encode(self) -> bytes:
-        """Return the bytes to send for one attempt."""
-        argv, session = (b"EXEC",) if self.atomic else self.commands[0], self.session
-        if session is None:
-            last = _pack(tuple(argv))
-        else:
-            last = _pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
-        return b"".join([_MULTI, *map(_pack, map(tuple, self.commands)), last]) if self.atomic else last
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,7 +157,7 @@ class RetryBudget:
         """Reset the failure counts after a success."""
         self.failures = 0
         self._without_tls: set[str] = set()
-        self._hops_left = len(self._policy.nodes.known) + 1
+        self._hops_left = len(self._policy.topology.home.nodes.known) + 1
 
     def hop(self) -> bool:
         """Return whether to retry without backoff, which is allowed once per node and once more for the leader."""
@@ -321,7 +183,7 @@ class RetryBudget:
 
 
 class Policy:
-    """The state shared by all operations of one client: the known nodes, the leader and the session.
+    """The state shared by all operations of one client: the shards, with their nodes and sessions.
 
     Thread-safe: every update is made under a lock, which is never held across a ``yield``.
     """
@@ -334,15 +196,17 @@ class Policy:
         self.tls = Contexts(options)
         self.monotonic = monotonic
         self.rng = rng
-        self.nodes = Nodes(options.nodes, monotonic)
+        self.topology = Topology(options.nodes, monotonic)
         self.liveness = Liveness(options.attempt_timeout_s, monotonic)
         self._spreads_reads = options.reads != "linearizable"
-        self._session: Session | None = None
         self._new_event = new_event
-        self._opening: Any = None
-        """While a session is being opened, the event that is set afterwards."""
-        self._token = 0
+        self._tokens = ReadTokens()
         self._lock = threading.Lock()
+
+    @property
+    def nodes(self) -> Nodes:
+        """The nodes that serve the commands without keys: all nodes, unless the cluster is sharded."""
+        return self.topology.home.nodes
 
     # ---------------------------------------------------------------- connecting
     def hello(self) -> tuple[bytes, int]:
@@ -361,7 +225,8 @@ class Policy:
         return encode_commands(commands), len(commands)
 
     def check_handshake(self, address: str, replies: Sequence[Any]) -> bool:
-        """Check the handshake replies. Return False if the connection should be dropped because another node is leader.
+        """Check the handshake replies. Return False if the connection should be dropped because another node is leader,
+        or because the node belongs to a shard that is not in the map yet.
 
         A client with non-linearizable reads uses all nodes. Raises AuthError if authentication fails, NoLeaderError if
         the node cannot serve yet, NodeStoppedError if it has stopped permanently (after removal, for example), and
@@ -376,59 +241,63 @@ class Policy:
                 if reply is replies[1] and reply.code == "ERR" and isinstance(db := self.options.db, str) and db:
                     raise ResponseError(f"{reply}: the servers' databases setting has no database {db!r}")
                 raise reply
-        halted = self.nodes.learn(address, replies[-1])
+        halted = self.topology.learn(address, replies[-1])
         if halted:
             raise NodeStoppedError(f"{address} has stopped: {halted}")
-        return self.nodes.leader in {None, address} or self._spreads_reads
+        shard = self.topology.shard_at(address)
+        return shard is not None and (shard.nodes.leader in {None, address} or self._spreads_reads)
 
-    def read_after(self, token: int) -> None:
+    def read_after(self, token: int | str) -> None:
         """Make later reads see the writes that ``token`` covers. An older token has no effect."""
-        with self._lock:
-            self._token = max(self._token, token)
+        if self.options.reads == "token":
+            self._tokens.add(token)
 
-    def _note_failure(self, address: str, outcome: Outcome) -> None:
+    def _note_failure(self, shard: Shard, address: str, outcome: Outcome) -> None:
         """Deprioritize a node that is unreachable or silent. A broken connection alone is not held against the node."""
         error = outcome.error
+        shard.setbacks += 1
         if isinstance(error, NoAnswerError) or (isinstance(error, ConnectionLostError) and not outcome.sent):
-            self.nodes.failed(address)
+            shard.nodes.failed(address)
+            self.topology.doubt()  # its whole shard may have been removed
 
     # ---------------------------------------------------------------- operations
     def run(self, requests: Sequence[Request]) -> Flow:
         """Run ``requests`` in order until each is ``done``. Errors are stored as replies, not raised."""
-        budget = RetryBudget(self)
-        waiting = requests
+        budget, topology, waiting = RetryBudget(self), self.topology, requests
         try:
             if len(requests) == 1 and requests[0].block_s:
                 yield from self._pin_stream_ids(requests[0], budget)
-            while waiting:
-                chunk, later = _split(waiting)
-                for request in chunk:
-                    if request.kind is _WRITE and request.session is None and not self._take(request):
-                        yield from self._await_sequence(request, chunk, budget)
-                        if request.done:  # no session could be opened, which has failed the whole chunk
-                            waiting = later
-                            break
-                else:
-                    waiting = (yield from self._attempt(chunk, budget)) + later
-                    if later and waiting[0] is later[0]:
-                        budget.renew()
+            while waiting and not topology.sharded:
+                waiting = yield from self._attempt(budget, topology.first, waiting)
+            if waiting:
+                yield from self._router(budget).run(waiting)
         except BaseException:
             for request in requests:
                 request.release_sequence()
+                request.in_doubt |= request.session is not None and not request.done  # the caller may run it again
             raise
 
-    def _attempt(self, chunk: Sequence[Request], budget: RetryBudget) -> Generator[Effect, Outcome, list[Request]]:
-        """Send ``chunk`` once and process the replies. Return the requests to send again, after any backoff."""
-        began = self.monotonic()
+    def _router(self, budget: RetryBudget) -> Router:
+        return Router(self.topology, self._tokens, self.rng, partial(self._attempt, budget), budget.backoff_s)
+
+    def _attempt(
+        self, budget: RetryBudget, shard: Shard, waiting: Sequence[Request]
+    ) -> Generator[Effect, Outcome, list[Request]]:
+        """Send as many requests as fit in one exchange. Return those that are not done, after any backoff."""
+        chunk, later = _split(waiting)
+        for request in chunk:
+            if request.kind is _WRITE and request.session is None and not _take(shard, request):
+                yield from self._await_sequence(shard, request, chunk, budget)
+                if request.done or request.session is None:
+                    return [request for request in waiting if not request.done]
+        began, nodes = self.monotonic(), shard.nodes
         left_s = budget.until - began
         if left_s <= 0:
             self._give_up(chunk, budget)
-            return []
+            return later
         spread = self._spreads_reads and all(request.kind is RequestKind.READ for request in chunk)
-        address = self.nodes.pick(spread=spread)
-        parts = (
-            [_pack((b"READ", b"AT", b"LEAST", b"%d" % self._token))] if spread and self.options.reads == "token" else []
-        )
+        address = nodes.pick(spread=spread)
+        parts = [pack(self._tokens.command(max(0, shard.number)))] if spread and self.options.reads == "token" else []
         first = count = len(parts)
         blocking, block_s, is_retried_pop = None, 0.0, False
         for request in chunk:
@@ -439,88 +308,128 @@ class Policy:
                 block_s += request.block_s
             parts.append(request.encode())
             count += request.replies
-        if check := began > self.nodes.check_at:
-            parts.append(_STATUS)
+        if check := began > nodes.check_at:
+            parts.append(PACKED_STATUS)
             count += 1
         exchange = Exchange(address, b"".join(parts), count, self.options.attempt_timeout_s, left_s)
         if blocking is not None:
             # Close the connection after a retried pop, which makes the cluster forget that pop. Otherwise, below cluster
             # version 5, a delayed copy of the request could undo it.
             exchange.block_s, exchange.reuse = block_s, not blocking.in_doubt
+        if shard.number < 0:
+            exchange.needs_leader = False
         outcome = yield exchange
         if blocking is not None and outcome.sent and blocking.may_block_at(began):
             self._credit_blocked_time(budget, outcome, address, began, block_s)
-        pending = self._handle_outcome(chunk, outcome, first, address, budget)
         if check and len(outcome.replies) == count:
-            self.nodes.learn(address, outcome.replies[-1])
+            self.topology.learn(address, outcome.replies[-1])
+        pending = self._handle_outcome(shard, chunk, outcome, first, address, budget)
         if pending:
-            try_other_node = outcome.error is not None or self.nodes.leader not in {None, address}
+            is_moved = self.topology.sharded and _is_redirect(budget.last_error)
+            try_other_node = outcome.error is not None or nodes.leader not in {None, address} or is_moved
             if not (try_other_node and budget.hop()):
                 yield Wait(budget.backoff_s())
         elif is_retried_pop and chunk[0].reply is None and chunk[0].may_block_at(self.monotonic()):
             budget.renew()
-            return [_start_over(chunk[0])]
-        return pending
+            return [_start_over(chunk[0]), *later]
+        elif later:
+            budget.renew()
+        return pending + later
 
     def _handle_outcome(
-        self, chunk: Sequence[Request], outcome: Outcome, at: int, address: str, budget: RetryBudget
+        self, shard: Shard, chunk: Sequence[Request], outcome: Outcome, at: int, address: str, budget: RetryBudget
     ) -> list[Request]:
         """Give the requests their replies, which start at index ``at``. Return the requests that are not done."""
-        replies, pending = outcome.replies, []
+        replies, pending, moved = outcome.replies, [], []
         for request in chunk:
             end = at + request.replies
-            if end <= len(replies):
-                reply = _decisive(replies[at:end]) if request.atomic else replies[at]
+            if end > len(replies):
+                if outcome.sent:
+                    self._handle_lost_reply(request, outcome.error)
+            elif not (request.spans_shards and self._missed_shards(request, address, replies[at:end])):
+                reply = replies[at] if end == at + 1 else request.reply_among(replies[at:end])
                 if isinstance(reply, ResponseError):
-                    self._handle_error_reply(request, reply, address, budget)
+                    is_queueing = request.atomic and reply is not replies[at + len(request.commands) + 1]
+                    self._handle_error_reply(shard, request, reply, address, budget, is_queueing=is_queueing)
+                    if _is_redirect(reply) and not request.in_doubt:
+                        moved.append(request)
                 else:
                     request.finish(reply)
-            elif outcome.sent:
-                self._handle_lost_reply(request, outcome.error)
             if not request.done:
                 pending.append(request)
             at = end
+        if moved and len(chunk) > 1 and self.topology.sharded:
+            pending = keep_slot_order(chunk, moved)
         if outcome.error is None:
             return pending
         budget.last_error = outcome.error
         if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(address, outcome.error):
             for request in pending:
-                _fail_rejected(request, outcome.error)
+                request.reject(outcome.error)
             return []
-        self._note_failure(address, outcome)
+        self._note_failure(shard, address, outcome)
         return pending
 
-    def _handle_error_reply(self, request: Request, reply: ResponseError, address: str, budget: RetryBudget) -> None:
-        """Complete ``request`` with an error, or leave it pending for a retry."""
+    def _missed_shards(self, request: Request, address: str, replies: Sequence[Any]) -> bool:
+        """Return whether a command for all keys has reached only one shard, because the cluster has become sharded.
+
+        Its reply is then treated as lost, so that this shard's part of a write is not repeated.
+        """
+        if not isinstance(replies[-1], dict) or b"shard" not in replies[-1]:
+            return False
+        self.topology.learn(address, replies[-1])
+        request.in_doubt = request.kind is _WRITE
+        return True
+
+    def _handle_error_reply(
+        self,
+        shard: Shard,
+        request: Request,
+        reply: ResponseError,
+        address: str,
+        budget: RetryBudget,
+        *,
+        is_queueing: bool,
+    ) -> None:
+        """Complete ``request`` with an error, or leave it pending for a retry.
+
+        ``is_queueing`` means that a command inside MULTI got the error, so that the session was not consulted.
+        """
         code = reply.code
         if code in _REFUSED:
             budget.last_error = reply
-            self._redirected(reply, address)
+            self._redirected(shard, request, reply, address)
+            if self.topology.sharded and not is_queueing and is_stored_refusal(reply):
+                request.leave_session()
         elif request.in_doubt and _FULL in str(reply):
             budget.last_error = reply
         elif code in _IN_DOUBT:
             budget.last_error = reply
-            self.nodes.failed(address)  # it stopped, or has just lost its leadership
+            shard.nodes.failed(address)  # it stopped, or has just lost its leadership
             self._handle_lost_reply(request, reply)
         elif code == "SESSIONEXPIRED" and request.session is not None:
-            self._expired(request, reply)
+            if self.topology.shard_at(address) is shard:  # else a redirect led there before the map was known
+                _expired(shard, request, reply)
         elif code == PartialError.code:
             request.finish(PartialError(reply.message))
         elif code in _NO_ACCESS:
-            _fail_rejected(request, AuthError(reply.message, code=code))
+            request.reject(AuthError(reply.message, code=code))
         else:
-            request.finish(reply)
+            request.finish(_typed(reply))
 
-    def _redirected(self, reply: ResponseError, address: str) -> None:
-        words = reply.message.split()
-        if reply.code == "MOVED" and len(words) == 2 and words[1].rpartition(":")[2].isdigit():
-            host, _, port = words[1].rpartition(":")
-            host = host or address.rpartition(":")[0]  # an empty host means the host that replied
-            self.nodes.set_leader(
-                f"[{host}]:{port}" if ":" in host.strip("[]") and host[0] != "[" else f"{host}:{port}"
-            )
-        elif reply.code != "TRYAGAIN":
-            self.nodes.forget_leader(address)
+    def _redirected(self, shard: Shard, request: Request, reply: ResponseError, address: str) -> None:
+        shard.setbacks += 1
+        target = redirect_target(reply, address)
+        if target is None:
+            if reply.code != "TRYAGAIN":
+                shard.nodes.forget_leader(address)
+        elif self.topology.sharded:
+            request.slot = target[0]
+            self.topology.redirected(shard, *target)
+        elif target[1] == address:  # only a shard redirects to itself
+            shard.nodes.check_soon()
+        else:  # if that node belongs to another shard, its handshake says so
+            shard.nodes.set_leader(target[1])
 
     def _handle_lost_reply(self, request: Request, error: RaftKVError | None) -> None:
         """Handle a missing reply, or a reply that says the outcome is unknown."""
@@ -549,9 +458,11 @@ class Policy:
         lookups = [
             Request([[b"XREVRANGE", key, b"+", b"-", b"COUNT", b"1"]], RequestKind.READ) for key in keys.values()
         ]
-        while pending := [lookup for lookup in lookups if not lookup.done]:
-            if not (yield from self._attempt(_split(pending)[0], budget)):
-                budget.renew()
+        pending: Sequence[Request] = lookups
+        while pending and not self.topology.sharded:
+            pending = yield from self._attempt(budget, self.topology.first, pending)
+        yield from self._router(budget).run(pending)
+        budget.renew()
         for at, lookup in zip(keys, lookups, strict=True):
             if isinstance(lookup.reply, list):  # XREAD itself reports any error that also affects it
                 argv[at] = lookup.reply[0][0] if lookup.reply else b"0-0"
@@ -565,7 +476,7 @@ class Policy:
             budget.until = self.monotonic() + self.options.deadline_s
             budget.renew()
         elif not isinstance(outcome.error, NoAnswerError) and not any(
-            isinstance(reply, ResponseError) for reply in outcome.replies
+            isinstance(reply, ResponseError) and not _is_redirect(reply) for reply in outcome.replies
         ):
             budget.until += min(block_s, self.monotonic() - began)
 
@@ -574,7 +485,7 @@ class Policy:
         if not self.liveness.start_probe(address):
             return None
         timeout_s = self.options.attempt_timeout_s
-        return Exchange(address, _STATUS, 1, timeout_s, timeout_s, needs_leader=False)
+        return Exchange(address, PACKED_STATUS, 1, timeout_s, timeout_s, needs_leader=False)
 
     def record_probe(self, address: str, outcome: Outcome) -> None:
         """Record the outcome of :meth:`liveness_probe`."""
@@ -584,51 +495,34 @@ class Policy:
             self.liveness.record_failure(address)
 
     # ---------------------------------------------------------------- the session
-    def _await_sequence(self, request: Request, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
-        """Open a session, or wait while another operation does, until ``request`` has a sequence number or is done."""
-        while not request.done and not self._take(request):
+    def _await_sequence(self, shard: Shard, request: Request, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
+        """Give ``request`` a sequence number, after opening a session or waiting while another operation does.
+
+        It gets none if the attempt to open one fails. If that failure is final, all of ``chunk`` gets the error.
+        """
+        while not _take(shard, request):
             with self._lock:
-                others = self._opening
+                others = shard.opening
                 if others is None:
-                    self._opening = own = self._new_event()
+                    shard.opening = own = self._new_event()
             if others is not None:
                 yield WaitFor(others)
                 continue
+            opening = Request([[b"RAFT.SESSION", b"OPEN"]], RequestKind.READ)  # safe to retry: unused sessions expire
             try:
-                yield from self._open(chunk, budget)
+                yield from self._attempt(budget, shard, [opening])
+                if isinstance(opening.reply, bytes):
+                    shard.session = Session(opening.reply, shard.number)
             finally:
-                self._opening = None
+                shard.opening = None
                 own.set()
-
-    def _open(self, chunk: Sequence[Request], budget: RetryBudget) -> Flow:
-        """Open a session. On failure, complete all of ``chunk`` with the error."""
-        opening = Request([[b"RAFT.SESSION", b"OPEN"]], RequestKind.READ)  # safe to retry: an unused session expires
-        while not opening.done:
-            yield from self._attempt([opening], budget)
-        budget.renew()
-        if isinstance(opening.reply, Exception):
-            for request in chunk:
-                request.finish(opening.reply)
-            return
-        with self._lock:
-            self._session = Session(opening.reply)
-
-    def _take(self, request: Request) -> bool:
-        """Give ``request`` a sequence number. Return False if that needs a new session."""
-        session = self._session
-        if session is None or (sequence := session.take()) is None:
-            return False
-        request.session, request.sequence = session, sequence
-        return True
-
-    def _expired(self, request: Request, reply: ResponseError) -> None:
-        with self._lock:
-            if self._session is request.session:
-                self._session = None
-        request.release_sequence()
-        request.session = None
-        if request.in_doubt:
-            request.finish(SessionExpiredError(reply.message))
+            if not opening.done:
+                return
+            budget.renew()
+            if isinstance(opening.reply, RaftKVError):
+                for failed in chunk:
+                    failed.reject(opening.reply)
+                return
 
     # ---------------------------------------------------------------- watched transactions
     def watch(self, request: Request) -> Generator[Effect, Outcome, tuple[str, Any]]:
@@ -639,22 +533,39 @@ class Policy:
             if left_s <= 0:
                 self._give_up([request], budget)
                 raise request.reply
-            address = self.nodes.pick()
+            shard = self.topology.first
+            if self.topology.sharded:
+                router = self._router(budget)
+                if (error := (yield from router.refresh())) is not None:
+                    raise error
+                shard = router.owner(request)
+            address = shard.nodes.pick()
             outcome = yield Exchange(address, request.encode(), 1, self.options.attempt_timeout_s, left_s, hold=True)
-            self._handle_outcome([request], outcome, 0, address, budget)
+            self._handle_outcome(shard, [request], outcome, 0, address, budget)
             if outcome.connection is not None:
                 return address, outcome.connection
             if request.done:
                 raise request.reply
             yield Wait(budget.backoff_s())
 
-    def run_pinned(self, request: Request, address: str, connection: Any) -> Generator[Effect, Outcome, bool]:
+    def run_pinned(
+        self, request: Request, address: str, connection: Any, watched: Sequence[bytes] = ()
+    ) -> Generator[Effect, Outcome, bool]:
         """Run ``request`` once on a held connection. It cannot be retried, because the watches belong to that
         connection.
 
         Failures are definite, except that a writing EXEC may have taken effect. Return whether EXEC completed, which
         leaves the connection without watches.
         """
+        if self.topology.sharded and watched:
+            is_foreign = request.spans_shards or slot_of(request.commands) not in {None, key_slot(watched[0])}
+            if is_foreign and request.atomic:
+                request.finish(CrossSlotError("CROSSSLOT a transaction's keys must share the watched keys' hash tag"))
+                return False
+            if is_foreign:  # a read of a key that is not watched
+                yield from self.run([request])
+                return False
+        shard = self.topology.shard_at(address) or self.topology.first
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s
         outcome = yield Exchange(
             address,
@@ -667,21 +578,24 @@ class Policy:
             block_s=request.block_s,
         )
         if outcome.error is None:
-            reply = _decisive(outcome.replies)
+            reply = request.reply_among(outcome.replies)
+            if request.spans_shards and self._missed_shards(request, address, outcome.replies):
+                request.reject(NoLeaderError("the cluster has become sharded, and the command reached only one shard"))
+                return False
             if request.atomic and reply is None:
                 reply = WatchError()
             elif isinstance(reply, ResponseError) and reply.code in _REFUSED:
-                self._redirected(reply, address)
+                self._redirected(shard, request, reply, address)
                 reply = NoLeaderError(f"the transaction did not happen: {reply}")
             elif isinstance(reply, ResponseError) and reply.code in _IN_DOUBT:
-                self.nodes.failed(address)
+                shard.nodes.failed(address)
                 if request.kind is RequestKind.WRITE:
                     reply = UnknownOutcomeError(f"the transaction may have taken effect: {reply}")
                 else:
                     reply = NoLeaderError(f"the transaction did not happen: {reply}")
-            request.finish(reply)
-            return request.atomic and not isinstance(outcome.replies[-1], ResponseError)
-        self._note_failure(address, outcome)
+            request.finish(_typed(reply) if isinstance(reply, ResponseError) else reply)
+            return request.atomic and not isinstance(outcome.replies[len(request.commands) + 1], ResponseError)
+        self._note_failure(shard, address, outcome)
         if outcome.sent and request.kind is RequestKind.WRITE:
             request.finish(UnknownOutcomeError(f"the transaction may have taken effect: {outcome.error}"))
         else:
@@ -713,15 +627,27 @@ def _start_over(request: Request) -> Request:
     return request
 
 
-def _fail_rejected(request: Request, error: RaftKVError) -> None:
-    """Fail a request whose connection was rejected. If an earlier attempt is in doubt, the outcome stays unknown."""
-    doubt = UnknownOutcomeError(f"the command may have taken effect, and its reply cannot be retrieved: {error}")
-    request.finish(doubt if request.in_doubt else error)
+def _take(shard: Shard, request: Request) -> bool:
+    """Give ``request`` a sequence number of the shard's session. Return False if that needs a new session."""
+    session = shard.session
+    if session is None or (sequence := session.take()) is None:
+        return False
+    request.session, request.sequence = session, sequence
+    return True
 
 
-def _decisive(replies: Sequence[Any]) -> Any:
-    """Return the first error among a transaction's replies, which is why EXEC failed, or else EXEC's reply."""
-    for reply in replies:
-        if isinstance(reply, ResponseError):
-            return reply
-    return replies[-1]
+def _expired(shard: Shard, request: Request, reply: ResponseError) -> None:
+    if shard.session is request.session:
+        shard.session = None
+    if request.in_doubt:
+        request.finish(SessionExpiredError(reply.message))
+    else:
+        request.leave_session()
+
+
+def _is_redirect(reply: object) -> bool:
+    return isinstance(reply, ResponseError) and reply.code == "MOVED"
+
+
+def _typed(reply: ResponseError) -> ResponseError:
+    return CrossSlotError(str(reply)) if reply.code == "CROSSSLOT" else reply

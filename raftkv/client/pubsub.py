@@ -12,6 +12,7 @@ import inspect
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Self, TypeAlias
 
@@ -20,7 +21,10 @@ from raftkv.client.conversion import Word, Words, convert_reply, flatten, to_byt
 from raftkv.client.errors import ClosedError
 from raftkv.client.policy import Policy
 from raftkv.client.receivers import AsyncReceiver, BlockingReceiver
+from raftkv.client.subscription import Link, Subscription
+from raftkv.client.topology import READ_MAP
 from raftkv.errors import CommandError, RaftKVError
+from raftkv.protocol.slots import key_slot
 
 PubSubMessage: TypeAlias = dict[str, Any]
 """A dict with the keys ``type``, ``pattern``, ``channel`` and ``data``."""
@@ -29,18 +33,69 @@ POLL_S: Final = 0.05
 _SUBSCRIBED_BY: Final = {b"message": b"subscribe", b"pmessage": b"psubscribe", b"smessage": b"ssubscribe"}
 
 
-class _PubSubState(ChannelState[tuple[PubSubMessage, Handler | None]]):
-    """The sans-I/O part of :class:`PubSub` and :class:`AsyncPubSub`."""
+class _PubSubLink(ChannelState):
+    """One connection of a ``PubSub``. All of them add their events to one queue."""
+
+    def __init__(self, policy: Policy, shard: int | None, arrived: deque[Any]) -> None:
+        super().__init__(policy, shard)
+        self._arrived = arrived
+
+    @property
+    def needs_io(self) -> bool:
+        return any(self._active.values()) or bool(self._unsent or self._unconfirmed or self._misplaced)
+
+    def take_misplaced(self) -> list[ChannelCommand]:
+        """Return the subscriptions that belong elsewhere, once the slot map that says where has arrived."""
+        if not self._misplaced or any(item.name == READ_MAP[0] for item in (*self._unsent, *self._unconfirmed)):
+            return []
+        commands, self._misplaced = list(self._misplaced), deque()
+        return commands
+
+    def relocations(self) -> list[ChannelCommand]:
+        """Return the subscriptions that were confirmed once, and are now on their way from or to this link."""
+        commands = [*self._misplaced.copy(), *self._unsent.copy(), *self._unconfirmed.copy()]
+        return [command for command in commands if command.is_relocated and not command.done]
+
+    def cancel_relocation(self, channel: bytes) -> None:
+        for command in self._misplaced:
+            if command.is_relocated:
+                command.targets.pop(channel, None)
+
+    def abort_commands(self, error: RaftKVError) -> None:
+        self._budget = None
+        for queue in (self._unconfirmed, self._unsent, self._misplaced):
+            while queue:
+                command = queue.popleft()
+                if command.is_relocated:  # the next connection restores it
+                    self._active[command.name] |= command.targets
+                command.error, command.done = error, True
+
+    def _on_event(self, kind: bytes, content: Sequence[Any]) -> None:
+        handler = self._active[_SUBSCRIBED_BY[kind]].get(content[0]) if kind in _SUBSCRIBED_BY else None
+        self._arrived.append((kind, content if kind == b"pmessage" else [None, *content], handler))
+
+
+class _PubSubState(Subscription[tuple[PubSubMessage, Handler | None]]):
+    """The sans-I/O part of :class:`PubSub` and :class:`AsyncPubSub`.
+
+    One link carries all subscriptions, except that on a sharded cluster each shard channel is on a link to its shard.
+    """
 
     def __init__(self, policy: Policy, *, decode: bool, ignore_subscribe_messages: bool) -> None:
-        super().__init__(policy, decode=decode)
+        self._policy = policy
+        self._decode = decode
         self.ignore_subscribe_messages = ignore_subscribe_messages
         self._closing = False
+        self._arrived: deque[Any] = deque()
+        self._main = _PubSubLink(policy, None, self._arrived)
+        self._by_shard: dict[int | None, _PubSubLink] = {None: self._main}
+        self._unrouted: deque[ChannelCommand] = deque()
+        """The callers' commands for shard channels. Only the holder of the I/O lock may choose their links."""
 
     @property
     def subscribed(self) -> bool:
         """Whether there is any subscription."""
-        return any(self._active.values())
+        return any(map(self._subscriptions, SUBSCRIBE_COMMAND.values()))
 
     @property
     def channels(self) -> dict[Any, Handler | None]:
@@ -58,49 +113,81 @@ class _PubSubState(ChannelState[tuple[PubSubMessage, Handler | None]]):
         return self._handlers(b"ssubscribe")
 
     def _handlers(self, name: bytes) -> dict[Any, Handler | None]:
-        return {key.decode() if self._decode else key: value for key, value in self._active[name].copy().items()}
+        return {key.decode() if self._decode else key: value for key, value in self._subscriptions(name).items()}
+
+    def _subscriptions(self, name: bytes) -> dict[bytes, Handler | None]:
+        """Return what a subscribe command has added, including the shard channels that are between two links."""
+        found: dict[bytes, Handler | None] = {}
+        for link in list(self._by_shard.values()):
+            found |= link._active[name]
+            for command in link.relocations() if name == b"ssubscribe" else ():
+                found |= command.targets
+        return found
 
     def _queue(self, name: bytes, args: Iterable[Words], handlers: Mapping[str, Handler]) -> ChannelCommand:
         targets: dict[bytes, Handler | None] = dict.fromkeys(map(to_bytes, flatten(args)))
         targets |= {key.encode(): handler for key, handler in handlers.items()}
-        if not targets and name in self._active:
+        if not targets and name in SUBSCRIBE_COMMAND.values():
             raise CommandError("name at least one channel or pattern")
         if not targets and name in SUBSCRIBE_COMMAND:
-            targets = self._active[SUBSCRIBE_COMMAND[name]].copy()
+            targets = self._subscriptions(SUBSCRIBE_COMMAND[name])
         command = ChannelCommand(name, targets, from_caller=True, done=not targets and name != PING)
         if not command.done:
-            self._unsent.append(command)
+            (self._unrouted if name in {b"ssubscribe", b"sunsubscribe"} else self._main._unsent).append(command)
         return command
+
+    def _links(self) -> Sequence[Link]:
+        for link in list(self._by_shard.values()):
+            for command in link.take_misplaced():
+                self._route(command)
+        while self._unrouted:
+            self._route(self._unrouted.popleft())
+        return [link for link in self._by_shard.values() if link.needs_io] or [self._main]
+
+    def _route(self, command: ChannelCommand) -> None:
+        """Queue a command for shard channels on their links. A sharded cluster gets one command per channel."""
+        if not self._policy.topology.has_map:
+            self._main._unsent.append(command)
+            return
+        for part in command.split():
+            link = self._link_of(next(iter(part.targets)))
+            if part.name == b"sunsubscribe":
+                for other in self._by_shard.values():
+                    other.cancel_relocation(next(iter(part.targets)))
+            link._unsent.append(part)
+
+    def _link_of(self, channel: bytes) -> _PubSubLink:
+        """Return the link that has a shard channel, or else the link to the channel's owner."""
+        for link in self._by_shard.values():
+            if channel in link._active[b"ssubscribe"]:
+                return link
+        shard = self._policy.topology.owner(key_slot(channel)).number
+        if shard not in self._by_shard:
+            self._by_shard[shard] = _PubSubLink(self._policy, shard, self._arrived)
+        return self._by_shard[shard]
 
     @property
     def _needs_io(self) -> bool:
-        return not self._closing and bool(self.subscribed or self._unsent or self._unconfirmed)
+        links = list(self._by_shard.values())
+        return not self._closing and bool(self._unrouted or any(link.needs_io for link in links))
 
     def _raise_failure(self) -> None:
         """If reconnecting has failed, fail the pending commands and raise the error. The next call tries again."""
-        failure, self._failure = self._failure, None
-        if failure is not None:
-            self._abort_commands(failure)
-            raise failure
-
-    def _abort_commands(self, error: RaftKVError) -> None:
-        self._budget = None
-        for queue in (self._unconfirmed, self._unsent):
-            while queue:
-                command = queue.popleft()
-                command.error, command.done = error, True
+        for link in self._by_shard.values():
+            failure, link._failure = link._failure, None
+            if failure is not None:
+                link.abort_commands(failure)
+                raise failure
 
     def _reset(self) -> None:
-        self._disconnect()
-        self._abort_commands(ClosedError("the PubSub was closed"))
-        for targets in self._active.values():
-            targets.clear()
+        self._links()
+        for link in self._by_shard.values():
+            link._disconnect()
+            link.abort_commands(ClosedError("the PubSub was closed"))
+            for targets in link._active.values():
+                targets.clear()
         self._arrived.clear()
         self._closing = False
-
-    def _on_event(self, kind: bytes, content: Sequence[Any]) -> None:
-        handler = self._active[_SUBSCRIBED_BY[kind]].get(content[0]) if kind in _SUBSCRIBED_BY else None
-        self._arrived.append((kind, content if kind == b"pmessage" else [None, *content], handler))
 
     def _take(self) -> tuple[PubSubMessage, Handler | None]:
         kind, content, handler = self._arrived.popleft()
@@ -194,7 +281,7 @@ class PubSub(BlockingReceiver[tuple[PubSubMessage, Handler | None]], _PubSubStat
         self.close()
 
     def _confirm(self, command: ChannelCommand) -> None:
-        while not command.done:
+        while not command.is_settled():
             self._poll(POLL_S, command)
         if command.error is not None:
             raise command.error
@@ -204,7 +291,7 @@ class PubSub(BlockingReceiver[tuple[PubSubMessage, Handler | None]], _PubSubStat
             time.sleep(limit_s)
         elif self._io.acquire(timeout=limit_s):
             try:
-                if self._needs_io and not (awaited.done if awaited else self._arrived):
+                if self._needs_io and not (awaited.is_settled() if awaited else self._arrived):
                     self._raise_failure()
                     self._step(limit_s)
             finally:
@@ -321,7 +408,7 @@ class AsyncPubSub(AsyncReceiver[tuple[PubSubMessage, Handler | None]], _PubSubSt
         await self.aclose()
 
     async def _confirm(self, command: ChannelCommand) -> None:
-        while not command.done:
+        while not command.is_settled():
             await self._poll(POLL_S, command)
         if command.error is not None:
             raise command.error
@@ -331,7 +418,7 @@ class AsyncPubSub(AsyncReceiver[tuple[PubSubMessage, Handler | None]], _PubSubSt
             await asyncio.sleep(limit_s)
             return
         async with self._io:
-            if self._needs_io and not (awaited.done if awaited else self._arrived):
+            if self._needs_io and not (awaited.is_settled() if awaited else self._arrived):
                 self._raise_failure()
                 await self._step(limit_s)
 

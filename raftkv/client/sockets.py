@@ -7,12 +7,13 @@ import select
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from ssl import SSLContext, SSLWantReadError, SSLWantWriteError
 from typing import Any, Final, TypeVar
 
+from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError, TlsError
-from raftkv.client.policy import Exchange, Outcome, Policy
+from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots, Waiter
 from raftkv.client.tls import check_tls_required
 from raftkv.errors import BusyError, NoLeaderError, ProtocolError, RaftKVError
@@ -129,6 +130,9 @@ class Connection:
         except (OSError, ProtocolError) as error:
             raise connection_error(self._address, error) from error
 
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
     def stale(self) -> bool:
         """Return whether an idle connection is readable, which means end of file or an unsolicited reply."""
         return bool(self._readable.poll(0))
@@ -145,6 +149,20 @@ class Connection:
             return operation(argument)
         finally:
             self._socket.setblocking(False)
+
+
+def wait_readable(connections: Sequence[Connection], timeout_s: float) -> list[Connection]:
+    """Wait up to ``timeout_s`` until any of ``connections`` has something to receive, and return those that do."""
+    poller, by_descriptor = select.poll(), {connection.fileno(): connection for connection in connections}
+    if -1 in by_descriptor:  # closed, which receiving reports
+        return [by_descriptor[-1]]
+    for descriptor in by_descriptor:
+        poller.register(descriptor, select.POLLIN)
+    return [by_descriptor[descriptor] for descriptor, _ in poller.poll(timeout_s * 1000)]
+
+
+def _until(effect: Exchange) -> float:
+    return time.monotonic() + min(effect.timeout_s, effect.wait_s)
 
 
 class Pool:
@@ -188,6 +206,33 @@ class Pool:
         finally:
             if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
+
+    def perform_all(self, effects: Sequence[Exchange]) -> list[Outcome]:
+        """Perform several exchanges, sending to all nodes before reading from any, so that they work concurrently.
+
+        Those without an idle connection follow one at a time: waiting for one while holding others could deadlock.
+        """
+        outcomes: dict[int, Outcome] = {}
+        held: dict[int, Connection] = {}
+        try:
+            for at, effect in enumerate(effects):
+                with self._lock:
+                    idle = None if effect.block_s else self._slots.take_idle(effect.address)
+                if idle is not None and idle.stale():
+                    self.release(effect.address, idle, reusable=False)
+                elif idle is not None:
+                    held[at] = idle
+                    outcomes[at] = idle.exchange(effect.payload, 0, _until(effect))
+            for at, connection in list(held.items()):
+                effect = effects[at]
+                if outcomes[at].error is None:
+                    outcome = connection.exchange(b"", effect.replies, _until(effect))
+                    outcomes[at] = excuse_short_timeout(outcome, effect.wait_s, effect.timeout_s)
+                self.release(effect.address, held.pop(at), reusable=outcomes[at].error is None)
+        finally:
+            for at, connection in held.items():
+                self.release(effects[at].address, connection, reusable=False)
+        return [outcomes.get(at) or self.perform(effect) for at, effect in enumerate(effects)]
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Sequence
 from ssl import SSLContext
 from typing import Any
 
+from raftkv.client.effects import Exchange, Outcome
 from raftkv.client.errors import ClosedError, ConnectionLostError, NoAnswerError
-from raftkv.client.policy import Exchange, Outcome, Policy
+from raftkv.client.policy import Policy
 from raftkv.client.pool import Slots
 from raftkv.client.sockets import READ_BYTES, connection_error, excuse_short_timeout, split_address, surplus_outcome
 from raftkv.client.tls import check_tls_required
@@ -125,6 +127,15 @@ class Connection:
         except (OSError, ProtocolError) as error:
             raise connection_error(self._address, error) from error
 
+    @property
+    def is_readable(self) -> bool:
+        """Whether :meth:`receive` would not wait."""
+        return bool(self._inbox.data) or self._inbox.error is not None
+
+    def wake_on_input(self, future: asyncio.Future[None]) -> None:
+        """Complete ``future`` when the connection becomes readable."""
+        self._inbox.waiter = future
+
     def stale(self) -> bool:
         """Return whether the server has closed an idle connection."""
         return self._inbox.error is not None or self._transport.is_closing()
@@ -139,6 +150,16 @@ class Connection:
     def __del__(self) -> None:
         if not self._transport.is_closing():  # the loop would keep the socket of a forgotten client open
             self.close()
+
+
+async def wait_readable(connections: Sequence[Connection], timeout_s: float) -> list[Connection]:
+    """Wait up to ``timeout_s`` until any of ``connections`` has something to receive, and return those that do."""
+    if not any(connection.is_readable for connection in connections):
+        woken = asyncio.get_running_loop().create_future()
+        for connection in connections:
+            connection.wake_on_input(woken)
+        await asyncio.wait([woken], timeout=timeout_s)
+    return [connection for connection in connections if connection.is_readable]
 
 
 class Pool:
@@ -182,6 +203,15 @@ class Pool:
         finally:
             if not held:
                 self._release(slots, effect.address, connection, reusable=reusable)
+
+    async def perform_all(self, effects: Sequence[Exchange]) -> list[Outcome]:
+        """Perform several exchanges concurrently."""
+        tasks = [asyncio.ensure_future(self.perform(effect)) for effect in effects]
+        try:
+            return await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
 
     def release(self, address: str, connection: Connection, *, reusable: bool) -> None:
         """Return a held connection to the pool, or close it if it is not reusable."""

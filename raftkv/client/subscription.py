@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
-from raftkv.client.errors import ConnectionLostError, NoAnswerError, TlsError
+from raftkv.client.errors import ConnectionLostError, NoAnswerError, ResponseError, TlsError
+from raftkv.client.nodes import Nodes
 from raftkv.client.policy import Policy, RetryBudget
+from raftkv.client.tls import check_tls_required
+from raftkv.client.topology import READ_MAP
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.encoder import encode_commands
 
@@ -22,15 +24,46 @@ _RETRYABLE: Final = frozenset({"CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", 
 
 
 class Subscription(ABC, Generic[Event]):
-    """The state shared by change streams and pub/sub. :mod:`raftkv.client.receivers` performs its I/O."""
+    """A source of events, which arrive on one link per shard."""
+
+    @abstractmethod
+    def _links(self) -> Sequence[Link]:
+        """Return the links that need I/O before there can be another event. There is at least one."""
+
+    @abstractmethod
+    def _take(self) -> Event:
+        """Remove and return the oldest buffered event."""
+
+
+class EventStream(Subscription[Event]):
+    """A subscription that is fixed when it is created, and read through an iterator."""
+
+    @abstractmethod
+    def _has_event(self) -> bool:
+        """Return whether :meth:`_take` can be called."""
+
+    @abstractmethod
+    def _has_started(self) -> bool:
+        """Return whether the cluster has confirmed the subscription."""
+
+    @abstractmethod
+    def _fail(self, error: RaftKVError) -> None:
+        """Close all links. ``error`` is raised once the buffered events have been taken."""
+
+
+class Link(ABC):
+    """One connection of a change stream or of pub/sub. :mod:`raftkv.client.receivers` performs its I/O."""
 
     _subject: str
     """What the subscription delivers, for error messages."""
 
-    def __init__(self, policy: Policy, *, decode: bool) -> None:
+    def __init__(self, policy: Policy, shard: int | None = None) -> None:
+        """Connect to a node of ``shard``, or of any shard."""
         self._policy = policy
-        self._decode = decode
-        self._arrived: deque[Any] = deque()
+        self._shard = shard
+        self._reads_map = False
+        """Whether the handshake of this connection asks for the slot map."""
+        self._handshake_length = 0
         self._address = ""
         self._connection: Any = None
         self._handshake_replies: list[Any] = []
@@ -55,13 +88,48 @@ class Subscription(ABC, Generic[Event]):
     def _on_replies(self, replies: Iterable[Any]) -> None:
         """Process replies and push messages. Raises RaftKVError if the connection is no longer usable."""
 
-    @abstractmethod
-    def _take(self) -> Event:
-        """Remove and return the oldest buffered event."""
-
     def _follow_up_requests(self) -> list[list[bytes]]:
         """Return the commands to send on an established connection before the next read."""
         return []
+
+    def _has_follow_up(self) -> bool:
+        return False
+
+    def _nodes(self) -> Nodes:
+        """Return the nodes to choose from. For a shard that is not in the map yet, any node will supply a newer map."""
+        topology = self._policy.topology
+        if topology.sharded and not topology.has_map:
+            return topology.seeds.nodes
+        if self._shard is not None and self._shard in topology.shards:
+            return topology.shards[self._shard].nodes
+        return topology.home.nodes
+
+    def _on_handshake_reply(self, reply: Any) -> bool:
+        """Take ``reply`` if it belongs to the handshake, and return whether it did. Raises RaftKVError."""
+        replies, topology = self._handshake_replies, self._policy.topology
+        if len(replies) == self._handshake_length:
+            return False
+        check_tls_required(self._address, [reply])
+        replies.append(reply)
+        if len(replies) == self._handshake_length:
+            self._policy.check_handshake(self._address, replies[: len(replies) - self._reads_map])
+            if self._reads_map:
+                self._load_map(reply)
+            found = topology.shard_at(self._address)
+            if self._shard is not None and (found is None or found.number != self._shard):
+                raise ResponseError(f"TRYAGAIN {self._address} is not a node of shard {self._shard}")
+        return True
+
+    def _load_map(self, reply: Any) -> None:
+        if isinstance(reply, RaftKVError):
+            raise reply
+        self._policy.topology.load(self._address, reply)
+
+    def _due_in_s(self) -> float:
+        """Return the time until the link needs a step even if nothing arrives."""
+        if self._connection is None or self._has_follow_up() or self._backoff_left_s() > 0:
+            return self._backoff_left_s()
+        return self._silent_at - self._policy.monotonic()
 
     def _backoff_left_s(self) -> float:
         return self._retry_at - self._policy.monotonic()
@@ -71,8 +139,10 @@ class Subscription(ABC, Generic[Event]):
         if self._failure is not None:
             raise self._failure
         if self._connection is None:
-            self._address, self._handshake_replies = self._policy.nodes.pick(spread=True), []
-            payload = self._policy.hello()[0] + encode_commands(self._requests())
+            self._address, self._handshake_replies = self._nodes().pick(spread=True), []
+            self._reads_map, (payload, length) = self._policy.topology.sharded, self._policy.hello()
+            self._handshake_length = length + self._reads_map
+            payload += encode_commands([READ_MAP] * self._reads_map + self._requests())
         else:
             payload = encode_commands(self._follow_up_requests())
         now = self._policy.monotonic()
@@ -106,7 +176,7 @@ class Subscription(ABC, Generic[Event]):
         self._disconnect()
         budget = self._budget = self._budget or RetryBudget(self._policy)
         if isinstance(error, TlsError):
-            self._policy.nodes.failed(self._address)
+            self._nodes().failed(self._address)
         if not self._is_retryable(error) or budget.is_hopeless(self._address, error):
             self._failure = error
         elif budget.left_s() <= 0:

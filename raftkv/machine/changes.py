@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from raftkv.commands.registry import Argv, Context
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.state import Handover
 from raftkv.store.keyspace import type_name
 
 if TYPE_CHECKING:
@@ -42,6 +43,33 @@ class Change(NamedTuple):
     value: bytes | None
     """The value if the key is a string, otherwise None."""
     expires_ms: int | None
+
+
+class Marker(NamedTuple):
+    """Slots have moved from or to this shard. Their keys get no changes of their own for that."""
+
+    kind: bytes
+    """``give`` or ``take``."""
+    first: int
+    last: int
+    other: int
+    """The shard on the other side."""
+    given_at: int
+    """The index of the give in the source's log, which every change of the slots on the source precedes."""
+
+
+class Entry(NamedTuple):
+    """What one log entry has done."""
+
+    changes: list[Change]
+    markers: list[Marker]
+
+    @classmethod
+    def of(cls, items: list[Change | Marker]) -> Entry:
+        """Separate what a :class:`ChangeCollector` has buffered for one entry."""
+        return cls(
+            [item for item in items if isinstance(item, Change)], [item for item in items if isinstance(item, Marker)]
+        )
 
 
 class Interest(NamedTuple):
@@ -119,9 +147,9 @@ class ChangeCollector(Generic[T]):
         self._on_gap = on_gap
         self._touched: dict[tuple[int, bytes], None] | None = None
         """The subscribed keys that the running command has changed. None between commands."""
-        self._buffer: dict[int, list[Change]] = {}
+        self._buffer: dict[int, list[Change | Marker]] = {}
 
-    def take(self) -> dict[int, list[Change]]:
+    def take(self) -> dict[int, list[Change | Marker]]:
         """Return and clear the buffered changes, grouped by log index."""
         found, self._buffer = self._buffer, {}
         return found
@@ -145,6 +173,13 @@ class ChangeCollector(Generic[T]):
         for database, key in touched or ():
             self._record(database, key, argv[0].lower())
 
+    def handed_over(self, handover: Handover) -> None:
+        """Record a marker. Call this from :attr:`ShardState.handover_listeners`."""
+        kind = b"give" if handover.given else b"take"
+        self._append(
+            Marker(kind, handover.first, handover.last, handover.other, self._machine.index if handover.given else 0)
+        )
+
     def replaced(self) -> None:
         self._touched = None
         # After a failed apply, the changes of the unfinished entry must not be delivered.
@@ -156,6 +191,9 @@ class ChangeCollector(Generic[T]):
         value = database.raw(key)
         kind = b"none" if value is None else type_name(value).encode()
         change = Change(number, key, cause, kind, value if kind == b"string" else None, database.expiries.get(key))
+        self._append(change)
+
+    def _append(self, item: Change | Marker) -> None:
         if not self._buffer:
             self._on_first()
-        self._buffer.setdefault(self._machine.index, []).append(change)
+        self._buffer.setdefault(self._machine.index, []).append(item)

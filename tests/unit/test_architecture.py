@@ -65,7 +65,7 @@ SERVER_MAY_IMPORT: Final = {
     "memory": "runtime telemetry writes",
     "eventual": "telemetry client_state writes memory",
     "context": "telemetry tls analytics faults client_state writes disk redis_replicas pubsub watch tracking access blocking memory eventual",
-    "commands": "telemetry analytics client_state disk pubsub access eventual context",
+    "commands": "telemetry analytics client_state disk pubsub watch access eventual context",
     "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
     "monitoring": "telemetry disk context commands",
     "console": "",

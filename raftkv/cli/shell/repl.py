@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -22,6 +22,8 @@ _SECRET_LINE: Final = re.compile(
     r"\s*(auth\b|hello\b.*\bauth\b|config\s+set\b.*(pass|secret)|acl\s+setuser\b)", re.IGNORECASE
 )
 """Matches lines that may contain a password and are therefore kept out of the history."""
+_MOVED: Final = re.compile(r"MOVED (\d+) (\S*):(\d{1,5})")
+REDIRECTS_MAX: Final = 16
 
 
 @dataclass(slots=True)
@@ -46,6 +48,11 @@ class Shell:
         """Number of error replies and lost connections so far."""
         self._output = output
         self._connection: Connection | None = None
+        self._queued: list[list[bytes]] = []
+        """MULTI and the commands of the open transaction."""
+        self._is_watching = False
+        self._settings: dict[bytes, list[bytes]] = {}
+        """The latest commands that configured the connection, to repeat after a redirect."""
 
     def connect(self) -> Connection:
         """Return the open connection, connecting first if necessary. Raises OSError or RaftKVError."""
@@ -65,17 +72,12 @@ class Shell:
         if self._connection is not None:
             self._connection.close()
         self._connection = None
-        self.in_transaction = False
+        self.in_transaction = self._is_watching = False
 
     def execute(self, words: list[bytes]) -> bool:
         """Send one command and print its reply. Return False after an error reply or a lost connection."""
         try:
-            connection = self.connect()
-            connection.send(encode(words))
-            reply = connection.read()
-            while isinstance(reply, Push):
-                self._show(reply, words)
-                reply = connection.read()
+            reply = self._follow_redirects(words)
         except ConnectError as error:
             self._report_error(str(error))
             return False
@@ -93,9 +95,45 @@ class Shell:
         self._show(reply, words)
         if isinstance(reply, ErrorText):
             self.failures += 1
+            if words[0].upper() == b"EXEC" and self.in_transaction:
+                self._track_state(words)  # a failed EXEC ends the transaction too
             return False
         self._track_state(words)
         return True
+
+    def _follow_redirects(self, words: list[bytes]) -> Value:
+        """Return the reply to a command, from whichever node MOVED leads to. The shell then stays with that node.
+
+        A refused transaction is queued again there. One with watched keys is not, because the watches would be lost.
+        """
+        reply, is_exec = self._call(words), words[0].upper() == b"EXEC"
+        if self._is_watching or (self.in_transaction and not is_exec):
+            return reply
+        queued = self._queued if self.in_transaction else []
+        for _ in range(REDIRECTS_MAX):
+            if not isinstance(reply, ErrorText) or (moved := _MOVED.fullmatch(reply)) is None:
+                break
+            endpoint = self.options.endpoint
+            if (login := self._settings.pop(b"AUTH", None)) is not None:  # it must precede the handshake's SELECT
+                user, password = map(os.fsdecode, [b"", *login[1:]][-2:])
+                endpoint = replace(endpoint, user=user, password=password)
+            self.options.endpoint = replace(endpoint, host=moved[2] or endpoint.host, port=int(moved[3]))
+            if self.options.style != "raw":
+                print(f"-> slot {moved[1]} is at {self.options.endpoint.address}", file=sys.stderr, flush=True)
+            self.close()
+            for command in [*self._settings.values(), *queued]:
+                if isinstance(reply := self._call(command), ErrorText):
+                    self.close()
+                    return reply
+            reply = self._call(words)
+        return reply
+
+    def _call(self, words: list[bytes]) -> Value:
+        connection = self.connect()
+        connection.send(encode(words))
+        while isinstance(reply := connection.read(), Push):
+            self._show(reply, words)
+        return reply
 
     def execute_arguments(self, words: list[str], *, several: bool) -> None:
         """Run the command-line arguments: ``help``, one command, or several commands up to the first failure.
@@ -133,15 +171,23 @@ class Shell:
             self.execute(words)
 
     def _track_state(self, words: list[bytes]) -> None:
-        """Track the selected database and the transaction state, which the prompt displays."""
+        """Track the state of the connection, which the prompt displays and a redirect restores."""
         name = words[0].upper()
         if name == b"SELECT" and not self.in_transaction:
             self.database = words[1].decode(errors="replace")
         elif name == b"MULTI":
-            self.in_transaction = True
+            self.in_transaction, self._queued = True, [words]
         elif name in (b"EXEC", b"DISCARD", b"RESET"):
-            self.in_transaction = False
-            self.database = "0" if name == b"RESET" else self.database
+            self.in_transaction = self._is_watching = False
+            if name == b"RESET":
+                self.database, self._settings = "0", {}
+        elif self.in_transaction:
+            self._queued.append(words)
+        elif name in (b"WATCH", b"UNWATCH"):
+            self._is_watching = name == b"WATCH"
+        elif name in (b"AUTH", b"HELLO", b"READ") and len(words) > 1:
+            self._settings.pop(name, None)
+            self._settings[name] = words
 
     def _show(self, reply: Value, words: list[bytes]) -> None:
         options = self.options

@@ -5,7 +5,8 @@
   read sees every write acknowledged more than *ms* earlier. The bound is exact, because it is measured from the
   **start** of the barrier on this node's own monotonic clock.
 - at least *token*: waits until this node has applied the log up to *token*. The read sees everything that the
-  connection which obtained the token had seen.
+  connection which obtained the token had seen. A token that names only other shards makes the read linearizable,
+  because their keys may have moved here.
 - local: does not wait. The read sees some earlier state, and reads on one connection are monotonic.
 """
 
@@ -17,6 +18,7 @@ from typing import Final, Literal
 from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv
 from raftkv.errors import CommandError
+from raftkv.protocol.tokens import parse_token
 
 BOUND_MS_MAX: Final = 2**31 - 1
 
@@ -40,8 +42,8 @@ LINEARIZABLE: Final = Consistency()
 LOCAL: Final = Consistency("local")
 
 
-def parse_consistency(args: Argv) -> Consistency:
-    """Parse the arguments of READ. Raises CommandError."""
+def parse_consistency(args: Argv, shard: int | None = None) -> Consistency:
+    """Parse the arguments of READ, on a node of ``shard``. Raises CommandError."""
     match [args[0].upper(), *args[1:]]:
         case [b"LINEARIZABLE"]:
             return LINEARIZABLE
@@ -51,5 +53,11 @@ def parse_consistency(args: Argv) -> Consistency:
             wrong = f"the bound must be a number of milliseconds from 0 to {BOUND_MS_MAX}"
             return Consistency("bounded", parse_int(bound, wrong, low=0, high=BOUND_MS_MAX))
         case [b"AT", least, token] if least.upper() == b"LEAST":
-            return Consistency("at least", parse_int(token, "the token must be a value returned by RAFT.TOKEN", low=0))
+            try:
+                index = parse_token(token).get(shard or 0)
+            except ValueError:
+                raise CommandError("the token must be a value returned by RAFT.TOKEN") from None
+            # A node that has not yet applied its enlistment does not know which shard it belongs to.
+            is_foreign = index is None or (shard is None and not token.isdigit())
+            return LINEARIZABLE if is_foreign else Consistency("at least", index or 0)
     raise CommandError("syntax error, READ takes LINEARIZABLE, LOCAL, BOUNDED milliseconds or AT LEAST token")

@@ -35,6 +35,17 @@ TIMEOUT_AT: Final = {{
 {timeouts}
 }}
 """For each blocking command that takes its timeout at a fixed position, the index of that argument."""
+_FIRST_KEY_IS_FIRST: Final = b"""
+{keyed}
+"""
+FIRST_KEY_AT: Final = dict.fromkeys(_FIRST_KEY_IS_FIRST.split(), 1) | {{
+{first_keys}
+}}
+"""For each command whose first key is at a fixed position, the index of that argument."""
+NUMKEYS_AT: Final = {{
+{counts}
+}}
+"""For each other command whose keys follow their number, the index of that number."""
 '''
 
 
@@ -50,18 +61,31 @@ def _timeout_index(command: Command) -> int | None:
     return -1 if words[-1] == "timeout" else words.index("timeout") + 1
 
 
+def _first_key_index(command: Command) -> int:
+    """Return the index of the first key of a command or its subcommands, or 0 if it has no fixed position."""
+    return max(item.keys[0] for item in (command, *command.subcommands.values()))
+
+
+def _entries(indexes: dict[str, int | None]) -> str:
+    return "\n".join(f'    b"{name}": {index},' for name, index in indexes.items() if index is not None)
+
+
 def render(commands: Sequence[Command]) -> str:
     """Return the Python source code of a generated module for raftkv's client library.
 
     The module lists which data commands among ``commands`` are reads and which are writes, and gives the position of
-    each blocking command's timeout argument.
+    each blocking command's timeout argument and of each command's first key.
     """
     data = [command for command in commands if command.scope == "data"]
-    indexes = {command.name: _timeout_index(command) for command in data}
+    firsts = {command.name: _first_key_index(command) for command in commands}
+    counted = [command for command in data if not firsts[command.name] and "numkeys" in command.syntax.split()]
     return _TEMPLATE.format(
         writes=_wrap(command.name for command in data if command.write),
         reads=_wrap(command.name for command in data if not command.write),
-        timeouts="\n".join(f'    b"{name}": {index},' for name, index in indexes.items() if index is not None),
+        timeouts=_entries({command.name: _timeout_index(command) for command in data}),
+        keyed=_wrap(name for name, index in firsts.items() if index == 1),
+        first_keys=_entries({name: index for name, index in firsts.items() if index > 1}),
+        counts=_entries({command.name: command.syntax.split().index("numkeys") + 1 for command in counted}),
     )
 
 

@@ -142,7 +142,7 @@ def read(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
     if len(argv) == 1:
         return str(client.consistency)
-    client.consistency = parse_consistency(argv[1:])
+    client.consistency = parse_consistency(argv[1:], context.node.machine.shards.number)
     return OK
 
 

@@ -11,6 +11,7 @@ from raftkv import fast
 from raftkv.commands.registry import Argv, command
 from raftkv.errors import CommandError
 from raftkv.protocol.replies import Reply
+from raftkv.protocol.tokens import format_token
 from raftkv.server.client_state import completed
 from raftkv.server.commands.alarms import alarm_texts
 from raftkv.server.commands.common import text
@@ -43,6 +44,8 @@ def raft_status(context: ServerContext, argv: Argv) -> Reply:
     unknown = next((name for name in wanted if name not in fields), None)
     if unknown is not None:
         raise CommandError(f"unknown field '{unknown.decode('utf-8', 'replace')[:64]}'")
+    if b"client_addresses" in wanted and b"shard" in fields:  # or a client would take these for all the nodes
+        wanted = [*wanted, b"shard"]
     return {name: fields[name] for name in wanted} if wanted else fields
 
 
@@ -56,6 +59,7 @@ def _status_fields(context: ServerContext) -> dict[bytes, Reply]:
     return {
         b"node": status.node_id.encode(),
         b"cluster": status.cluster_id.encode(),
+        **({} if node.machine.shards.number is None else {b"shard": node.machine.shards.number}),
         b"role": role.encode(),
         b"leader": node.client_address(leader).encode() if leader else b"",
         b"leader_id": leader.encode(),
@@ -114,10 +118,12 @@ def raft_metrics(context: ServerContext, _argv: Argv) -> Reply:
     group="raft",
     since=_SINCE,
     scope="server",
-    summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received.",
+    summary="Return a token for READ AT LEAST on any node. It covers every reply this connection has received. "
+    "It is a log index, or shard:index on a sharded cluster.",
 )
 async def raft_token(context: ServerContext, _argv: Argv) -> Reply:
-    return await acknowledged_index(context.node)
+    index, shard = await acknowledged_index(context.node), context.node.machine.shards.number
+    return index if shard is None else format_token({shard: index})
 
 
 @command(

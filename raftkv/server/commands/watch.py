@@ -6,12 +6,15 @@ from raftkv.commands.args import parse_int
 from raftkv.commands.registry import Argv, command, lookup
 from raftkv.errors import CommandError
 from raftkv.machine.changes import Interest
+from raftkv.machine.shards.state import ShardState
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import completed
 from raftkv.server.context import ServerContext
+from raftkv.server.watch import ShardedError
+from raftkv.store.slots import key_slot
 
 _SINCE = "raftkv 0.1.0"
-_SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index]"
+_SYNTAX = "<KEY key | PREFIX prefix> [KEY key | PREFIX prefix ...] [FROM index] [MOVES]"
 
 
 def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
@@ -33,12 +36,13 @@ def _parse(argv: Argv, database: int) -> tuple[list[Interest], int | None]:
     scope="server",
     syntax=_SYNTAX,
     summary="Push every change to these keys, in order and with its log index. Returns the index after which the stream "
-    "starts. Requires RESP3.",
+    "starts. With MOVES, stream this shard's keys with a marker for each move of slots. Requires RESP3.",
     complexity="O(1); replaying history is O(N + M) in a separate process, for N keys and M commands since a snapshot",
 )
 async def watch(context: ServerContext, argv: Argv) -> Reply:
     client = context.client
-    interests, first = _parse(argv, client.db)
+    follows_moves = len(argv) % 2 == 0 and argv[-1].upper() == b"MOVES"
+    interests, first = _parse(argv[:-1] if follows_moves else argv, client.db)
     if client.proto != 3:
         raise CommandError("RAFT.WATCH requires RESP3 push messages: send HELLO 3 first")
     if client.eventual:
@@ -53,7 +57,21 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     await completed(context.node.replicator.read_barrier)
     client.watch_command = argv
     context.node.access.check(client, lookup(argv), argv)  # its permissions may have changed during the barrier
-    return await context.node.watch_service.watch(client, interests, first)
+    shards = context.node.machine.shards
+    if not follows_moves and shards.number is not None and not all(_is_local(shards, item) for item in interests):
+        raise ShardedError("some of the keys may be on other shards")
+    index = await context.node.watch_service.watch(client, interests, first, follows_moves=follows_moves)
+    if not follows_moves:
+        return index
+    return {
+        b"index": index,
+        b"shards": [[shard.number, int(shard.state == "retired")] for shard in shards.directory.shards],
+        b"slots": [[item.first, item.last, item.shard, item.epoch] for item in shards.map.ranges()],
+    }
+
+
+def _is_local(shards: ShardState, interest: Interest) -> bool:
+    return not interest.is_prefix and shards.map.owner(key_slot(interest.name)) == shards.number
 
 
 @command(

@@ -31,7 +31,7 @@ from persistence.snapshot_file import NAME, index_and_term
 from raftkv.consensus.repair.aborts import Aborts
 from raftkv.consensus.replica import Replica
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.machine.changes import Change, ChangeCollector, InterestIndex
+from raftkv.machine.changes import ChangeCollector, Entry, InterestIndex
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.points import RestoreTarget, from_archive
@@ -46,7 +46,7 @@ HOLD_BYTES: Final = 1 << 30
 
 _FRAME: Final = Struct(">QQ")
 """Frame header: (index, length). Frames carry entries to the child and changes back. Index 0 carries an error."""
-_decode = msgspec.msgpack.Decoder(list[Change]).decode
+_decode = msgspec.msgpack.Decoder(Entry).decode
 
 
 class TooOldError(RaftKVError):
@@ -105,7 +105,7 @@ class LogReplayer:
 
     async def changes(
         self, base: ReplayBase, first: int, last: int, interests: InterestIndex[Any]
-    ) -> AsyncGenerator[tuple[int, list[Change]], None]:
+    ) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yield (index, changes) for the applied entries ``first`` to ``last``.
 
         Entry ``last`` is yielded even if it has no changes. Raises RaftKVError.
@@ -170,7 +170,7 @@ def _framed(index: int, body: bytes) -> bytes:
     return _FRAME.pack(index, len(body)) + body
 
 
-async def _read_changes(reader: asyncio.StreamReader) -> tuple[int, list[Change]]:
+async def _read_changes(reader: asyncio.StreamReader) -> tuple[int, Entry]:
     try:
         index, size = _FRAME.unpack(await reader.readexactly(_FRAME.size))
         body = await reader.readexactly(size)
@@ -196,10 +196,11 @@ def _replay(
             if index >= first and not observes:
                 observes = True
                 machine.observe(changes, wanted=True)
+                machine.shards.handover_listeners.append(changes.handed_over)
             aborts.replay(machine, index, payload)
             found = changes.take().get(index, [])
             if found or index == last:
-                parent.sendall(_framed(index, msgspec.msgpack.encode(found)))
+                parent.sendall(_framed(index, msgspec.msgpack.encode(Entry.of(found))))
             if index == last:
                 return
         raise RaftKVError(f"entry {index + 1} cannot be read from the log")

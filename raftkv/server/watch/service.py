@@ -5,11 +5,15 @@ message. The stream never has gaps: if this node cannot deliver the next change,
 
 A watcher that starts in the past waits for the next replay, which serves all watchers waiting at that time. Changes
 applied during the replay are buffered and sent after it.
+
+A shard streams its own keys only. A watcher that follows moves gets a marker whenever slots arrive or leave; the client
+merges the shards' streams by them. Any other watch ends when one of its keys may have left, instead of falling silent.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -18,14 +22,16 @@ from typing import Final
 from raftkv.config import Settings
 from raftkv.consensus.node import RaftNode
 from raftkv.errors import BusyError, CommandError, NoLeaderError, RaftKVError
-from raftkv.machine.changes import Change, ChangeCollector, Interest, InterestIndex
+from raftkv.machine.changes import Change, ChangeCollector, Entry, Interest, InterestIndex, Marker
 from raftkv.machine.machine import StateMachine
+from raftkv.machine.shards.state import Handover
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push
 from raftkv.server.client_state import Client, ContainedObserver
 from raftkv.server.runtime import Component
 from raftkv.server.telemetry import contain
 from raftkv.server.watch.log_replayer import LogReplayer, ReplayBase
+from raftkv.store.slots import key_slot
 
 PROGRESS_S: Final = 0.5
 """The interval between progress messages, which report the applied index and double as heartbeats."""
@@ -37,6 +43,15 @@ CHANGE_BYTES: Final = 100
 """An upper bound on the size of a change in a message, excluding its key and value."""
 
 
+class ShardedError(CommandError):
+    """A watch without MOVES cannot follow its keys on a sharded cluster."""
+
+    code = "SHARDED"
+
+    def __init__(self, cause: str) -> None:
+        super().__init__(f"{cause}; watch every shard with RAFT.WATCH ... MOVES, as changes() of raftkv's client does")
+
+
 @dataclass(slots=True, eq=False)
 class Watcher:
     """One client's watch."""
@@ -45,6 +60,7 @@ class Watcher:
     interests: frozenset[Interest]
     sent_index: int
     """The index up to which all changes have been sent."""
+    follows_moves: bool = False
     is_live: bool = False
     buffered: bytearray | None = None
     """Live messages buffered until the watcher's replay has finished."""
@@ -70,6 +86,7 @@ class WatchService(Component):
         self._interests: InterestIndex[Watcher] = InterestIndex()
         self._soon = soon = asyncio.get_running_loop().call_soon
         self._changes = ChangeCollector(machine, self._interests, lambda: soon(self._deliver_pending), self._on_gap)
+        machine.shards.handover_listeners.append(self._on_handover)
         self._observer = ContainedObserver(self._changes, self._on_failure)
         self._failed = False
         """Whether a change may have been missed."""
@@ -84,7 +101,9 @@ class WatchService(Component):
         return self._raft.replica.core.applied
 
     # ------------------------------------------------------------ registration
-    async def watch(self, client: Client, interests: Iterable[Interest], first: int | None) -> int:
+    async def watch(
+        self, client: Client, interests: Iterable[Interest], first: int | None, *, follows_moves: bool = False
+    ) -> int:
         """Start streaming key changes to ``client`` from log entry ``first``, or from the next entry if ``first`` is
         None.
 
@@ -96,7 +115,7 @@ class WatchService(Component):
             raise CommandError(f"the log ends with entry {self._applied}: FROM {first} is not an index of this cluster")
         elif first <= self._applied:
             await self._replayer.find_base(first)
-        watcher = Watcher(client, frozenset(interests), first - 1, is_live=first > self._applied)
+        watcher = Watcher(client, frozenset(interests), first - 1, follows_moves, is_live=first > self._applied)
         self._watchers[client.id], client.is_watcher = watcher, True
         client.on_close(self, self.forget, on_reset=True)
         self._interests.add(watcher, watcher.interests)
@@ -129,17 +148,28 @@ class WatchService(Component):
         if self._failed:
             self._fail_all()
         with contain("listener", self._fail_all):
-            for index, changes in self._changes.take().items():
-                for watcher, own in _changes_by_watcher(self._interests, index, changes).items():
+            for index, items in self._changes.take().items():
+                entry = Entry.of(items)
+                for watcher, own in _by_watcher(self._interests, self._watchers.values(), index, entry).items():
                     with contain("listener", watcher.client.close):
                         self._deliver(watcher, index, own)
 
-    def _deliver(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
+    def _on_handover(self, handover: Handover) -> None:
+        if self._watchers:
+            self._changes.handed_over(handover)
+
+    def _deliver(self, watcher: Watcher, index: int, entry: Entry) -> None:
         limit = self._settings.pubsub_output_buffer_limit
+        if self._watchers.get(watcher.client.id) is not watcher:
+            return
         if watcher.is_live:
-            self._send(watcher, index, changes)
-        elif watcher.buffered is not None and len(watcher.buffered) + _size(changes) <= limit:
-            watcher.buffered += _message(index, changes)
+            self._send(watcher, index, entry)
+        elif (
+            watcher.buffered is not None
+            and len(watcher.buffered) + _size(entry.changes) <= limit
+            and (watcher.follows_moves or not entry.markers)
+        ):
+            watcher.buffered += _message(index, entry)
         else:
             watcher.buffered = None  # the next replay delivers these changes
 
@@ -156,9 +186,12 @@ class WatchService(Component):
         self._failed = False
         self._end(self._watchers.values(), RaftKVError("internal error: changes may be missing; resume with FROM"))
 
-    def _send(self, watcher: Watcher, index: int, changes: list[Change]) -> None:
-        settings, unread, size = self._settings, watcher.client.buffers()[1], _size(changes)
-        if size > settings.client_output_buffer_limit:
+    def _send(self, watcher: Watcher, index: int, entry: Entry) -> None:
+        settings, unread, size = self._settings, watcher.client.buffers()[1], _size(entry.changes)
+        if entry.markers and not watcher.follows_moves:
+            watcher.sent_index = index - 1
+            self._end([watcher], ShardedError("watched keys have moved to another shard"))
+        elif size > settings.client_output_buffer_limit:
             self._end(
                 [watcher],
                 CommandError(
@@ -170,7 +203,7 @@ class WatchService(Component):
             self._end([watcher], BusyError("unread changes are above pubsub_output_buffer_limit; resume with FROM"))
         else:
             watcher.sent_index = index
-            watcher.client.write(_message(index, changes))
+            watcher.client.write(_message(index, entry))
 
     def _on_gap(self) -> None:
         self._deliver_pending()
@@ -193,7 +226,11 @@ class WatchService(Component):
         if now - self._leader_seen_at > LEADERLESS_S:
             self._end(self._watchers.values(), NoLeaderError("this node has no leader; resume on another node"))
         for watcher in [watcher for watcher in self._watchers.values() if not watcher.client.buffers()[1]]:
-            self._send(watcher, self._applied if watcher.is_live else watcher.sent_index, [])
+            self._send(watcher, self._applied if watcher.is_live else watcher.sent_index, Entry([], []))
+        shards = self._machine.shards
+        if (own := shards.directory.shard(shards.number or 0)) is not None and own.state == "retired":
+            finished = [watcher for watcher in self._watchers.values() if watcher.is_live]
+            self._end(finished, CommandError("this shard was removed, and will have no more changes", code="RETIRED"))
 
     # ------------------------------------------------------------ replay
     async def _replay_all(self) -> None:
@@ -221,8 +258,8 @@ class WatchService(Component):
             watcher.buffered = bytearray()
             interests.add(watcher, watcher.interests)
         async with aclosing(self._replayer.changes(base, first, last, interests)) as found:
-            async for index, changes in found:
-                for watcher, own in _changes_by_watcher(interests, index, changes).items():
+            async for index, entry in found:
+                for watcher, own in _by_watcher(interests, watchers, index, entry).items():
                     if (
                         await watcher.client.wait_drained(self._monotonic, STUCK_S)
                         and self._watchers.get(watcher.client.id) is watcher
@@ -245,21 +282,31 @@ class WatchService(Component):
             await asyncio.gather(self._replays, return_exceptions=True)
 
 
-def _changes_by_watcher(
-    interests: InterestIndex[Watcher], index: int, changes: list[Change]
-) -> dict[Watcher, list[Change]]:
-    found: dict[Watcher, list[Change]] = {}
-    for change in changes:
-        for watcher in interests.subscribers_of(change.database, change.key):
-            if watcher.sent_index < index and not watcher.client.closing:
-                found.setdefault(watcher, []).append(change)
-    return found
-
-
 def _size(changes: list[Change]) -> int:
     return sum(CHANGE_BYTES + len(change.key) + len(change.value or b"") for change in changes)
 
 
-def _message(index: int, changes: list[Change]) -> bytes:
-    rows = [[change.key, change.cause, change.kind, change.value, change.expires_ms] for change in changes]
-    return encode(Push([b"changes", index, rows]), 3)
+def _by_watcher(
+    interests: InterestIndex[Watcher], watchers: Iterable[Watcher], index: int, entry: Entry
+) -> dict[Watcher, Entry]:
+    """Return the part of a log entry that each watcher has yet to receive."""
+    found: defaultdict[Watcher, Entry] = defaultdict(lambda: Entry([], []))
+    for change in entry.changes:
+        for watcher in interests.subscribers_of(change.database, change.key):
+            found[watcher].changes.append(change)
+    for marker in entry.markers:
+        for watcher in watchers:
+            if watcher.follows_moves or _may_lose_keys(watcher, marker):
+                found[watcher].markers.append(marker)
+    return {watcher: own for watcher, own in found.items() if watcher.sent_index < index and not watcher.client.closing}
+
+
+def _may_lose_keys(watcher: Watcher, marker: Marker) -> bool:
+    return any(item.is_prefix or marker.first <= key_slot(item.name) <= marker.last for item in watcher.interests)
+
+
+def _message(index: int, entry: Entry) -> bytes:
+    """Encode one message per log entry, so that a client never resumes in the middle of one."""
+    rows = [[change.key, change.cause, change.kind, change.value, change.expires_ms] for change in entry.changes]
+    markers = [[list(marker) for marker in entry.markers]] if entry.markers else []
+    return encode(Push([b"changes", index, rows, *markers]), 3)

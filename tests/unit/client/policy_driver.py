@@ -8,7 +8,9 @@ from threading import Event
 import hiredis
 import pytest
 
-from raftkv.client.policy import Options, Outcome, Policy, Request, RequestKind, Wait
+from raftkv.client.effects import Outcome, Wait
+from raftkv.client.policy import Options, Policy
+from raftkv.client.requests import Request, RequestKind
 
 SESSION = b"0" * 31 + b"1"
 

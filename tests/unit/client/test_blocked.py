@@ -11,7 +11,7 @@ import pytest
 from raftkv.client import ClosedError, ConnectionLostError, NoAnswerError, UnknownOutcomeError
 from raftkv.client.base import single_request
 from raftkv.client.block_timeouts import blocking_timeout_s, streams_read_from_end, with_timeout
-from raftkv.client.policy import Outcome, Wait
+from raftkv.client.effects import Outcome, Wait
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of
 from tests.unit.client.test_network import cluster, form  # noqa: F401 -- fixtures
 

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from raftkv.client import AsyncRaftKV, ConnectionLostError, NoAnswerError, NoLeaderError, policy, sockets, streams
+from raftkv.client import AsyncRaftKV, ConnectionLostError, NoAnswerError, NoLeaderError, sockets, streams
 from tests.unit.client.test_network import cluster, form, run  # noqa: F401 -- fixtures
 
 # ruff: noqa: F811 -- tests request the imported fixtures by name
@@ -50,7 +50,7 @@ def test_more_concurrent_writes_than_a_session_allows_wait_without_polling(clust
         async with AsyncRaftKV(cluster.addresses, deadline_s=60) as client:
             return await asyncio.gather(*(client.incr("n") for _ in range(50)))
 
-    monkeypatch.setattr(policy, "OUTSTANDING_MAX", 10)
+    monkeypatch.setattr("raftkv.client.requests.OUTSTANDING_MAX", 10)
     with monkeypatch.context() as patched:
         patched.delattr(asyncio, "sleep")  # thousands of polling tasks would starve those that can proceed
         assert sorted(run(scenario())) == list(range(1, 51))

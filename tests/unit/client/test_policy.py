@@ -6,20 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.client.effects import Exchange, Outcome, Wait, WaitFor
 from raftkv.client.errors import ConnectionLostError, NoAnswerError, SessionExpiredError, WatchError
 from raftkv.client.nodes import LEADER_CHECK_S
-from raftkv.client.policy import (
-    BACKOFF_S_MAX,
-    BACKOFF_S_MIN,
-    OUTSTANDING_MAX,
-    Exchange,
-    Options,
-    Outcome,
-    Request,
-    RequestKind,
-    Wait,
-    WaitFor,
-)
+from raftkv.client.policy import BACKOFF_S_MAX, BACKOFF_S_MIN, Options
+from raftkv.client.requests import OUTSTANDING_MAX, Request, RequestKind
 from raftkv.errors import AuthError, BusyError, NodeStoppedError, NoLeaderError, UnknownOutcomeError
 from raftkv.protocol.decoder import ResponseError
 from tests.unit.client.policy_driver import SESSION, PolicyDriver, commands_of, other, read, write

@@ -1,0 +1,148 @@
+"""A request with its retry state, and the client's side of the session that makes a write exactly-once."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, Final
+
+import hiredis
+
+from raftkv.client.block_timeouts import TIMEOUT_S_MIN, with_timeout
+from raftkv.client.nodes import STATUS
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+from raftkv.protocol.decoder import ResponseError
+
+OUTSTANDING_MAX: Final = 1024
+"""Maximum distance from a session's oldest unanswered sequence number to its newest. Beyond it, a new session opens."""
+pack: Final[Callable[[Any], bytes]] = hiredis.pack_command  # its type stub accepts only tuples of one item
+_MULTI: Final = pack((b"MULTI",))
+PACKED_STATUS: Final = pack(tuple(STATUS))
+
+
+class RequestKind(Enum):
+    """The class of a request, which determines whether it may be retried. See :mod:`raftkv.client.policy`."""
+
+    READ = "read"
+    WRITE = "write"
+    OTHER = "other"
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """The client's side of a session: assigns sequence numbers to writes and tracks the unanswered ones."""
+
+    identity: bytes
+    shard: int = 0
+    acknowledged: int = 0
+    """The highest sequence number up to which nothing will be retried, so that the server may drop those replies."""
+    _next: int = 1
+    _outstanding: dict[int, None] = field(default_factory=dict)  # ascending: sequences are handed out in order
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def take(self) -> int | None:
+        """Return the next sequence number, or None if another could exceed the number of replies the server caches."""
+        with self._lock:
+            sequence = self._next
+            if sequence - self.acknowledged > OUTSTANDING_MAX:
+                return None
+            self._next = sequence + 1
+            self._outstanding[sequence] = None
+            return sequence
+
+    def release(self, sequence: int) -> None:
+        """Record that ``sequence`` will not be retried."""
+        with self._lock:
+            self._outstanding.pop(sequence, None)
+            self.acknowledged = next(iter(self._outstanding), self._next) - 1
+
+
+@dataclass(slots=True, eq=False)
+class Request:
+    """One command or one transaction, with its retry state and eventually its reply."""
+
+    commands: Sequence[Sequence[bytes]]
+    kind: RequestKind
+    atomic: bool = False
+    """Whether the commands are wrapped in MULTI and EXEC."""
+    block_s: float = 0.0
+    """How long the command may block on the server. That time does not count against any deadline."""
+    reply: Any = None
+    """The server's reply; an exception instance if it failed."""
+    done: bool = False
+    in_doubt: bool = False
+    """Whether an attempt may have taken effect without returning a reply."""
+    session: Session | None = None
+    sequence: int = 0
+    block_until: float | None = None
+    """When the command's timeout ends, once it has been sent."""
+    slot: int | None = None
+    """The slot of the keys, once a sharded cluster has made it matter."""
+    spans_shards: bool = False
+    """Whether the command needs all shards, as DBSIZE does. No redirect would reveal that the cluster has become
+    sharded, so RAFT.STATUS follows it.
+    """
+
+    @property
+    def replies(self) -> int:
+        """How many replies the server sends."""
+        return (len(self.commands) + 2 if self.atomic else 1) + self.spans_shards
+
+    def reply_among(self, replies: Sequence[Any]) -> Any:
+        """Return the first error among the replies to one attempt, which is why EXEC failed, or else the result."""
+        own = replies[:-1] if self.spans_shards else replies
+        return next((reply for reply in own if isinstance(reply, ResponseError)), own[-1])
+
+    def finish(self, reply: Any) -> None:
+        """Complete the request with ``reply``."""
+        self.release_sequence()
+        self.reply = reply
+        self.done = True
+
+    def release_sequence(self) -> None:
+        """Release the sequence number, if there is one, so that the server may drop the cached reply."""
+        if self.session is not None:
+            self.session.release(self.sequence)
+
+    def reject(self, error: RaftKVError) -> None:
+        """Fail a request that cannot be sent. If an earlier attempt is in doubt, the outcome stays unknown."""
+        doubt = UnknownOutcomeError(f"the command may have taken effect, and its reply cannot be retrieved: {error}")
+        self.finish(doubt if self.in_doubt else error)
+
+    def leave_session(self) -> None:
+        """Make the next attempt a new request. No earlier attempt may have run, or be able to."""
+        self.release_sequence()
+        self.session, self.in_doubt = None, False
+
+    def update_timeout(self, now: float, limit_s: float) -> None:
+        """Start a blocking command's timeout at its first attempt. Later ones send what is left, up to ``limit_s``."""
+        if self.block_until is None:
+            self.block_until = now + self.block_s
+        else:
+            self.block_s = max(TIMEOUT_S_MIN, self.block_until - now)
+            self.commands = [with_timeout(self.commands[0], min(self.block_s, limit_s))]
+
+    def may_block_at(self, now: float) -> bool:
+        """Return whether a blocking command that has been sent has any of its timeout left."""
+        return self.block_until is not None and now < self.block_until
+
+    def encode(self) -> bytes:
+        """Return the bytes to send for one attempt."""
+        argv, session = (b"EXEC",) if self.atomic else self.commands[0], self.session
+        if session is None:
+            last = pack(tuple(argv))
+        else:
+            last = pack((b"RAFT.SESSION", b"RUN", session.identity, self.sequence, session.acknowledged, *argv))
+        if self.spans_shards:
+            last += PACKED_STATUS
+        return b"".join([_MULTI, *map(pack, map(tuple, self.commands)), last]) if self.atomic else last
+
+
+def is_stored_refusal(reply: ResponseError) -> bool:
+    """Return whether a refusal of RAFT.SESSION RUN is the session's stored reply, so that every attempt gets it.
+
+    Any other refusal is about this attempt only: an earlier one may have run, or may still be on its way.
+    """
+    return reply.code == "MOVED" or (reply.code == "TRYAGAIN" and "slots are moving" in reply.message)

@@ -1,0 +1,148 @@
+"""The client's view of the shards: their nodes, their sessions, and which of them owns each slot.
+
+The slot map is only a hint. A shard refuses the slots that it does not own, and its redirect corrects the map.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftkv.client.nodes import Nodes
+from raftkv.client.requests import Session
+from raftkv.protocol.slots import SLOTS
+
+READ_MAP: Final = [b"RAFT.SLOTS"]
+"""The command whose reply :meth:`Topology.load` parses."""
+REFRESH_S: Final = 0.1
+"""The shortest interval between two requests for the map, unless a redirect names an unknown node."""
+
+
+@dataclass(slots=True, eq=False)
+class Shard:
+    """One Raft group. An unsharded cluster is shard 0."""
+
+    number: int
+    nodes: Nodes
+    retired: bool = False
+    """Whether the shard was removed. It still answers the retries of its sessions."""
+    session: Session | None = None
+    opening: Any = None
+    """While a session is being opened, the event that is set afterwards."""
+    setbacks: int = 0
+    """Counts redirects and failed attempts, after which the shard's remaining requests are routed again."""
+
+
+class Topology:
+    """The shards that a client knows. Shared by all its operations, and thread-safe."""
+
+    def __init__(self, seeds: Sequence[str], monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self.first = Shard(0, Nodes(seeds, monotonic))
+        self.shards = {0: self.first}
+        self.home = self.first
+        """The shard of the first node that answered, which serves the commands that have no keys."""
+        self.seeds = Shard(-1, self.first.nodes)
+        """The nodes that were known before the map, whatever their shards."""
+        self.sharded = False
+        self.eventual = False
+        """Whether the client's database is eventual, and therefore lives on shard 0."""
+        self._owners: list[int] = []
+        self._shard_at: dict[str, int] = {}
+        self._stale = False
+        self._informant: Shard | None = None
+        self._refresh_at = 0.0
+        self._turn = 0
+        self._lock = threading.Lock()
+
+    @property
+    def has_map(self) -> bool:
+        """Whether the slots of a sharded cluster are known."""
+        return bool(self._owners)
+
+    def owner(self, slot: int) -> Shard:
+        """Return the shard that is believed to own ``slot``."""
+        return self.shards[self._owners[slot]] if self._owners else self.first
+
+    def active(self) -> list[Shard]:
+        """Return the shards that are not retired."""
+        return [shard for shard in self.shards.values() if not shard.retired]
+
+    def shard_at(self, address: str) -> Shard | None:
+        """Return the shard of a node, or None if it is not in the map."""
+        if not self.sharded:
+            return self.first
+        return self.shards.get(self._shard_at.get(address, -1)) if self._owners else None
+
+    def learn(self, address: str, status: Any) -> str:
+        """Update the view from a node's RAFT.STATUS. Return why that node has halted, or an empty string."""
+        if isinstance(status, dict) and b"shard" in status:
+            self._shard_at[address], self.sharded = status[b"shard"], True
+        shard = self.shard_at(address)
+        if shard is not None:
+            return shard.nodes.learn(address, status)
+        self._stale = True
+        halted = self.seeds.nodes.learn(address, status)
+        if not halted:
+            self.seeds.nodes.set_leader(address)  # it has just answered, so ask it for the map
+        return halted
+
+    def load(self, address: str, reply: dict[bytes, Any]) -> None:
+        """Adopt the map that the node at ``address`` has sent."""
+        owners = [0] * SLOTS
+        for first, last, number in reply[b"slots"]:
+            owners[first : last + 1] = [number] * (last + 1 - first)
+        with self._lock:
+            shards, is_first = dict(self.shards), not self._owners
+            for number, retired, leader, members in reply[b"shards"]:
+                addresses = [member.decode() for member in members]
+                self._shard_at.update(dict.fromkeys(addresses, number))
+                nodes = Nodes(addresses or self.seeds.nodes.known, self._monotonic)
+                if leader:
+                    nodes.set_leader(leader.decode())
+                shard = shards.setdefault(number, Shard(number, nodes))
+                if is_first or not set(addresses) <= set(shard.nodes.known):
+                    shard.nodes = nodes
+                shard.retired = shard.retired or bool(retired)
+            self.shards, self.eventual = shards, bool(reply[b"eventual"])
+            if is_first:
+                self.home = shards.get(reply[b"shard"], self.first)
+                if self.eventual and self.home is self.first:  # every node accepts writes, so stay with the given one
+                    self.first.nodes.set_leader(address)
+            if self.home.retired:
+                self.home = self.first
+            if shards.keys() >= set(owners):
+                self._owners = owners
+            self._refresh_at = self._monotonic() + REFRESH_S
+
+    def redirected(self, by: Shard, slot: int, address: str) -> None:
+        """Record that shard ``by`` has named the node at ``address`` as the owner of ``slot``."""
+        target = self.shard_at(address)
+        if target is None:
+            self.doubt(by, urgent=True)
+            return
+        self._owners[slot] = target.number
+        if target is by or target.nodes.leader is None:
+            target.nodes.set_leader(address)
+        if target is not by:
+            self.doubt(by)  # slots move in ranges
+
+    def doubt(self, informant: Shard | None = None, *, urgent: bool = False) -> None:
+        """Ask for the map again before the next request, from ``informant`` or else from the shards in turn."""
+        self._stale, self._informant = True, informant
+        if urgent:
+            self._refresh_at = 0.0
+
+    def start_refresh(self) -> Shard | None:
+        """Return the shard that the caller should now ask for the map, or None if no refresh is due."""
+        if not self._owners:
+            return self.seeds
+        if not self._stale or self._monotonic() < self._refresh_at:
+            return None
+        with self._lock:
+            informant, self._informant, self._stale = self._informant, None, False
+            self._turn += 1
+            sources = [shard for shard in self.active() if shard.nodes.leader] or [*self.active(), self.seeds]
+            return informant or sources[self._turn % len(sources)]
