@@ -5,14 +5,11 @@ Unlike CLUSTER SLOTS, it numbers the shards, lists those without slots, and is o
 
 from __future__ import annotations
 
-from itertools import groupby
-from operator import attrgetter
-
 from raftkv.commands.args import syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
-from raftkv.server.commands.topology import members
 from raftkv.server.context import ServerContext
+from raftkv.server.shards.view import ShardView
 
 
 @command(
@@ -34,21 +31,15 @@ def raft_slots(context: ServerContext, argv: Argv) -> Reply:
         if [word.upper() for word in argv[1:]] != [b"OWNED"]:
             raise syntax_error()
         return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == number]
-    leader = node.replicator.status().leader_id
-    own = [member.address.encode() for member in members(node) if member.address]
-    shards: list[Reply] = [
-        [
-            shard.number,
-            int(shard.state == "retired"),
-            node.client_address(leader).encode() if leader and shard.number == number else b"",
-            own if shard.number == number else [m.client_address.encode() for m in shard.members if m.client_address],
-        ]
-        for shard in state.directory.shards
-    ]
-    runs = [list(run) for _, run in groupby(state.map.ranges(), attrgetter("shard"))]
+    view = node.shards.control.view
     return {
         b"shard": number,
         b"eventual": int(context.client.db in state.directory.eventual),
-        b"shards": shards or [[0, 0, b"", own]],
-        b"slots": [[run[0].first, run[-1].last, run[0].shard] for run in runs],
+        b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
+        b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
     }
+
+
+def _describe(shard: ShardView) -> Reply:
+    addresses = {member.node_id: member.client_address.encode() for member in shard.members if member.client_address}
+    return [shard.number, int(shard.state == "retired"), addresses.get(shard.leader, b""), list(addresses.values())]
