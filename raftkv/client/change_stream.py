@@ -11,15 +11,19 @@ from raftkv.client.policy import Policy
 from raftkv.client.subscription import Link
 from raftkv.errors import NoLeaderError, RaftKVError
 from raftkv.protocol.replies import Push
+from raftkv.protocol.slots import SLOTS
 
 _TOO_OLD: Final = "TOOOLD"
 
 
-class Taken(NamedTuple):
-    """A marker: the shard has taken slots, which shard ``source`` gave up at its log index ``given_at``."""
+class Marker(NamedTuple):
+    """A new epoch of a range of slots. ``kind`` is ``give``, ``take`` or ``known``; see RAFT.WATCH."""
 
-    source: int
-    given_at: int
+    kind: bytes
+    first: int
+    last: int
+    other: int
+    epoch: int
 
 
 class ChangeStream(Link):
@@ -36,6 +40,7 @@ class ChangeStream(Link):
         """The log index up to which all changes have been received. None until the stream has started."""
         self.start_ranges: list[list[int]] = []
         """The shard's slot map (first, last, shard, epoch) when the stream started."""
+        self._epochs: list[int] = []
         self.peers: dict[int, bool] = {}
         """The other shards that the stream has named, and whether each was retired."""
         self.has_ended = False
@@ -46,6 +51,15 @@ class ChangeStream(Link):
     def delivered_index(self) -> int | None:
         """The log index up to which all changes have been delivered."""
         return self.entries[0][0] - 1 if self.entries else self.received_index
+
+    def pass_marker(self) -> None:
+        """Remove the marker at the head of the stream."""
+        marker, self._epochs = self.entries.popleft()[1], self._epochs or [0] * SLOTS
+        self._epochs[marker.first : marker.last + 1] = [marker.epoch] * (marker.last + 1 - marker.first)
+
+    def has_given(self, take: Marker) -> bool:
+        """Return whether this stream has been delivered up to the give that belongs to another shard's ``take``."""
+        return (self.has_ended and not self.entries) or (bool(self._epochs) and self._epochs[take.first] >= take.epoch)
 
     def restart(self) -> None:
         """Forget what has arrived, and start again from now."""
@@ -71,6 +85,7 @@ class ChangeStream(Link):
             if self.received_index is None:
                 self.start_ranges = reply[b"slots"]
                 self.peers |= {number: bool(retired) for number, retired in reply[b"shards"]}
+            self.entries.extend((reply[b"index"] + 1, Marker(b"known", *item)) for item in reply[b"slots"])
             reply = reply[b"index"]
         self.received_index, self._subscribed = reply, True
 
@@ -82,10 +97,12 @@ class ChangeStream(Link):
         # Once the connection has outlasted the retry budget, it counts as stable even if no changes arrived.
         if self._budget is not None and self._budget.left_s() <= 0:
             self._budget = None
-        for direction, _first, _last, other, given_at in markers:
-            self.peers[other] = False
-            if direction == b"take":
-                self.entries.append((index, Taken(other, given_at)))
+        for marker in map(Marker._make, markers):
+            if marker.kind == b"known":
+                self.entries.append((index + 1, marker))
+            else:
+                self.entries.append((index, marker))
+                self.peers[marker.other] = False
         self.entries.extend((index, row) for row in content)
 
     def _on_error(self, error: RaftKVError) -> float:

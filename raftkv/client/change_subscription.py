@@ -1,8 +1,9 @@
 """Merges the change streams of all shards, without I/O, so that each key's changes stay in order when its slot moves.
 
-A shard's stream has a marker where the shard took slots, which names the log index at which their source gave them up.
-The stream is held there until the source's stream has been delivered up to that index. A give always precedes its take,
-so the streams cannot wait for each other in a cycle, and one log index per shard is enough to resume.
+A shard's stream has a marker wherever the shard gave or took slots. At a take, the stream is held until the source's
+stream has been delivered up to the give with the same epoch. A give always precedes its take, so the streams cannot wait
+for each other in a cycle. Each stream begins with the shard's epochs at that point of its log, so one log index per shard
+is enough to resume.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, Generic
 
-from raftkv.client.change_stream import ChangeStream, Taken
+from raftkv.client.change_stream import ChangeStream, Marker
 from raftkv.client.commands import T
 from raftkv.client.conversion import Word, convert_reply, to_bytes
 from raftkv.client.policy import Policy
@@ -102,10 +103,16 @@ class ChangeSubscription(EventStream[Change[T]]):
 
     def _links(self) -> Sequence[Link]:
         """Leave out the streams that are held at a marker, so that they do not fill the memory."""
-        return [stream for stream in self._streams.values() if not stream.entries and not stream.has_ended]
+        return [stream for stream in self._streams.values() if self._needs_io(stream)]
+
+    def _needs_io(self, stream: ChangeStream) -> bool:
+        if self._is_starting:
+            return stream.received_index is None
+        return not stream.entries and not stream.has_ended
 
     def _has_started(self) -> bool:
-        self._settle()
+        if self._has_event():
+            return True
         return not self._is_starting and all(link._subscribed for link in self._links())
 
     def _has_event(self) -> bool:
@@ -116,8 +123,8 @@ class ChangeSubscription(EventStream[Change[T]]):
         while is_released:
             is_released = False
             for shard, stream in self._streams.items():
-                while stream.entries and self._is_given(stream.entries[0][1]):
-                    stream.entries.popleft()
+                while stream.entries and self._may_pass(stream.entries[0][1]):
+                    stream.pass_marker()
                     is_released = True
                 self._next_shard = shard
                 if self._is_next_ready():
@@ -126,10 +133,10 @@ class ChangeSubscription(EventStream[Change[T]]):
 
     def _is_next_ready(self) -> bool:
         entries = self._streams[self._next_shard].entries
-        return bool(entries) and not self._is_starting and not isinstance(entries[0][1], Taken)
+        return bool(entries) and not self._is_starting and not isinstance(entries[0][1], Marker)
 
-    def _is_given(self, item: object) -> bool:
-        return isinstance(item, Taken) and _position(self._streams[item.source]) >= item.given_at
+    def _may_pass(self, item: object) -> bool:
+        return isinstance(item, Marker) and (item.kind != b"take" or self._streams[item.other].has_given(item))
 
     def _take(self) -> Change[T]:
         index, (key, cause, kind, value, expires_ms) = self._streams[self._next_shard].entries.popleft()
@@ -137,7 +144,7 @@ class ChangeSubscription(EventStream[Change[T]]):
         return Change(index, key, cause.decode(), kind.decode(), value, expires_ms, self._next_shard)
 
     def _fail(self, error: RaftKVError) -> None:
-        self._settle()
+        self._has_event()  # adds the streams of newly named shards
         for stream in self._streams.values():
             stream._on_error(error)
 

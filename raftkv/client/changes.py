@@ -23,7 +23,7 @@ class _Closable(EventStream[Event]):
 
 class _BlockingIterator(BlockingReceiver[Event], _Closable[Event]):
     def __enter__(self) -> Self:
-        while not self._has_started() and not self._has_event():
+        while not self._has_started():
             self._step()
         return self
 
@@ -41,7 +41,7 @@ class _BlockingIterator(BlockingReceiver[Event], _Closable[Event]):
 
 class _AsyncIterator(AsyncReceiver[Event], _Closable[Event]):
     async def __aenter__(self) -> Self:
-        while not self._has_started() and not self._has_event():
+        while not self._has_started():
             await self._step()
         return self
 

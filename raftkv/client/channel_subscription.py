@@ -190,7 +190,7 @@ class ChannelSubscription(ChannelState, EventStream[Message[T]]):
         return bool(self._arrived)
 
     def _has_started(self) -> bool:
-        return self._subscribed
+        return self._subscribed or bool(self._arrived)
 
     def _fail(self, error: RaftKVError) -> None:
         self._on_error(error)

@@ -49,13 +49,13 @@ class Marker(NamedTuple):
     """Slots have moved from or to this shard. Their keys get no changes of their own for that."""
 
     kind: bytes
-    """``give`` or ``take``."""
+    """``give`` or ``take``; or ``known``, for what the shard knew about the slots before the stream started."""
     first: int
     last: int
     other: int
-    """The shard on the other side."""
-    given_at: int
-    """The index of the give in the source's log, which every change of the slots on the source precedes."""
+    """The shard on the other side, or the owner."""
+    epoch: int
+    """The slots' new epoch, which pairs a take with its give."""
 
 
 class Entry(NamedTuple):
@@ -176,9 +176,7 @@ class ChangeCollector(Generic[T]):
     def handed_over(self, handover: Handover) -> None:
         """Record a marker. Call this from :attr:`ShardState.handover_listeners`."""
         kind = b"give" if handover.given else b"take"
-        self._append(
-            Marker(kind, handover.first, handover.last, handover.other, self._machine.index if handover.given else 0)
-        )
+        self._append(Marker(kind, handover.first, handover.last, handover.other, handover.epoch))
 
     def replaced(self) -> None:
         self._touched = None

@@ -9,7 +9,7 @@ from raftkv.commands.args import syntax_error
 from raftkv.commands.registry import Argv, command
 from raftkv.protocol.replies import Reply
 from raftkv.server.context import ServerContext
-from raftkv.server.shards.view import ShardView
+from raftkv.server.shards import ShardView
 
 
 @command(

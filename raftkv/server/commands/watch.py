@@ -63,10 +63,11 @@ async def watch(context: ServerContext, argv: Argv) -> Reply:
     index = await context.node.watch_service.watch(client, interests, first, follows_moves=follows_moves)
     if not follows_moves:
         return index
+    ranges = shards.map.ranges() if context.node.watch_service.is_live(client) else []  # a replay sends its own
     return {
         b"index": index,
         b"shards": [[shard.number, int(shard.state == "retired")] for shard in shards.directory.shards],
-        b"slots": [[item.first, item.last, item.shard, item.epoch] for item in shards.map.ranges()],
+        b"slots": [[item.first, item.last, item.shard, item.epoch] for item in ranges],
     }
 
 

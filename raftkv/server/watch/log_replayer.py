@@ -22,6 +22,7 @@ from struct import Struct
 from typing import Any, BinaryIO, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from persistence.archive import LogPosition, entries_after
 from persistence.errors import ArchiveError
@@ -31,7 +32,7 @@ from persistence.snapshot_file import NAME, index_and_term
 from raftkv.consensus.repair.aborts import Aborts
 from raftkv.consensus.replica import Replica
 from raftkv.errors import BusyError, RaftKVError
-from raftkv.machine.changes import ChangeCollector, Entry, InterestIndex
+from raftkv.machine.changes import ChangeCollector, Entry, InterestIndex, Marker
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
 from raftkv.offline.points import RestoreTarget, from_archive
@@ -108,7 +109,8 @@ class LogReplayer:
     ) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yield (index, changes) for the applied entries ``first`` to ``last``.
 
-        Entry ``last`` is yielded even if it has no changes. Raises RaftKVError.
+        Entry ``last`` is yielded even if it has no changes. On a shard, the slot map before ``first`` comes first, as
+        markers. Raises RaftKVError.
         """
         aborts = await self._aborts(base.index + 1)
         with translate_errors("a process that replays the log"):
@@ -197,6 +199,9 @@ def _replay(
                 observes = True
                 machine.observe(changes, wanted=True)
                 machine.shards.handover_listeners.append(changes.handed_over)
+                if index > 1 and machine.shards.number is not None:
+                    known = [Marker(b"known", *astuple(item)) for item in machine.shards.map.ranges()]
+                    parent.sendall(_framed(index - 1, msgspec.msgpack.encode(Entry([], known))))
             aborts.replay(machine, index, payload)
             found = changes.take().get(index, [])
             if found or index == last:

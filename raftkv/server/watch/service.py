@@ -62,6 +62,8 @@ class Watcher:
     """The index up to which all changes have been sent."""
     follows_moves: bool = False
     is_live: bool = False
+    predates_shards: bool = False
+    """Whether the watch began on an unsharded cluster. It ends at the first move, while the new shard's log is short."""
     buffered: bytearray | None = None
     """Live messages buffered until the watcher's replay has finished."""
 
@@ -116,6 +118,7 @@ class WatchService(Component):
         elif first <= self._applied:
             await self._replayer.find_base(first)
         watcher = Watcher(client, frozenset(interests), first - 1, follows_moves, is_live=first > self._applied)
+        watcher.predates_shards = self._machine.shards.number is None
         self._watchers[client.id], client.is_watcher = watcher, True
         client.on_close(self, self.forget, on_reset=True)
         self._interests.add(watcher, watcher.interests)
@@ -123,6 +126,10 @@ class WatchService(Component):
         if not watcher.is_live and (self._replays is None or self._replays.done()):
             self._replays = asyncio.create_task(self._replay_all())
         return watcher.sent_index
+
+    def is_live(self, client: Client) -> bool:
+        """Return whether the client's watch has caught up with the state machine."""
+        return self._watchers[client.id].is_live
 
     def forget(self, client: Client) -> bool:
         """Remove the client's watch. Return whether it had one."""
@@ -190,7 +197,7 @@ class WatchService(Component):
         settings, unread, size = self._settings, watcher.client.buffers()[1], _size(entry.changes)
         if entry.markers and not watcher.follows_moves:
             watcher.sent_index = index - 1
-            self._end([watcher], ShardedError("watched keys have moved to another shard"))
+            self._end([watcher], ShardedError("slots have moved to another shard"))
         elif size > settings.client_output_buffer_limit:
             self._end(
                 [watcher],
@@ -252,7 +259,7 @@ class WatchService(Component):
 
     async def _replay(self, base: ReplayBase, first: int, watchers: list[Watcher]) -> None:
         self._deliver_pending()
-        last = self._applied
+        last, starts = self._applied, {watcher: watcher.sent_index for watcher in watchers}
         interests: InterestIndex[Watcher] = InterestIndex()
         for watcher in watchers:
             watcher.buffered = bytearray()
@@ -265,6 +272,15 @@ class WatchService(Component):
                         and self._watchers.get(watcher.client.id) is watcher
                     ):
                         self._send(watcher, index, own)
+                if entry.markers:  # a watcher that starts later still needs the slot map as of its start
+                    known = Entry([], [marker._replace(kind=b"known") for marker in entry.markers])
+                    for watcher in watchers:
+                        if (
+                            watcher.follows_moves
+                            and index <= starts[watcher]
+                            and self._watchers.get(watcher.client.id) is watcher
+                        ):
+                            watcher.client.write(_message(watcher.sent_index, known))
         self._deliver_pending()
         for watcher in watchers:
             if watcher.client.closing:
@@ -296,7 +312,7 @@ def _by_watcher(
             found[watcher].changes.append(change)
     for marker in entry.markers:
         for watcher in watchers:
-            if watcher.follows_moves or _may_lose_keys(watcher, marker):
+            if watcher.follows_moves or watcher.predates_shards or _may_lose_keys(watcher, marker):
                 found[watcher].markers.append(marker)
     return {watcher: own for watcher, own in found.items() if watcher.sent_index < index and not watcher.client.closing}
 

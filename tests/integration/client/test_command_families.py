@@ -392,7 +392,7 @@ def test_waiting_clients_survive_a_frozen_leader(module_cluster, nodes):
         return db.info("clients")["blocked_clients"] == "10"
 
     with ThreadPoolExecutor(8) as threads, RaftKV(nodes, **options) as db, db.pubsub() as pubsub:
-        while pubsub.subscribe("news") or pubsub._address != nodes[leader]:
+        while pubsub.subscribe("news") or pubsub._main._address != nodes[leader]:
             pubsub.close()
         assert pubsub.get_message()["type"] == "subscribe"
         lock = db.lock("l", timeout=60)
