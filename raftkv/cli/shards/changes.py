@@ -1,0 +1,202 @@
+"""Implements the subcommands of ``raftkv shards`` that change the cluster.
+
+Each can be repeated after any crash: if its plan is already running, it waits for that plan, and if the goal has been
+reached, it says so.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shards import Candidate, Json, ShardAdmin, is_removed, is_running, shard_numbered, slots_of
+from raftkv.cli.progress import Progress
+from raftkv.cli.shards import render
+from raftkv.errors import RaftKVError, UnknownOutcomeError
+
+POLL_S: Final = 0.2
+CONTINUES: Final = "The plan continues; watch it with `raftkv shards wait`, or stop it with `raftkv shards cancel`."
+
+
+class StillRunningError(RaftKVError):
+    """The plan was not finished within ``--wait-timeout``."""
+
+
+@dataclass(slots=True)
+class Changes:
+    """One invocation of a subcommand."""
+
+    admin: ShardAdmin
+    dry_run: bool = False
+    force: bool = False
+    wait: bool = True
+    wait_s: float = 0.0
+    """How long to wait for a plan; 0 is unlimited."""
+    as_json: bool = False
+    _plans: list[Json] = field(default_factory=list)
+
+    def add(self, endpoints: Sequence[Endpoint]) -> None:
+        """Add the clusters at ``endpoints`` one after the other."""
+        for endpoint in endpoints:
+            candidate, status = Candidate.at(endpoint), self.admin.status()
+            shard = candidate.shard_in(status)
+            if shard is None:
+                if self.wait and not self.dry_run and is_running(status):
+                    self._say("waiting for the plan that is already running")
+                    self._follow()
+                done = self._start(*candidate.words)
+                number = self._plans[-1]["shard"]
+            elif is_removed(shard):
+                self._say(f"cluster {candidate.cluster_id} was shard {shard['number']}; it stays removed")
+                continue
+            else:
+                self._say(f"cluster {candidate.cluster_id} is already shard {shard['number']}")
+                done, number = self._attach(status), shard["number"]
+            if done is not None:
+                shard = shard_numbered(done, number)
+                if shard is None or shard["state"] != "active":
+                    raise _cancelled(f"shard {number} is not active")
+                self._say(f"shard {number} is active and owns {shard['slots']:,} slots")
+
+    def remove(self, number: int) -> None:
+        status = self.admin.status()
+        shard = shard_numbered(status, number)
+        done: Json | None
+        if shard is not None and shard["state"] == "draining" and is_running(status):
+            done = self._attach(status)
+        elif shard is not None and (shard["state"] == "retired" or (is_removed(shard) and not self.force)):
+            done = status
+        else:
+            done = self._start("REMOVE", number)
+        if done is not None and (shard := shard_numbered(done, number)) is not None:
+            if not is_removed(shard):
+                raise _cancelled(f"shard {number} still owns {shard['slots']:,} slots")
+            self._say(render.removal_advice(shard))
+
+    def rebalance(self) -> None:
+        status = self.admin.status()
+        # With FORCE, the cluster lets the running plan move large slots.
+        done = self._attach(status) if is_running(status) and not self.force else self._start("REBALANCE")
+        if done is not None:
+            self._say_slots(done)
+
+    def move(self, first: int, last: int, target: int) -> None:
+        status = self.admin.status()
+        planned = slots_of((item["first"], item["last"]) for item in status["plan"] if item["target"] == target)
+        wanted = [{"first": first, "last": last, "target": target}]
+        if is_running(status) and _misplaced(status, wanted) <= planned:
+            done = self._attach(status)
+        else:
+            done = self._start("MOVE", first, last, target)
+        if done is not None:
+            self._say(f"shard {target} owns {'slot' if first == last else 'slots'} {render.slot_range(first, last)}")
+
+    def cancel(self) -> None:
+        if not is_running(self.admin.status()):
+            self._say("no plan is running")
+            return
+        plan = self.admin.change("CANCEL")
+        self._say("the plan is cancelled; slots that have moved stay where they are")
+        if self.wait:
+            self._say_slots(self._follow(plan["revision"]))
+
+    def watch(self) -> None:
+        status = self.admin.status()
+        if not is_running(status):
+            self._say("no plan is running")
+        elif (done := self._attach(status)) is not None:
+            self._say_slots(done)
+
+    def finish(self) -> None:
+        """With ``--json``, print the plans that were made and the resulting status."""
+        if self.as_json:
+            print(json.dumps({"plans": self._plans, "status": self.admin.status()}))
+
+    # ------------------------------------------------------------------ plans
+    def _start(self, *words: str | int) -> Json | None:
+        """Start a plan. Return the status after it has finished, or None if the command does not wait for that."""
+        # Without FORCE, a plan that includes a large slot would never finish.
+        if not (self.dry_run or self.force) and (warnings := self.admin.change(*words, dry_run=True)["warnings"]):
+            more = f" ({len(warnings) - 1} more slots are too large)" if len(warnings) > 1 else ""
+            raise RaftKVError(f"nothing was changed: {warnings[0]}{more}")
+        try:
+            plan = self.admin.change(*words, dry_run=self.dry_run, force=self.force)
+        except UnknownOutcomeError as error:
+            if self.dry_run:
+                raise
+            message = f"it is unknown whether the plan was started ({error.message}); repeating this command is safe"
+            raise UnknownOutcomeError(message) from error
+        self._plans.append(plan)
+        self._say(render.plan_text(plan))
+        if self.dry_run:
+            self._say("dry run: nothing was changed")
+            return None
+        return self._complete(plan)
+
+    def _attach(self, status: Json) -> Json | None:
+        """Like :meth:`_start`, for the plan that may be running already."""
+        if not is_running(status):
+            return status
+        self._say("a plan is already running")
+        if self.dry_run:
+            return None
+        if self.force and not status["force"]:
+            self.admin.change("REBALANCE", force=True)
+        return self._complete(status)
+
+    def _complete(self, started: Json) -> Json | None:
+        """Wait for the plan in ``started``, which is a status or the reply to a change."""
+        if not self.wait:
+            self._say(CONTINUES)
+            return None
+        status = self._follow(started["revision"])
+        if left := _misplaced(status, started["plan"]):
+            raise _cancelled(f"{len(left):,} of its slots have not moved")
+        return status
+
+    def _follow(self, revision: int = 0) -> Json:
+        """Show the progress until no plan is running at ``revision`` of the directory or later. Return the status."""
+        began, progress = time.monotonic(), Progress.on_stderr()
+        try:
+            while is_running(status := self.admin.status()) or status["revision"] < revision:
+                if self.wait_s and time.monotonic() - began >= self.wait_s:
+                    text = render.progress_text(status)
+                    raise StillRunningError(f"not finished after {self.wait_s:g} s: {text}. {CONTINUES}")
+                progress(render.progress_text(status))
+                time.sleep(POLL_S)
+        except (OSError, RaftKVError) as error:
+            if isinstance(error, StillRunningError | BrokenPipeError):
+                raise
+            raise RaftKVError(
+                f"the progress cannot be read: {getattr(error, 'message', error)}. {CONTINUES}"
+            ) from error
+        finally:
+            progress.end()
+        return status
+
+    def _say_slots(self, status: Json) -> None:
+        owners = (shard for shard in status["shards"] if not is_removed(shard))
+        self._say("slots per shard: " + ", ".join(f"{shard['number']}: {shard['slots']:,}" for shard in owners))
+
+    def _say(self, text: str) -> None:
+        print(text, file=sys.stderr if self.as_json else sys.stdout, flush=True)
+
+
+def _misplaced(status: Json, transfers: list[Json]) -> set[int]:
+    """Return the slots of ``transfers`` that their targets do not own."""
+    owned = {shard["number"]: slots_of(shard["ranges"]) for shard in status["shards"]}
+    return {
+        slot
+        for item in transfers
+        for slot in range(item["first"], item["last"] + 1)
+        if slot not in owned.get(item["target"], ())
+    }
+
+
+def _cancelled(what: str) -> RaftKVError:
+    return RaftKVError(f"the plan was cancelled or superseded, and {what}; see: raftkv shards status")
