@@ -68,9 +68,9 @@ def test_a_watch_without_moves_ends_instead_of_falling_silent(sharded):
         assert "SHARDED" in message
 
 
-@pytest.mark.parametrize("reads_live", [True, False])
+@pytest.mark.parametrize("reads_live", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_a_stream_outlives_adding_and_removing_a_shard(make_sharded, reads_live):
-    cluster = make_sharded(1, spares=1, fsync="no")
+    cluster = make_sharded(1, spares=1, fsync="no", session_ttl_s=1)  # a shard retires with its last session
     with (
         RaftKV(cluster[0].addresses) as writer,
         RaftKV(cluster[0].addresses) as reader,

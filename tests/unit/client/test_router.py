@@ -1,0 +1,151 @@
+"""Routing on a sharded cluster, in the cases that real shards cannot be made to produce on demand."""
+
+from __future__ import annotations
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.client import BusyError, ConnectionLostError, PartialError, ResponseError
+from raftkv.client.base import single_request
+from raftkv.client.change_subscription import _started_before_a_move
+from raftkv.client.effects import Exchanges, Outcome
+from raftkv.client.key_slots import slot_of
+from raftkv.client.read_tokens import ReadTokens
+from raftkv.client.requests import RequestKind, Session
+from raftkv.client.spanning import Part, merger_of
+from raftkv.commands.registry import lookup
+from raftkv.protocol.slots import key_slot
+from raftkv.server.commands.docs import load_all
+from tests.unit.client.policy_driver import PolicyDriver, commands_of, read, write
+
+# The key "b" is in slot 3300, on shard 0. The key "a" is in slot 15495, on shard 1.
+MAP = {
+    b"shard": 0,
+    b"eventual": 0,
+    b"shards": [[0, 0, b"a:1", [b"a:1"]], [1, 0, b"b:2", [b"b:2"]]],
+    b"slots": [[0, 8191, 0], [8192, 16383, 1]],
+}
+MOVED_TO_SELF = ResponseError("MOVED 3300 a:1")
+
+
+@pytest.fixture
+def driver():
+    driver = PolicyDriver("a:1")
+    topology = driver.policy.topology
+    topology.sharded = True
+    topology.load("a:1", MAP)
+    for shard in topology.shards.values():
+        shard.session = Session(b"s%d" % shard.number, shard.number)
+    return driver
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "get k",
+        "BITOP AND k x",
+        "OBJECT ENCODING k",
+        "OBJECT HELP",
+        "XGROUP CREATE k g $",
+        "EVAL s 1 k x",
+        "EVAL s 0 x",
+        "BLMPOP 0 1 k LEFT",
+        "ZUNIONSTORE k 1 x",
+        "XREAD COUNT 1 STREAMS k 0",
+        "XREADGROUP GROUP streams c STREAMS k >",
+        "SPUBLISH k x",
+        "PING",
+    ],
+)
+def test_requests_are_routed_by_the_key_that_the_server_sees_first(line):
+    load_all()
+    argv = line.encode().split()
+    assert slot_of([argv]) == next(map(key_slot, lookup(argv).keys_of(argv)), None)
+
+
+def test_the_shards_of_a_pipeline_are_sent_to_together(driver):
+    effect = next(driver.policy.run([write("INCR", "a"), write("INCR", "b"), read("GET", "a")]))
+    assert isinstance(effect, Exchanges)
+    assert [(item.address, commands_of(item)) for item in effect.exchanges] == [
+        ("b:2", ["RAFT.SESSION RUN s1 1 0 INCR a", "GET a"]),
+        ("a:1", ["RAFT.SESSION RUN s0 1 0 INCR b"]),
+    ]
+
+
+def test_a_request_waits_for_an_earlier_one_of_its_slot_that_is_in_doubt_elsewhere(driver):
+    doubtful = write("INCR", "a")
+    doubtful.session, doubtful.in_doubt = driver.policy.topology.first.session, True
+    doubtful.sequence = doubtful.session.take()
+    assert driver.run([doubtful, read("GET", "a")], [1], [b"1"]) == [1, b"1"]
+    assert [address for address, _ in driver.sent] == ["a:1", "b:2"]
+
+
+def test_a_read_that_overtook_a_refused_write_runs_again(driver):
+    assert driver.run([write("INCR", "b"), read("GET", "b")], [MOVED_TO_SELF, b"0"], [1, b"1"]) == [1, b"1"]
+    assert driver.sent[-1][1] == ["RAFT.SESSION RUN s0 2 1 INCR b", "GET b"]
+
+
+def test_a_refused_write_does_not_run_after_a_later_one(driver):
+    first, second = driver.run([write("SET", "b", "1"), write("SET", "b", "2")], [MOVED_TO_SELF, b"OK"])
+    assert (type(first), first.definite, second) == (BusyError, True, b"OK")
+
+
+def test_a_refusal_while_queueing_does_not_settle_a_transaction_in_doubt(driver):
+    request = write("INCR", "b")
+    request.atomic = True
+    refused = [b"OK", MOVED_TO_SELF, ResponseError("EXECABORT")]
+    assert driver.run([request], ConnectionLostError("lost"), refused, [b"OK", b"QUEUED", [1]]) == [[1]]
+    assert {commands[-1] for _, commands in driver.sent} == {"RAFT.SESSION RUN s0 1 0 EXEC"}
+
+
+def test_a_flush_that_only_some_shards_ran_is_partial(driver):
+    request, owned = single_request(["FLUSHDB"]), [[0, 8191, 0]]
+    flow = driver.policy.run([request])
+    next(flow)
+    with pytest.raises(StopIteration):
+        flow.send(Outcome([Outcome([owned, b"OK", owned]), Outcome([[], ResponseError("ERR no"), []])]))
+    assert isinstance(request.reply, PartialError)
+
+
+def part(merger, before, reply, after):
+    found = Part([merger.command()], RequestKind.READ)
+    found.reply = found.reply_among([before, reply, after])
+    return found
+
+
+def test_a_slot_that_left_and_returned_during_a_read_is_asked_for_again():
+    merger = merger_of([b"KEYS", b"*"], Random(1))
+    merger.add(0, part(merger, [[0, 8191, 0], [8192, 16383, 0]], [b"b"], [[0, 8191, 0], [8192, 16383, 2]]))
+    assert not merger.is_complete
+    merger.add(0, part(merger, [[0, 16383, 2]], [b"b", b"a"], [[0, 16383, 2]]))
+    assert (merger.is_complete, merger.result()) == (True, [b"b", b"a"])
+
+
+def test_a_limit_is_raised_when_rows_of_known_slots_use_it_up():
+    merger, everything = merger_of(b"JSON.FIND c q LIMIT 1 NOCONTENT".split(), Random(1)), [[0, 16383, 1]]
+    merger.add(1, part(merger, [[8192, 16383, 0]], [b"a"], [[8192, 16383, 0]]))
+    merger.add(1, part(merger, everything, [b"a"], everything))
+    assert (merger.is_complete, merger.command()[4]) == (False, b"2")
+    merger.add(1, part(merger, everything, [b"a", b"b"], everything))
+    assert (merger.is_complete, merger.result()) == (True, [b"a"])
+
+
+def test_a_shard_that_any_token_omits_needs_a_barrier():
+    tokens = ReadTokens()
+    tokens.add("0:5,1:9")
+    assert tokens.command(1)[-1] == b"1:9"
+    tokens.add(7)
+    assert (tokens.command(0)[-1], tokens.command(1)[-1]) == (b"7", b"LINEARIZABLE")
+    tokens.passed_barrier(tokens.generation - 1, b"1:10")
+    assert tokens.needs_barrier(1), "the barrier may have preceded the latest token"
+    tokens.passed_barrier(tokens.generation, b"1:12")
+    assert tokens.command(1)[-1] == b"1:12"
+
+
+def test_a_stream_that_started_before_a_move_that_another_has_seen_starts_again():
+    source = SimpleNamespace(start_ranges=[[0, 16383, 0, 0]])
+    target = SimpleNamespace(start_ranges=[[0, 9, 1, 1], [10, 16383, 0, 0]])
+    assert _started_before_a_move({0: source, 1: target}) == [source]
+    assert _started_before_a_move({0: SimpleNamespace(start_ranges=target.start_ranges), 1: target}) == []
