@@ -175,6 +175,25 @@ class TestFailures:
         assert world[0].keys() + world[1].keys() == 100
         assert ("move aborted" in world.events) == (step is orders.Stage or (step is orders.Freeze and victim == 0))
 
+    def test_keys_are_not_packed_from_a_state_that_lags_behind_the_freeze(self):
+        world = World(shards=2)
+        source = world[1]
+        source.run(["SET", "a", "old"])
+
+        def lag():
+            """A deposed leader gets the result of Freeze from its successor, before it has applied the log."""
+            move, source.state.outgoing = source.state.outgoing, None
+            world.later(0.002, lambda: catch_up(move))
+
+        def catch_up(move):
+            source.machine.keyspace.databases[0].set(b"a", b"new")
+            source.state.outgoing = move
+
+        once_after(source, orders.Freeze, lag)
+        world.change(MoveSlots(SLOT, SLOT, 0))
+        world.finish()
+        assert world[0].run(["GET", "a"]) == [b"new"]
+
     def test_clocks_that_drift_apart_stop_the_moves_before_any_slot_is_frozen(self):
         world = World(shards=2)
         seen, world[1].skew_ms = watch(world), 1500
@@ -210,6 +229,16 @@ class TestFailures:
         world.change(Rebalance(force=True))
         world.finish()
         assert world[0].run(["HLEN", "a"]) == [501]
+
+    def test_a_shard_that_cannot_reach_shard_0_is_named(self):
+        world = World(shards=2)
+        world.unreachable.add("c0")
+        world.wait(2)
+        world.change(MoveSlots(0, 9, 1))
+        world.wait(6)
+        assert "shard 1 has not confirmed the plan" in world.status()["last_error"]
+        world.unreachable.clear()
+        world.finish()
 
     def test_a_hook_can_postpone_a_move(self):
         world, problems = World(shards=2), [RaftKVError("its users are not current")]
