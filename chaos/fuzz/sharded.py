@@ -150,7 +150,7 @@ class _Cluster:
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = _contents(machine, frozen, now_ms)
-            if before and rng.random() < 0.2:
+            if before:
                 database, key = rng.choice([*before])
                 groups.insert(0, memory.evict_group(database, [key], 0, expiring=False))
             shard.apply(step._replace(groups=groups))
