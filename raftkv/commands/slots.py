@@ -37,6 +37,15 @@ def data_command(argv: Argv) -> Command | None:
     return command if command.scope == "data" else None
 
 
+def single_key_commands() -> frozenset[bytes]:
+    """Return the common spellings of the data commands whose only key is their first argument."""
+    return frozenset(
+        name
+        for name, command in TABLE.items()
+        if command.scope == "data" and command.keys == (1, 1, 1) and not (command.key_finder or command.subcommands)
+    )
+
+
 def slot_keys(command: Command | None, argv: Argv) -> list[bytes]:
     """Return the arguments that must share a slot: the keys of a data command, or the channel of SPUBLISH."""
     if command is not None:

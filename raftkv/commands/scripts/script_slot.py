@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.commands.registry import Argv
-from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, slot_keys
+from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, single_key_commands, slot_keys
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Reply
@@ -24,6 +24,7 @@ class ScriptSlot:
 
     def __init__(self) -> None:
         self._slot: int | None = None
+        self._single_key = single_key_commands()
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only that slot is served, so that the fast path leaves all others to :meth:`check`."""
 
@@ -32,10 +33,13 @@ class ScriptSlot:
         if self._slot is not None:
             self.states[self._slot], self._slot = FOREIGN, None
         if keys:
-            self._choose(key_slot(keys[0]))
+            self._slot = slot = key_slot(keys[0])
+            self.states[slot] = OWNED
 
     def check(self, keyspace: Keyspace, argv: Argv) -> None:
         """Raise CommandError unless the script may call ``argv``."""
+        if argv[0] in self._single_key and len(argv) > 1 and key_slot(argv[1]) == self._slot:
+            return
         command = data_command(argv)
         check_flush(keyspace, command, CommandError.code)
         slots = [key_slot(key) for key in slot_keys(command, argv)]
@@ -50,10 +54,7 @@ class ScriptSlot:
                     "Script attempted to access a non local key in a cluster node; declare the key in KEYS, so that "
                     "the script is sent to its shard"
                 )
-            self._choose(wanted)
-
-    def _choose(self, slot: int) -> None:
-        self._slot, self.states[slot] = slot, OWNED
+            self._slot, self.states[wanted] = wanted, OWNED
 
 
 def without_redirect(reply: Reply) -> Reply:

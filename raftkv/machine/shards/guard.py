@@ -6,14 +6,14 @@ then. The fast path reads the same state bytes, and leaves every command that it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
-from raftkv.access.scripts import unwrap_script
+from raftkv.access.scripts import SCRIPTS, unwrap_script
 from raftkv.commands.registry import Argv, Context
-from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, slot_keys
+from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, single_key_commands, slot_keys
 from raftkv.errors import CommandError
 from raftkv.machine.modes import RemoteDatabase
-from raftkv.store.slots import key_slot
+from raftkv.store.slots import OWNED, key_slot
 
 
 class SlotError(CommandError):
@@ -37,27 +37,44 @@ class CrossSlotError(CommandError):
 class SlotGuard:
     """Checks the keys of commands against the state of their slot. The checks raise CommandError."""
 
-    def __init__(self, thaw: Callable[[int], None]) -> None:
+    def __init__(self, states: bytearray, remote: Container[int], thaw: Callable[[int], None]) -> None:
+        """``remote`` holds the numbers of the databases that exist only on shard 0."""
+        self._states = states
+        self._remote = remote
+        self._single_key = single_key_commands()
         self.thaw = thaw
         """Aborts the move that has frozen the given slot, if any, for a write that can neither wait nor be refused."""
 
     def check(self, context: Context, argv: Argv) -> None:
-        """Check one command. A malformed one passes, and fails when it runs."""
-        self.check_keys(context, _checked_keys(context, argv))
+        """Check one command. A malformed one passes, and fails when it runs. The common cases pass without a look-up."""
+        name, count = argv[0], len(argv)
+        if name in self._single_key and count > 1:
+            key = argv[1]
+        elif name in SCRIPTS and count > 3 and argv[2] == b"1":
+            key = argv[3]
+        else:
+            self.check_keys(context, _checked_keys(context, argv))
+            return
+        if self._states[key_slot(key)] != OWNED or context.db_index in self._remote:
+            self.check_keys(context, _checked_keys(context, argv))
 
     def check_transaction(self, context: Context, commands: Sequence[Argv], watched: Iterable[bytes]) -> None:
         """Check a transaction as a whole."""
-        self.check_keys(context, [*watched, *(key for argv in commands for key in _checked_keys(context, argv))])
+        keys = [*watched]
+        for argv in commands:
+            keys += argv[1:2] if argv[0] in self._single_key else _checked_keys(context, argv)
+        self.check_keys(context, keys)
 
     def check_keys(self, context: Context, keys: Sequence[bytes]) -> None:
         """Check that the keys share a slot, and that this shard serves it."""
         if not keys:
             return
-        if type(context.db) is RemoteDatabase:
+        if context.db_index in self._remote:
             raise RemoteDatabase.refusal()
         slot = key_slot(keys[0])
-        if len(keys) > 1 and any(key_slot(key) != slot for key in keys):
-            raise CrossSlotError
+        for key in keys[1:]:
+            if key_slot(key) != slot:
+                raise CrossSlotError
         if not is_served(context.keyspace, slot):
             raise SlotError(slot)
 

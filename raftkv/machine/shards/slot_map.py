@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_right
 from collections.abc import Iterable
 from itertools import groupby
+from operator import attrgetter
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
 from raftkv.store.slots import SLOTS
@@ -50,7 +53,8 @@ class SlotMap:
         count, span = item.last + 1 - item.first, slice(item.first, item.last + 1)
         self.owners[span] = array("H", [item.shard]) * count
         self.epochs[span] = array("q", [item.epoch]) * count
-        self._ranges = None
+        if self._ranges is not None and count > 0:  # a scan of all slots would lengthen the pause of every move
+            self._ranges = _with_range(self._ranges, item)
 
     def merge(self, ranges: Iterable[SlotRange], *, keep: int | None = None) -> bool:
         """Adopt the owner of each slot whose epoch in ``ranges`` is higher, and return whether anything changed.
@@ -66,3 +70,21 @@ class SlotMap:
                     owners[slot], epochs[slot], changed = item.shard, item.epoch, True
                     self._ranges = None
         return changed
+
+
+def _with_range(ranges: list[SlotRange], item: SlotRange) -> list[SlotRange]:
+    """Return a copy of the whole map ``ranges`` in which ``item`` has replaced what it overlaps."""
+    start, end = (
+        bisect_right(ranges, slot, key=attrgetter("first")) - 1 for slot in (max(item.first - 1, 0), item.last + 1)
+    )
+    left, right = ranges[start], ranges[end]
+    before, after = [], []
+    if (left.shard, left.epoch) == (item.shard, item.epoch):
+        item = replace(item, first=left.first)
+    elif left.first < item.first:
+        before.append(replace(left, last=item.first - 1))
+    if (right.shard, right.epoch) == (item.shard, item.epoch):
+        item = replace(item, last=right.last)
+    elif right.last > item.last:
+        after.append(replace(right, first=item.last + 1))
+    return [*ranges[:start], *before, item, *after, *ranges[end + 1 :]]

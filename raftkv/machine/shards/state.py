@@ -322,9 +322,10 @@ class ShardState:
                 self._set_state(OWNED, item.first, item.last)
         if self.outgoing is not None and self.outgoing.phase == "frozen":
             self._set_state(FROZEN, self.outgoing.first, self.outgoing.last)
-        for number in self.directory.eventual if self.number else ():
+        remote = self.directory.eventual if self.number else ()
+        for number in remote:
             keyspace.databases[number] = RemoteDatabase(keyspace)
-        self._host.runner.guard = SlotGuard(self._thaw)
+        self._host.runner.guard = SlotGuard(self._states, remote, self._thaw)
 
     def _changed(self) -> None:
         keyspace, move = self._host.keyspace, self.outgoing

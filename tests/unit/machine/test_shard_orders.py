@@ -135,6 +135,18 @@ def test_merging_keeps_the_highest_epoch_of_every_slot(one, other):
     assert SlotMap(merged.ranges()).owners == merged.owners
 
 
+def test_the_cached_ranges_follow_every_assignment():
+    rng, found = Random(1), SlotMap()
+    for _ in range(150):
+        first, last = (rng.choice((0, 1, 2, 3, 4, 5, SLOTS - 2, SLOTS - 1)) for _ in range(2))
+        before = found.ranges()
+        copy = [*before]
+        found.assign(SlotRange(first, last, rng.randrange(2), rng.randrange(2)))
+        scanned = SlotMap()
+        scanned.owners, scanned.epochs = found.owners, found.epochs
+        assert (found.ranges(), before) == (scanned.ranges(), copy)
+
+
 # ---------------------------------------------------------------- damaged bytes
 @pytest.fixture(scope="module")
 def part():
