@@ -68,7 +68,7 @@ SERVER_MAY_IMPORT: Final = {
     "memory": "runtime telemetry writes",
     "eventual": "telemetry client_state writes memory",
     "context": "catalog telemetry tls analytics faults client_state writes disk redis_replicas pubsub watch tracking access blocking memory eventual shards",
-    "commands": "telemetry analytics client_state disk pubsub access eventual context shards",
+    "commands": "telemetry analytics client_state disk pubsub watch access eventual context shards",
     "connections": "runtime telemetry tls client_state writes reads access blocking context commands",
     "monitoring": "telemetry disk context commands shards",
     "console": "",
