@@ -74,9 +74,8 @@ class Proxy(Component):
     async def token(self, client: Client, slot: int | None) -> bytes:
         """Return RAFT.TOKEN of the owner of a slot, whether or not the user may run that. Raises RaftKVError."""
         sender = sender_of(client, LINEARIZABLE).but(unrestricted=True)
-        shard = self.router.owner(client.db, slot)
-        token: bytes | int = await self.router.call(sender, [b"RAFT.TOKEN"], slot, writes=False)
-        return token if isinstance(token, bytes) else b"%d:%d" % (shard, token)
+        token: bytes = await self.router.call(sender, [b"RAFT.TOKEN"], slot, writes=False)
+        return token
 
     def serve(self, request: dict[str, Any], stream: asyncio.StreamWriter | None = None) -> Connection:
         """Return the protocol for a connection on behalf of a user. Raises RaftKVError to refuse it."""

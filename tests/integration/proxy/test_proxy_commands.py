@@ -12,6 +12,7 @@ import redis
 from chaos.cluster import wait_until
 from raftkv.admin.connection import as_fields
 from raftkv.admin.resp import encode
+from raftkv.client import RaftKV
 from tests.forks import FORKS
 
 NAMES = [b"name%d" % number for number in range(200)]
@@ -260,3 +261,9 @@ def test_the_shell_works_on_the_proxy_port(sharded, proxy, key):
     done = FORKS.run("cli", "-p", str(sharded.proxy_ports[0][0]), "SET", key.decode(), "shell", timeout=60)
     assert done.returncode == 0, done.stderr
     assert proxy.request("GET", key) == b"shell"
+
+
+def test_the_python_client_finds_the_shards_from_a_proxy_port(sharded, proxy, key):
+    with RaftKV([f"127.0.0.1:{sharded.proxy_ports[0][0]}"]) as client:
+        assert client.incr(key) == 1
+    assert proxy.request("GET", key) == b"1"

@@ -12,7 +12,7 @@ def test_every_node_serves_every_key(webs, key):
     written = webs[0](f"POST /kv/{name}", {"value": "a"})
     assert written.status == 200
     for web in webs:
-        read = web(f"GET /kv/{name}")
+        read = web(f"GET /kv/{name}?consistency=at-least-{written.headers['Raft-Index']}")
         assert read.ok == {"value": "a"}
         assert read.headers["Raft-Index"].split(":")[0] == written.headers["Raft-Index"].split(":")[0]
         assert web("POST /preview", {"commands": [["GET", name]]}).ok["replies"] == ["a"]
@@ -63,3 +63,8 @@ def test_a_batch_over_several_slots_is_refused(webs):
         assert response.refused == (400, "CROSSSLOT")
         assert "hash tag" in response.problem["detail"]
     assert webs[1]("POST /batch/set", {"items": [{"key": f"{{a}}{n}", "value": "1"} for n in (1, 2)]}).status == 200
+
+
+def test_the_consoles_other_routes_work_on_any_shard(webs):
+    for line in ("GET /cluster", "GET /whoami", "GET /history"):
+        assert [web(line).status for web in webs] == [200, 200], line
