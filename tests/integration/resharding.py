@@ -18,8 +18,6 @@ from tests.integration.conftest import wait_for_version
 from tests.integration.releases import SECOND, Releases
 
 OLD_TTL_S: Final = 10_000
-NAMES: Final = 200
-"""The number of counters and lists of each worker."""
 
 
 def upgraded(sharded: ShardedCluster, releases: Releases, keys: int) -> None:
@@ -80,10 +78,10 @@ def _atomic(db: RedisCluster, name: str, turn: int) -> None:
 
 
 @contextmanager
-def redis_py_load(port: int) -> Iterator[Callable[[], None]]:
+def redis_py_load(port: int, names: int = 20) -> Iterator[Callable[[], None]]:
     """Run workers that check every reply, so that an error or a lost, repeated or reordered command fails the test.
 
-    Yields a function that waits until each worker has visited all its keys once more.
+    Yields a function that waits until each worker has used each of its ``names`` once more.
     """
     over, steps = Event(), {_plain: 0, _pipelined: 0, _atomic: 0}
 
@@ -92,11 +90,11 @@ def redis_py_load(port: int) -> Iterator[Callable[[], None]]:
             for number in count():
                 if over.is_set():
                     return
-                step(db, f"{step.__name__}:{number % NAMES}", number // NAMES + 1)
+                step(db, f"{step.__name__}:{number % names}", number // names + 1)
                 steps[step] += 1
 
     def wait_for_progress() -> None:
-        wanted = {step: done + NAMES for step, done in steps.items()}
+        wanted = {step: done + names for step, done in steps.items()}
         wait_until(
             lambda: any(worker.done() for worker in workers) or all(steps[step] >= wanted[step] for step in steps),
             "the workers make progress",

@@ -23,7 +23,7 @@ def test_cluster_clients_run_through_growing_and_shrinking(make_sharded, release
     port = sharded[0].ports[0]
     with closing(AppHost(sharded[0], "cluster", tmp_path)) as site:
         go_redis = Program(site, *words)
-        with go_redis.putting() as wait_for_go_redis, redis_py_load(port) as wait_for_redis_py:
+        with go_redis.putting() as wait_for_go_redis, redis_py_load(port, names=200) as wait_for_redis_py:
             grow_and_shrink(sharded, lambda: (wait_for_go_redis(), wait_for_redis_py()))
         assert go_redis.errors == []
         assert go_redis.missing(go_redis.acknowledged) == []
