@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from itertools import count
 
 import pytest
 import redis
@@ -141,3 +143,29 @@ def test_a_redis_replica_follows_the_keys_of_its_shard(make_sharded):
             received = b""
             while b"%b\r\n$%d\r\n%b" % (command, len(key), key) not in received:
                 received += replica.stream.recv(1 << 16)
+
+
+@pytest.mark.soak
+def test_a_stream_of_writes_through_a_follower_keeps_its_order_while_its_slot_comes_and_goes(make_sharded):
+    sharded = make_sharded(2, nodes=3, fsync="no")
+    key, accepted = sharded.key_in(0).encode(), []
+
+    def move_back_and_forth():
+        for turn in range(1, 21):
+            sharded.move_key(key, turn % 2)
+
+    with sharded[0].connect(sharded[0].follower()) as connection, ThreadPoolExecutor(1) as thread:
+        moves, numbers, redirects = thread.submit(move_back_and_forth), count(), 0
+        while not moves.done():
+            sent = [b"%d" % next(numbers) for _ in range(20)]
+            for number in sent:  # separate packets, so that several requests are in flight
+                connection.send(encode_commands([[b"RPUSH", key, number]]))
+            for number in sent:
+                if (reply := connection.read()) == len(accepted) + 1:
+                    accepted.append(number)
+                else:
+                    assert str(reply).startswith(("MOVED", "TRYAGAIN")), reply
+                    redirects += 1
+        moves.result()
+        assert redirects
+        assert connection.call("LRANGE", key, 0, -1) == accepted
