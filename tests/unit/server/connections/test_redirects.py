@@ -31,6 +31,7 @@ class ShardHost(Host):
 
     def __init__(self, directory, version=LATEST):
         super().__init__(directory)
+        self.slowlog.threshold_us = -1  # the slow log would split session batches
         self.version, self.soon, self.barrier_error = version, [], None
         machine, monotonic = self.machine, self.clock.monotonic
         owners = SimpleNamespace(owner=machine.shards.map.owner, client_address=["self:1", "other:2"].__getitem__)
@@ -208,6 +209,16 @@ def test_requests_run_again_in_order_even_if_the_slot_freezes_again(node):
     assert node.ask(peer, "GET a") == b""
     node.end("abort")
     assert peer.read() == b":1\r\n:2\r\n:3\r\n$3\r\n123\r\n"
+
+
+def test_no_request_starts_behind_a_refused_one(node):
+    peer = node.connect()
+    node.freeze()
+    node.ask(peer, "APPEND a 1")
+    node.order(orders.Abort(node.move))
+    peer.send("APPEND a 2")
+    assert not node.requests
+    assert node.ask(peer, "GET a") == b":1\r\n:2\r\n$2\r\n12\r\n"
 
 
 def test_a_refused_command_fails_if_a_later_one_for_its_slot_has_run(node):
