@@ -26,7 +26,7 @@ class Caller:
         self._node = login.node
         self._required: list[Argv] = []
         self._opened: list[NodeConnection] = []
-        self._shared: dict[tuple[str, str], NodeConnection] = {}
+        self._shared: dict[tuple[str, str, str], NodeConnection] = {}
 
     # ------------------------------------------------------------ the node
     @property
@@ -47,6 +47,15 @@ class Caller:
     def is_sharded(self) -> bool:
         """Whether the cluster has shards, so that this node's log does not show every change."""
         return self._node.shards.enabled
+
+    @property
+    def shard(self) -> int | None:
+        """The number of the serving node's shard, or None if the cluster has no shards."""
+        return self._node.shards.number if self.is_sharded else None
+
+    def owner(self, slot: int) -> int:
+        """Return the shard that owns a slot, as far as this node knows."""
+        return self._node.shards.owner(slot) if self.is_sharded else 0
 
     def eventual_databases(self) -> tuple[int, ...]:
         """Return the numbers of the eventual databases."""
@@ -127,24 +136,26 @@ class Caller:
                 raise
         return connection
 
-    async def shared(self, node_id: str | None = None, db: str = "0") -> NodeConnection:
+    async def shared(self, node_id: str | None = None, db: str = "0", *, lane: str = "") -> NodeConnection:
         """Like :meth:`connect`, but return the same connection for as long as it stays open. A stream calls this in
-        every round, and so reconnects to a member that has restarted.
+        every round, and so reconnects to a member that has restarted. Concurrent tasks each name their own ``lane``.
         """
-        key = (node_id or self.node_id, db)
+        key = (node_id or self.node_id, db, lane)
         connection = self._shared.get(key)
         if connection is None or connection.is_closing():
-            connection = self._shared[key] = await self.connect(*key)
+            connection = self._shared[key] = await self.connect(node_id, db)
         return connection
 
     @asynccontextmanager
-    async def reading(self, node_id: str, db: str = "0", *, within_s: float) -> AsyncIterator[NodeConnection]:
+    async def reading(
+        self, node_id: str, db: str = "0", *, within_s: float, lane: str = ""
+    ) -> AsyncIterator[NodeConnection]:
         """Yield the :meth:`shared` connection to a member, for reads. Raises UNREACHABLE if connecting and the block
         together take too long, so that a frozen member does not delay a report on the others.
         """
         try:
             async with asyncio.timeout(within_s):
-                yield await self.shared(node_id, db)
+                yield await self.shared(node_id, db, lane=lane)
         except TimeoutError:
             raise ProblemError("UNREACHABLE", f"{node_id} did not reply within {within_s:g} s") from None
 

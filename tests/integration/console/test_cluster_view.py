@@ -8,7 +8,7 @@ from itertools import combinations
 
 from playwright.sync_api import expect
 
-from tests.integration.console.conftest import PASSWORD
+from tests.integration.console.conftest import PASSWORD, Console
 from tests.integration.web import ask
 
 
@@ -17,7 +17,7 @@ def node(page, place):
 
 
 def row(page, place):
-    return page.get_by_role("table", name="Members").get_by_role("row").nth(place + 1)
+    return page.get_by_role("table", name="Nodes").get_by_role("row").nth(place + 1)
 
 
 def headline(page):
@@ -158,3 +158,22 @@ def test_the_diagram_is_operated_by_keyboard_and_follows_the_membership(console)
     expect(page.locator("[data-link][data-traffic=entries]")).to_have_count(2)
     page.evaluate("(cluster) => diagram.update(cluster, false)", four)
     expect(page.locator("[data-link][data-traffic=heartbeat]")).to_have_count(3)
+
+
+def test_five_windows_leave_a_connection_for_requests(console):
+    url, context = console.webs[0].url, console.page.context
+    for view in ("cluster", "faults", "cluster", "faults", "cluster"):
+        window = Console(context.new_page(), console.cluster, console.webs)
+        expect(window.open(view).get_by_text("Commands per second")).to_be_visible()
+        assert window.problems == []
+    assert window.page.evaluate("async (url) => (await fetch(url)).status", f"{url}/console") == 200
+
+
+def test_history_in_the_cluster_stream_needs_its_own_permission(served):
+    cluster, (web, *_) = served
+    ask(cluster, "ACL", "SETUSER", "chartless", "reset", "on", f">{PASSWORD}", "+raft.status", "+raft.members")
+    for history, status in (("false", 200), ("true", 403)):
+        assert (
+            web.first_line(f"GET /cluster/events?history={history}", None, f"Bearer chartless:{PASSWORD}")[0] == status
+        )
+    ask(cluster, "ACL", "DELUSER", "chartless")

@@ -92,7 +92,7 @@ def test_hot_keys_of_all_members_and_of_one(console):
     page = console.open("diagnostics?list=hotkeys&db=3")
     expect(rows(page)).to_have_text(["user:750500", f"{MARKUP}40400", "cart:1550"])
     console.screenshot("diagnostics-hotkeys")
-    page.get_by_label("Member", exact=True).select_option("n2")
+    page.get_by_label("Node", exact=True).select_option("n2")
     expect(rows(page)).to_have_text([f"{MARKUP}40400", "user:720200"])
     page.get_by_role("button", name="Accesses").click()
     expect(rows(page)).to_have_text(["user:720200", f"{MARKUP}40400"])

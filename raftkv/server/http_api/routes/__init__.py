@@ -11,6 +11,7 @@ from raftkv.server.http_api.routes import (
     history,
     identity,
     load,
+    shards,
     values,
 )
 from raftkv.server.http_api.routing import ROUTES
@@ -27,5 +28,6 @@ __all__ = [
     "history",
     "identity",
     "load",
+    "shards",
     "values",
 ]

@@ -62,28 +62,40 @@ class ClusterHistory(Struct):
     members: list[MemberHistory]
 
 
+class HistoryReader:
+    """Reads every member's history in steps, on connections of its own."""
+
+    def __init__(self, caller: Caller, from_ms: int = 0) -> None:
+        self._caller = caller
+        self._from_ms = from_ms
+        self._cursors: dict[str, int] = {}
+
+    async def read(self) -> ClusterHistory:
+        """Return what has been added since the last call."""
+        caller, cursors, from_ms = self._caller, self._cursors, self._from_ms
+        members = await asyncio.gather(*(_read(caller, name, cursors.get(name, from_ms)) for name in caller.members()))
+        cursors |= {member.id: max(member.until_ms, from_ms) for member in members if member.error is None}
+        return ClusterHistory(members)
+
+
 @route("GET", "/history", needs=("METRICS.HISTORY",))
 async def get_history(caller: Caller, query: HistoryRange) -> ClusterHistory:
     """Return throughput, latency, elections, snapshots and faults for the last 15 minutes. It works without a leader."""
-    return ClusterHistory(await asyncio.gather(*(_read(caller, member, query.from_ms) for member in caller.members())))
+    return await HistoryReader(caller, query.from_ms).read()
 
 
 @route("GET", "/history/events", needs=("METRICS.HISTORY",))
 async def follow_history(caller: Caller, query: HistoryRange) -> AsyncIterator[ClusterHistory]:
     """Send the history, and then every second what has been added to it."""
-    cursors: dict[str, int] = {}
+    reader = HistoryReader(caller, query.from_ms)
     while True:
-        members = await asyncio.gather(
-            *(_read(caller, member, cursors.get(member, query.from_ms)) for member in caller.members())
-        )
-        cursors |= {member.id: max(member.until_ms, query.from_ms) for member in members if member.error is None}
-        yield ClusterHistory(members)
+        yield await reader.read()
         await asyncio.sleep(INTERVAL_S)
 
 
 async def _read(caller: Caller, member: str, from_ms: int) -> MemberHistory:
     try:
-        async with caller.reading(member, within_s=MEMBER_TIMEOUT_S) as connection:
+        async with caller.reading(member, within_s=MEMBER_TIMEOUT_S, lane="history") as connection:
             reply = await connection.execute([b"METRICS.HISTORY", b"%d" % from_ms])
     except ProblemError as error:
         return MemberHistory(member, error.document().detail)

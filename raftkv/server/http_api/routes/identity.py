@@ -27,6 +27,7 @@ class Identity(Struct):
     user: str
     node: str
     version: str
+    shard: Annotated[int | None, Meta(description="The node's shard, or null if the cluster has no shards.")]
     members: list[str]
     faults: Annotated[bool, Meta(description="Whether the setting faults is on.")]
     databases: list[Database]
@@ -42,6 +43,7 @@ async def who_am_i(caller: Caller) -> Identity:
         user=caller.user.encode(errors="backslashreplace").decode(),
         node=caller.node_id,
         version=__version__,
+        shard=caller.shard,
         members=caller.members(),
         faults=caller.settings.faults,
         databases=[

@@ -2,7 +2,6 @@
 
 import { fill, h } from "../lib/dom.js";
 import * as format from "../lib/format.js";
-import { stream } from "../lib/live.js";
 import { card, errorState, field, loadingState, notice, select, streamBadge } from "../lib/ui.js";
 import { drawEvents, drawLines, linearScale, logScale, symbol, timeAt, xOf } from "./plot.js";
 import { Timeline } from "./timeline.js";
@@ -19,8 +18,9 @@ const KEY = { election: "Election", fault: "Link cut", heal: "Healed", snapshot:
 document.head.append(h("link", { rel: "stylesheet", href: new URL("charts.css", import.meta.url) }));
 
 /**
- * Append the charts to `container`, and keep them up to date until `signal` aborts.
+ * Append the charts to `container`, until `signal` aborts. The caller feeds them from a stream of history.
  * @param {HTMLElement} container @param {AbortSignal} signal @param {{minutes?: 1 | 5 | 15}} options the first range
+ * @returns {{onEvent: (history: any) => void, onState: (state: import("../lib/live.js").StreamState, error?: Error) => void}}
  */
 export function mountCharts(container, signal, { minutes = 15 } = {}) {
   const timeline = new Timeline();
@@ -59,7 +59,7 @@ export function mountCharts(container, signal, { minutes = 15 } = {}) {
   const resizes = new ResizeObserver(() => plots.clientWidth !== frame?.width && draw());
   resizes.observe(plots);
   signal.addEventListener("abort", () => resizes.disconnect());
-  stream("/history/events", { signal, onEvent, onState });
+  return { onEvent, onState };
 
   function onEvent(history) {
     timeline.add(history);

@@ -6,6 +6,7 @@ const circle = (x, y, r) => `M${x - r} ${y}a${r} ${r} 0 1 0 ${2 * r} 0a${r} ${r}
 const RING = circle(8, 8, 6.2);
 const PATHS = {
   cluster: `${circle(8, 3.6, 1.9)}${circle(3.4, 12, 1.9)}${circle(12.6, 12, 1.9)}M7 5.4 4.4 10.2M9 5.4l2.6 4.8M5.4 12h5.2`,
+  shards: `${RING}M8 8V1.8M8 8l5.4 3.1M8 8l-5.4 3.1`,
   data: "M2.5 4c0-2.8 11-2.8 11 0s-11 2.8-11 0v8c0 2.8 11 2.8 11 0V4M2.5 8c0 2.8 11 2.8 11 0",
   eventual: "M2 3.5h1.5C7 3.5 6.5 8 10 8h4M2 12.5h1.5C7 12.5 6.5 8 10 8M11.5 5.5 14 8l-2.5 2.5",
   commands: "m2.5 4 4 4-4 4M8.5 12h5",

@@ -55,6 +55,36 @@ export async function stream(path, { signal, query, body, onEvent, onState = () 
 }
 
 /**
+ * Follow a stream whose every event is a whole state, until `signal` aborts.
+ * @param {string} path
+ * @param {object} options
+ * @param {AbortSignal} options.signal
+ * @param {Record<string, any>} [options.query]
+ * @param {number} options.silenceMs the state is stale after this long without an event
+ * @param {(value: any, stale: boolean) => void} options.onValue gets each state, and the last again when they stop
+ * @param {(error: Error) => void} options.onError is told if the node refuses the stream, or fails before the first state
+ */
+export function watchState(path, { signal, query, silenceMs, onValue, onError }) {
+  let last, silence;
+  const markStale = () => last && !signal.aborted && onValue(last, true);
+  stream(path, {
+    signal,
+    query,
+    onEvent(value) {
+      clearTimeout(silence);
+      silence = setTimeout(markStale, silenceMs);
+      onValue((last = value), false);
+    },
+    onState(state, error) {
+      if (state === "live") return;
+      clearTimeout(silence);
+      markStale();
+      if (error && (state === "failed" || !last)) onError(error);
+    },
+  });
+}
+
+/**
  * Call `task` now, and again `intervalMs` after each call has ended, until `signal` aborts.
  * @param {() => Promise<void>} task
  * @param {{intervalMs: number, signal: AbortSignal, onError: (error: Error) => void}} options

@@ -8,6 +8,7 @@ export const session = {
   user: "",
   node: "",
   version: "",
+  /** @type {?number} The node's shard, or null if the cluster has no shards. */ shard: null,
   faults: false,
   /** @type {string[]} */ members: [],
   /** @type {Database[]} */ databases: [],

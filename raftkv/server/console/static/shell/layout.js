@@ -26,21 +26,32 @@ export function showShell(root) {
   const controller = new AbortController();
   const { signal } = controller;
   const leave = (reason) => controller.abort(new DOMException(reason, "AbortError"));
-  const views = VIEWS.filter((view) => view.allowed?.(session) ?? true);
-  const links = views.map((view) => h("a", { href: href(view.id) }, icon(view.id), view.title));
+  /** @type {Map<(typeof VIEWS)[number], HTMLElement>} The link to each view that is offered. */
+  const links = new Map();
+  const nav = h("nav", { "aria-label": "Views" });
   const outlet = new Outlet();
   const banner = h("div.banner", { role: "status" });
   const serving = h("div.serving");
 
+  /** Add the views that have become available, as when the cluster gets its first shard. */
+  function offerViews() {
+    const added = VIEWS.filter((view) => !links.has(view) && (view.allowed?.(session) ?? true));
+    for (const view of added) {
+      links.set(view, h("a", { href: href(view.id) }, icon(view.id), view.title));
+      addShortcut(`g ${view.key}`, `Go to ${view.title}`, () => (location.hash = href(view.id)), signal);
+    }
+    if (added.length > 0) fill(nav, VIEWS.map((view) => links.get(view)));
+  }
+
   function route() {
-    const view = views.find(({ id }) => id === current().view) ?? views[0];
+    const view = [...links.keys()].find(({ id }) => id === current().view) ?? VIEWS[0];
     if (view.id !== current().view) history.replaceState(null, "", href(view.id));
-    links.forEach((anchor, at) => (anchor.ariaCurrent = views[at] === view ? "page" : null));
+    links.forEach((anchor, linked) => (anchor.ariaCurrent = linked === view ? "page" : null));
     outlet.show(view);
   }
 
   function showConnection() {
-    const stale = `What you see may be stale. Reconnecting… The consoles of other members may still work.`;
+    const stale = `What you see may be stale. Reconnecting… The consoles of other nodes may still work.`;
     const since = h("strong", `Node ${session.node} has not answered since ${time(Date.now())}. `);
     fill(banner, !link.online && notice("warn", since, stale));
     fill(serving, h("span.dot", { "data-tone": link.online ? "ok" : "warn" }), `${session.node} · v${session.version}`);
@@ -56,10 +67,10 @@ export function showShell(root) {
     credentials.present() ? tool("Log out", "logout", () => leave("logout")) : tool("Log in", "login", () => leave("login")),
   );
   const skip = h("button.button.skip-link", { onclick: () => outlet.element.focus() }, "Skip to content");
-  const sidebar = h("aside.sidebar", brand(), h("nav", { "aria-label": "Views" }, links), h("div.account", serving, tools));
+  const sidebar = h("aside.sidebar", brand(), nav, h("div.account", serving, tools));
   fill(root, h("div.shell", skip, sidebar, h("div.content", banner, outlet.element)));
 
-  for (const view of views) addShortcut(`g ${view.key}`, `Go to ${view.title}`, () => (location.hash = href(view.id)), signal);
+  offerViews();
   addShortcut("t", "Change the theme", () => theme.click(), signal);
   addShortcut("?", "Show the shortcuts", showShortcuts, signal);
   addShortcut("Esc", "Leave a field, so that shortcuts work", undefined, signal);
@@ -67,7 +78,10 @@ export function showShell(root) {
   link.addEventListener("online", showConnection, { signal });
   link.addEventListener("offline", showConnection, { signal });
   link.addEventListener("unauthorized", () => leave("expired"), { signal });
-  watchNode(signal);
+  watchNode(signal, () => {
+    offerViews();
+    outlet.showScope();
+  });
   showConnection();
   route();
 
@@ -80,12 +94,13 @@ export function showShell(root) {
 }
 
 /** Keep the session current. The same request finds out when the node stops or starts answering. */
-function watchNode(signal) {
+function watchNode(signal, onRefresh) {
   let refreshed = Date.now();
   const refresh = async () => {
     if (link.online && Date.now() - refreshed < REFRESH_MS) return;
     refreshed = Date.now();
     await session.refresh();
+    if (!signal.aborted) onRefresh();
   };
   poll(refresh, { intervalMs: RECONNECT_MS, signal, onError: () => {} }); // the events of `link` report failures
 }

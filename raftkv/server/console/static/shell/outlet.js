@@ -2,7 +2,8 @@
 
 import { fill, h } from "../lib/dom.js";
 import { current, href } from "../lib/router.js";
-import { errorState } from "../lib/ui.js";
+import { session } from "../lib/session.js";
+import { badge, errorState } from "../lib/ui.js";
 import { addShortcut } from "./shortcuts.js";
 
 /**
@@ -24,6 +25,7 @@ const stylesheets = new Map();
 export class Outlet {
   element = h("main", { tabindex: -1 });
   #mounted = null;
+  #scope = h("span.view-scope");
 
   /** @param {(typeof import("../views.js").VIEWS)[number]} view */
   async show(view) {
@@ -35,7 +37,8 @@ export class Outlet {
     const title = h("h1", { tabindex: -1 }, view.title);
     const toolbar = h("div.row");
     const root = h("div.view", { class: `view-${view.id}` });
-    fill(this.element, h("header.view-header", title, toolbar), root);
+    fill(this.element, h("header.view-header", title, this.#scope, toolbar), root);
+    this.showScope();
     document.title = `${view.title} · raftkv`;
     if (!first) title.focus();
 
@@ -65,6 +68,12 @@ export class Outlet {
       // A browser does not fetch a module again after a failure.
       fill(root, errorState(error, () => (error.code ? this.show(view) : location.reload())));
     }
+  }
+
+  /** Say which shards the view covers. */
+  showScope() {
+    const { scope = (shard) => `Shard ${shard}` } = this.#mounted.view;
+    fill(this.#scope, session.shard !== null && badge(scope(session.shard), "accent"));
   }
 
   close() {

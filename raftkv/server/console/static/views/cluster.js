@@ -18,18 +18,17 @@ export function mount(root, { signal, toolbar }) {
     createMembers(),
     createConsoleLinks(),
   ];
-  const placeholder = h("div", loadingState("Asking the members…"));
+  const placeholder = h("div", loadingState("Asking the nodes…"));
   const top = h(
     "div.stack",
     { hidden: true },
     summary.element,
-    h("div.grid.cluster-pictures", card({ title: "Members and links" }, diagram.element), card({ title: "Replicated log" }, logs.element)),
+    h("div.grid.cluster-pictures", card({ title: "Nodes and links" }, diagram.element), card({ title: "Replicated log" }, logs.element)),
   );
-  const bottom = h("div", { hidden: true }, card({ title: "Members", flush: true }, members.element));
+  const bottom = h("div", { hidden: true }, card({ title: "Nodes", flush: true }, members.element));
   const freshness = h("span", streamBadge("connecting"));
   fill(toolbar, consoles.element, freshness);
   const charts = h("div");
-  mountCharts(charts, signal);
   fill(root, placeholder, top, charts, bottom);
 
   const show = (loaded) => {
@@ -38,6 +37,7 @@ export function mount(root, { signal, toolbar }) {
   };
   watchCluster(
     signal,
+    mountCharts(charts, signal),
     (cluster, stale) => {
       for (const part of [summary, diagram, logs, members, consoles]) part.update(cluster, stale);
       fill(freshness, streamBadge(stale ? "reconnecting" : "live"));

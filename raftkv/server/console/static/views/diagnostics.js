@@ -40,8 +40,8 @@ export function mount(root, context) {
     show();
   };
 
-  const members = [["", "All members"], ...session.members.map((id) => [id, id])];
-  fill(context.toolbar, status, ui.field("Member", ui.select(members, node, chooseNode), { inline: true }));
+  const members = [["", "All nodes"], ...session.members.map((id) => [id, id])];
+  fill(context.toolbar, status, ui.field("Node", ui.select(members, node, chooseNode), { inline: true }));
   fill(root, h("div.stack", ui.tabs(LISTS.map(({ id, title }) => [id, title]), list.id, chooseList), panel));
   context.shortcut("/", "Filter the list", () => panel.querySelector("input[type=search]")?.focus());
   show();

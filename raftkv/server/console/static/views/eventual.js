@@ -11,7 +11,7 @@ import { createBacklog } from "./eventual/backlog.js";
 import { createComparison } from "./eventual/comparison.js";
 import { createInbox } from "./eventual/inbox.js";
 import { keyQuery } from "./eventual/parts.js";
-import { showSetup } from "./eventual/setup.js";
+import { shardedState, showSetup } from "./eventual/setup.js";
 import { createWriter } from "./eventual/writer.js";
 
 const FIRST_KEY = "greeting";
@@ -21,6 +21,8 @@ const SUGGESTIONS = 50;
 export async function mount(root, context) {
   const eventual = () => session.databases.filter(({ mode }) => mode === "eventual");
   await session.refresh();
+  const elsewhere = shardedState(eventual().length > 0);
+  if (elsewhere) return fill(root, elsewhere);
   await showSetup(root, context.signal, () => eventual().length > 0);
   if (context.signal.aborted) return;
 

@@ -37,14 +37,14 @@ export function mount(root, { signal, toolbar }) {
   const transferLeader = button("Transfer leadership", { disabled: true, onclick: transfer });
   const healAll = button("Heal all", { icon: "check", disabled: !session.may("FAULT HEAL"), onclick: () => heal() });
   const duration = field("Cut", select(DURATIONS, seconds, (value) => (seconds = Number(value))), { inline: true });
-  const picture = h("div.stack", diagram.element, h("p.muted.fault-hint", "Select a member or a link to cut or heal it."));
+  const picture = h("div.stack", diagram.element, h("p.muted.fault-hint", "Select a node or a link to cut or heal it."));
   const controls = h("div.stack", h("div.row", isolateLeader, transferLeader, healAll), picture, cuts.element);
   const left = h("div.stack", card({ title: "Network", actions: duration }, controls), load.element);
   const right = h("div.stack");
-  mountCharts(right, signal, { minutes: 1 });
+  const charts = mountCharts(right, signal, { minutes: 1 });
   fill(root, h("div.stack", story, h("div.fault-columns", left, right)));
   fill(toolbar, load.controls);
-  watchCluster(signal, update, (error) => fill(story, errorState(error)));
+  watchCluster(signal, charts, update, (error) => fill(story, errorState(error)));
 
   function update(current, stale) {
     cluster = current;
@@ -67,7 +67,7 @@ export function mount(root, { signal, toolbar }) {
     const lasting = DURATIONS.find(([value]) => value === seconds)[1];
     const question = {
       title: peer ? `Cut the link between ${node} and ${peer}?` : `Isolate ${node}?`,
-      body: h("p", `This blocks real traffic between members ${lasting}. Requests of other clients may fail too.`),
+      body: h("p", `This blocks real traffic between nodes ${lasting}. Requests of other clients may fail too.`),
       action: peer ? "Cut" : "Isolate",
     };
     if (!(await confirm(question))) return;

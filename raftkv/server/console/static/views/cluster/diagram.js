@@ -25,7 +25,7 @@ const LEGEND = { entries: "Log entries", heartbeat: "Heartbeat", reply: "Acknowl
  * @returns {{element: HTMLElement, update: (cluster: Cluster, stale: boolean) => void}}
  */
 export function createDiagram({ onNode, onLink, nodeLabel, linkLabel } = {}) {
-  const picture = svg("svg", { role: "group", "aria-label": "Members and links" });
+  const picture = svg("svg", { role: "group", "aria-label": "Nodes and links" });
   const legend = Object.entries(LEGEND).map(([kind, text]) => h("span", { "data-traffic": kind }, h("i"), text));
   const element = h("figure.diagram", picture, h("figcaption.legend", legend));
   let names, nodes, links, previous;

@@ -42,13 +42,13 @@ export function explain(cluster) {
   const majority = `${quorum} of ${voters} voters`;
   const connected = connectedVoters(cluster);
   if (!leader && connected >= quorum) {
-    const text = `There is no leader. The first member to win the votes of ${majority} leads the next term. Writes wait until then.`;
+    const text = `There is no leader. The first node to win the votes of ${majority} leads the next term. Writes wait until then.`;
     return { title: "Electing a leader", tone: "warn", text };
   }
   if (!leader) {
     const text =
       `Raft needs ${majority} to elect a leader and commit writes, and ${cluster.node} finds no such group. ` +
-      "Linearizable reads and writes fail here until members return. Eventual databases stay writable.";
+      "Linearizable reads and writes fail here until nodes return. Eventual databases stay writable.";
     return { title: "No quorum", tone: "danger", text };
   }
   const spare = connected - quorum;

@@ -1,6 +1,8 @@
 /** The stream of cluster states. The OpenAPI description of GET /cluster explains the fields. */
 
-import { stream } from "../../lib/live.js";
+import { ApiError } from "../../lib/api.js";
+import { watchState } from "../../lib/live.js";
+import { session } from "../../lib/session.js";
 
 /**
  * @typedef {{role: "leader" | "follower" | "candidate", term: number, leader: ?string, last_index: number,
@@ -19,26 +21,29 @@ import { stream } from "../../lib/live.js";
 const SILENCE_MS = 3000;
 
 /**
- * Call `onCluster` with each state until `signal` aborts, and once more with `stale` set whenever the states stop.
+ * Follow the cluster as `watchState` does. The same stream feeds `charts`, because a browser allows only six
+ * connections to a node for all its windows.
  * @param {AbortSignal} signal
+ * @param {ReturnType<import("../../charts/charts.js").mountCharts>} charts
  * @param {(cluster: Cluster, stale: boolean) => void} onCluster
- * @param {(error: Error) => void} onError is told if the node refuses the stream, or fails before the first state
+ * @param {(error: Error) => void} onError
  */
-export function watchCluster(signal, onCluster, onError) {
-  let last, silence;
-  const markStale = () => last && !signal.aborted && onCluster(last, true);
-  stream("/cluster/events", {
+export function watchCluster(signal, charts, onCluster, onError) {
+  const history = session.may("METRICS.HISTORY");
+  if (!history) charts.onState("failed", new ApiError({ code: "NOPERM", detail: "the charts need METRICS.HISTORY", definite: true }));
+  watchState("/cluster/events", {
     signal,
-    onEvent(cluster) {
-      clearTimeout(silence);
-      silence = setTimeout(markStale, SILENCE_MS);
-      onCluster((last = cluster), false);
+    query: { history },
+    silenceMs: SILENCE_MS,
+    onValue(cluster, stale) {
+      onCluster(cluster, stale);
+      if (!history) return;
+      charts.onState(stale ? "reconnecting" : "live");
+      if (cluster.history && !stale) charts.onEvent(cluster.history);
     },
-    onState(state, error) {
-      if (state === "live") return;
-      clearTimeout(silence);
-      markStale();
-      if (error && (state === "failed" || !last)) onError(error);
+    onError(error) {
+      onError(error);
+      if (history) charts.onState("failed", error);
     },
   });
 }

@@ -11,7 +11,7 @@ const KINDS = { committed: "Committed", appended: "Not yet committed", missing: 
 export function createLogs() {
   const rows = h("div.log-rows");
   const legend = Object.entries(KINDS).map(([kind, text]) => h("span", h("i.log-entry", { class: kind }), text));
-  const note = h("p.muted", "Every member applies the same committed entries in the same order, and so holds the same data.");
+  const note = h("p.muted", "Every node applies the same committed entries in the same order, and so holds the same data.");
   const element = h("figure.logs", note, rows, h("figcaption.legend", legend));
   return {
     element,

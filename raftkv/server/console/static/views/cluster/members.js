@@ -8,9 +8,9 @@ import { ROLES, roleOf } from "./explain.js";
 /** @returns {{element: HTMLElement, update: (cluster: import("./feed.js").Cluster, stale: boolean) => void}} */
 export function createMembers() {
   const element = table({
-    label: "Members",
+    label: "Nodes",
     columns: [
-      { title: "Member", cell: ({ id }) => member(id) },
+      { title: "Node", cell: ({ id }) => member(id) },
       { title: "Role", cell: ({ role }) => badge(ROLES[role].label, ROLES[role].tone) },
       figure("Term", "state", (state) => [count(state.term)]),
       figure("Commit", "state", (state) => [count(state.commit_index)]),

@@ -29,6 +29,6 @@ export function createSummary() {
 }
 
 function explainStale({ node, time_ms }) {
-  const text = `${node}, which serves this page, has sent nothing since ${time(time_ms)}. This is the state at that time; the other members may be working.`;
+  const text = `${node}, which serves this page, has sent nothing since ${time(time_ms)}. This is the state at that time; the other nodes may be working.`;
   return { title: "Stale", tone: "warn", text };
 }

@@ -36,7 +36,7 @@ const numberColumn = (title, value, format = count) => ({ title, numeric: true, 
 const seconds = (number) => (number ? duration(number * 1000) : "0 s");
 
 const memberColumn = {
-  title: "Member",
+  title: "Node",
   value: (row) => row.node,
   cell: (row) => member(row.node),
 };
@@ -115,7 +115,7 @@ export const LISTS = [
       textColumn("Client", "name"),
       addressColumn,
     ],
-    describe: () => "Each member's latest commands above slowlog-log-slower-than, including the wait for consensus.",
+    describe: () => "Each node's latest commands above slowlog-log-slower-than, including the wait for consensus.",
     empty: { title: "No slow commands", text: "Commands that take longer than slowlog-log-slower-than appear here." },
   },
   {
@@ -142,7 +142,7 @@ export const LISTS = [
     title: "Clients",
     noun: "client",
     needs: "CLIENT LIST",
-    sortBy: "Member",
+    sortBy: "Node",
     hasConsoleRows: true,
     columns: ({ refresh }) => [
       memberColumn,
@@ -188,7 +188,7 @@ export const LISTS = [
       memberColumn,
       addressColumn,
     ],
-    describe: () => "Each member's latest 200 records; raftkv audit prints older ones.",
-    empty: { title: "No records", text: "Changes to users, members and settings appear here, and so do denied requests." },
+    describe: () => "Each node's latest 200 records; raftkv audit prints older ones.",
+    empty: { title: "No records", text: "Changes to users, membership and settings appear here, and so do denied requests." },
   },
 ];

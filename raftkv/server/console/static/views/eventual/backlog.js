@@ -27,7 +27,7 @@ export function createBacklog() {
 function controls() {
   const node = nodeSelect(session.members.at(-1), () => {});
   async function isolate() {
-    const body = h("p", `${node.value} loses its links to all other members until you heal them. Meanwhile it serves only eventual databases.`);
+    const body = h("p", `${node.value} loses its links to all other nodes until you heal them. Meanwhile it serves only eventual databases.`);
     if (await confirm({ title: `Isolate ${node.value}?`, body, action: "Isolate" })) await command(["FAULT", "CUT", "*"], { node: node.value });
   }
   const heal = () => Promise.all(session.members.map((id) => command(["FAULT", "HEAL"], { node: id })));

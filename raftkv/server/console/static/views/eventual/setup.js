@@ -37,6 +37,15 @@ export async function showSetup(root, signal, ready) {
   await poll(check, { intervalMs: CHECK_MS, signal: AbortSignal.any([signal, done.signal]), onError() {} });
 }
 
+/** Return why this node cannot show the view, if sharding is the reason. @param {boolean} any eventual database exists */
+export function shardedState(any) {
+  if (session.shard === null || (session.shard === 0 && any)) return null;
+  const [title, text] = any
+    ? ["Eventual databases are on shard 0", "Open the console of a node of shard 0 to compare its replicas. Data and Commands reach their keys from here too."]
+    : ["No database is eventual", "A database cannot become eventual once the cluster is sharded."];
+  return emptyState({ icon: "eventual", title, text });
+}
+
 /** Return the first database after 0 that has no keys, or 1 if the user may not find out. */
 async function emptyDatabase(signal) {
   const info = session.may("INFO") ? await command(["INFO", "keyspace"], { signal }) : "";

@@ -20,7 +20,7 @@ export function createLoad(signal) {
   const toggle = button("Start load", { kind: "primary", disabled: !allowed, onclick: () => void (run ? run.abort() : start()) });
   const [state, clients, problem] = [h("span"), h("ul.fault-list", { hidden: true }), h("div", { hidden: true })];
   const about = allowed
-    ? `One client per member sends SET and GET for up to ${MINUTES} minutes, or until you leave this view. ` +
+    ? `One client per node sends SET and GET for up to ${MINUTES} minutes, or until you leave this view. ` +
       "Its keys, raftkv:load:* in database 0, expire by themselves."
     : "The load needs the permission to run SET and GET.";
   const controls = [field("Load", rates, { inline: true }), toggle];

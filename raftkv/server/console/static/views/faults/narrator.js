@@ -21,13 +21,13 @@ export class Narrator {
     }
     if (cluster.health === "unavailable") {
       const happened = `There is no leader. Electing one takes ${cluster.quorum} of the ${cluster.voters} voters.`;
-      return { tone: "warn", happened, next: "Wait for the election, or start the members that are down." };
+      return { tone: "warn", happened, next: "Wait for the election, or start the nodes that are down." };
     }
-    if (this.#wasCut) this.#past = "All links are healed. Members that fell behind catch up from the leader's log.";
+    if (this.#wasCut) this.#past = "All links are healed. Nodes that fell behind catch up from the leader's log.";
     else if (this.#leaderBefore && this.#leaderBefore !== leader) this.#past = `${this.#leaderBefore} is no longer the leader.`;
     [this.#wasCut, this.#leaderBefore] = [false, leader];
     const happened = `${this.#past || "No link is cut."} ${leader} leads in term ${term}.`;
-    if (cluster.members.length === 1) return { tone: "neutral", happened, next: "Add members: a single node has no links." };
+    if (cluster.members.length === 1) return { tone: "neutral", happened, next: "Add nodes: a single node has no links." };
     const next = this.#past
       ? "Cut a single link, isolate a majority, or transfer leadership."
       : `${loaded ? "Isolate" : "Start the load, then isolate"} the leader, ${leader}, and watch the others elect a new one.`;
@@ -41,7 +41,7 @@ export class Narrator {
     const hasMajority = (id) => up.filter((other) => other === id || !isCut(id, other)).length >= quorum;
     if (!up.some(hasMajority)) {
       const happened =
-        `No member can reach a majority, ${quorum} of the ${voters} voters. ` +
+        `No node can reach a majority, ${quorum} of the ${voters} voters. ` +
         "Linearizable databases refuse reads and writes rather than diverge.";
       return { tone: "danger", happened, next: "Heal the links, and watch the cluster elect a leader." };
     }
