@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,13 @@ def test_slots_migrate_amid_faults(profile, nodes, shards):
 def test_an_injected_bug_is_detected(guard):
     _, result = first_failure(guard)
     assert result.kind in BUGS[guard][1], result.violation
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("guard", SHARD_GUARDS)
+def test_the_run_that_detects_a_bug_passes_without_it(guard):
+    plan, _ = first_failure(guard)
+    passing(replace(plan, off=()))
 
 
 def test_a_failing_run_is_shrunk_and_replayed_by_its_command_in_another_process():

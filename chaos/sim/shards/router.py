@@ -43,7 +43,7 @@ UNKNOWN: Final = object()
 """The reply to a write whose outcome is unknown."""
 REFUSED: Final = object()
 """The reply to a request that is bound to a shard, and that this shard refused."""
-REFUSALS: Final = (b"-WRONGSHARD", b"-TRYAGAIN", b"-NOSPACE", b"-QUARANTINED")
+REFUSALS: Final = (b"-WRONGSHARD", b"-TRYAGAIN", b"-NOSPACE", b"-EXECABORT Transaction discarded because of: NOSPACE")
 
 
 class Kind(Enum):
@@ -255,7 +255,7 @@ def _submit(request: Request, node: ShardNode, run: SessionRequest | None, done:
 def _decode(request: Request, node: ShardNode, reply: bytes) -> Any:
     (value,) = ReplyParser().feed(reply)
     if any(isinstance(item, ResponseError) for item in (value if isinstance(value, list) else [value])):
-        raise Violation("reply", f"{request.commands} at {node.id} was answered {reply!r}")
+        raise Violation("reply", f"{request.commands[0]} at {node.id} was answered {reply!r}")
     return value
 
 
