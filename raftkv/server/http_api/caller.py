@@ -10,7 +10,7 @@ from typing import Final
 from raftkv.commands.registry import Argv, Command, lookup
 from raftkv.config import Settings
 from raftkv.errors import RaftKVError
-from raftkv.server.connections import RelayedConnection, connect_as, identity_of
+from raftkv.server.connections import connect_as, identity_of
 from raftkv.server.http_api.connection import LocalConnection, NodeConnection, RemoteConnection
 from raftkv.server.http_api.problems import ProblemError, to_problem
 
@@ -42,6 +42,11 @@ class Caller:
     def members(self) -> list[str]:
         """Return the sorted ids of this node and of the members that it knows."""
         return sorted({self.node_id, *self._node.replicator.status().peers})
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether the cluster has shards, so that this node's log does not show every change."""
+        return self._node.shards.enabled
 
     def eventual_databases(self) -> tuple[int, ...]:
         """Return the numbers of the eventual databases."""
@@ -149,9 +154,7 @@ class Caller:
             connection.close()
 
     def _open_local(self) -> NodeConnection:
-        return LocalConnection(
-            self._node, self._login.outer, RelayedConnection(self._node, identity_of(self._login.client))
-        )
+        return LocalConnection(self._node, self._login.outer, self._node.proxy.serve(identity_of(self._login.client)))
 
     async def _open_remote(self, node_id: str) -> NodeConnection:
         self.check_member(node_id)

@@ -1,0 +1,45 @@
+"""RAFT.SLOTS: the slot map for raftkv's own client.
+
+Unlike CLUSTER SLOTS, it numbers the shards, lists those without slots, and is open to every user.
+"""
+
+from __future__ import annotations
+
+from raftkv.commands.args import syntax_error
+from raftkv.commands.registry import Argv, command
+from raftkv.protocol.replies import Reply
+from raftkv.server.context import ServerContext
+from raftkv.server.shards import ShardView
+
+
+@command(
+    "RAFT.SLOTS",
+    arity=-1,
+    flags="noscript no_multi stale",
+    group="raft",
+    since="raftkv 0.1.0",
+    scope="server",
+    syntax="[OWNED]",
+    summary="Return the shards (number, retired, leader, members) and slot ranges (first, last, shard) as this node "
+    "knows them. With OWNED, return the ranges (first, last, epoch) whose keys this node holds.",
+    complexity="O(N) with N the number of nodes and slot ranges",
+)
+def raft_slots(context: ServerContext, argv: Argv) -> Reply:
+    node, state = context.node, context.node.machine.shards
+    number = state.number or 0
+    if len(argv) > 1:
+        if [word.upper() for word in argv[1:]] != [b"OWNED"]:
+            raise syntax_error()
+        return [[item.first, item.last, item.epoch] for item in state.map.ranges() if item.shard == number]
+    view = node.shards.control.view
+    return {
+        b"shard": number,
+        b"eventual": int(context.client.db in state.directory.eventual),
+        b"shards": [_describe(shard) for listed in view.directory.shards if (shard := view.shard(listed.number))],
+        b"slots": [[item.first, item.last, item.shard] for item in node.shards.ranges()],
+    }
+
+
+def _describe(shard: ShardView) -> Reply:
+    addresses = {member.node_id: member.client_address.encode() for member in shard.members if member.client_address}
+    return [shard.number, int(shard.state == "retired"), addresses.get(shard.leader, b""), list(addresses.values())]
