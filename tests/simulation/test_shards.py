@@ -23,15 +23,15 @@ STORM_S = 4.0
 TWICE = ("not linearizable", "given twice", "flush", "came back")
 """The ways in which a write that is applied twice shows."""
 BUGS = {
-    "abort-after-give": (1, ("two owners", "lost key", *TWICE)),
-    "old-stage": (1, ("leftover", "rebalance stuck")),
-    "give-name": (1, ("given too early",)),
+    "abort-after-give": (18, ("two owners", "lost key", *TWICE)),
+    "old-stage": (5, ("leftover", "rebalance stuck")),
+    "give-name": (4, ("given too early",)),
     "take-name": (1, ("two owners",)),
-    "take-stamp": (1, ("came back",)),
-    "give-watches": (1, ("missed write",)),
-    "session-shard": (1, TWICE),
-    "session-first": (1, TWICE),
-    "session-refusal": (1, TWICE),
+    "take-stamp": (2, ("came back",)),
+    "give-watches": (5, ("missed write",)),
+    "session-shard": (5, TWICE),
+    "session-first": (2, TWICE),
+    "session-refusal": (2, TWICE),
 }
 """For each guard: a seed that is known to find its bug, and the kinds of violation that it may cause."""
 
@@ -43,7 +43,7 @@ def passing(plan: Plan) -> Result:
 
 
 def first_failure(guard: str, profile: str = "calm") -> tuple[Plan, Result]:
-    first, _ = BUGS[guard]
+    first = BUGS[guard][0] if profile == "calm" else 1
     for seed in range(first, first + 100):
         plan = Plan(seed, profile, 1, (guard,), storm_s=STORM_S, shards=2)
         if (result := run(plan)).violation:

@@ -214,6 +214,9 @@ class Router:
         elif request.bound_to is not None:
             request.done(REFUSED)
         else:
+            if run is not None and request.kind is not Kind.BLOCKING and self._world.storming:
+                # An earlier attempt at a refused request is the most dangerous late message, so there always is one.
+                self._world.scheduler.after(LATE_MAX_S * self._rng.random(), _submit_late, request, node, run)
             self._refresh(request, node)
             self._back_off(self.send, request)
         return True
@@ -250,6 +253,11 @@ def _submit(request: Request, node: ShardNode, run: SessionRequest | None, done:
     kind = {Kind.LOGGED: PLAIN, Kind.TRANSACTION: TXN, Kind.WATCH: WATCH}[request.kind]
     data = b"".join(resp(*argv) for argv in request.commands)
     node.propose(encode_group(Group(kind, request.database, len(request.commands), data, request.watches, run)), done)
+
+
+def _submit_late(request: Request, node: ShardNode, run: SessionRequest) -> None:
+    if node.is_serving:
+        _submit(request, node, run, lambda _result, _error: None)
 
 
 def _decode(request: Request, node: ShardNode, reply: bytes) -> Any:
