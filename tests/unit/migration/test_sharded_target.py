@@ -15,4 +15,4 @@ def test_keys_that_depend_on_another_slot_are_rewritten_and_the_rest_is_forwarde
             mirror.run(0, line.encode().split(), 0, batch)
     split = within_slots(batch)
     assert [b" ".join(argv) for _, argv in split.steps] == [b"SADD a 4", b"INCR n"]
-    assert split.rewrites == {(0, b"b"), (0, b"{b}copy")}
+    assert split.rewrites == {(0, b"a"), (0, b"b"), (0, b"{b}copy")}  # every changed key that the union names
