@@ -104,10 +104,7 @@ def _next_orders(machines: Sequence[StateMachine], rng: Random) -> Iterator[tupl
         if move.phase != "frozen" and staged == []:
             yield number, orders.Done(move.id)
         elif move.phase == "given":
-            yield (
-                other,
-                orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index),
-            )
+            yield (other, orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts))
         elif move.phase == "aborted":
             yield other, orders.Discard(number, move.id)
         elif rng.random() < 0.1:

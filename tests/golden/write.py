@@ -269,7 +269,7 @@ def shard_orders() -> list[orders.Order]:
         orders.SetDirectory(Directory(2, shards, (Transfer(0, 16383, 1),), force=True, running=True, id="sharded")),
         orders.Learn((SlotRange(16000, 16383, 2, 5),)),
         orders.Stage(0, 7, 0, 9999, 0, taken),
-        orders.Take(0, 7, 0, 9999, 1, STAMP_MS, 1, 42),
+        orders.Take(0, 7, 0, 9999, 1, STAMP_MS, 1),
         orders.Discard(2, 3),
         orders.Stage(0, 8, 10000, 16383, 0, staged),
         orders.Freeze(0, 9, 0),

@@ -83,7 +83,6 @@ class Take(_Order, frozen=True):
     epoch: Natural
     stamp_ms: Timestamp
     parts: Natural
-    index: Natural = 0
 
 
 class Abort(_Order, frozen=True):

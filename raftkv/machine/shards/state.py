@@ -34,7 +34,7 @@ _EPOCH_MAX: Final = (1 << 62) - 1
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True):
-    """The open move of a source. The last four fields are set by ``Give``."""
+    """The open move of a source. The last three fields are set by ``Give``."""
 
     id: Natural
     first: Slot
@@ -44,8 +44,6 @@ class Move(msgspec.Struct, frozen=True, array_like=True):
     epoch: Natural = 0
     stamp_ms: Natural = 0
     parts: Natural = 0
-    index: Natural = 0
-    """The index of ``Give`` in the source's log."""
 
     @property
     def slots(self) -> range:
@@ -227,9 +225,7 @@ class ShardState:
         self._check_deliveries(move)
         self._host.expired_keys += expire_slots(context.keyspace, move.slots)
         epoch = max(self.map.epochs[move.first : move.last + 1]) + 1
-        self.outgoing = replace(
-            move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts, index=context.index
-        )
+        self.outgoing = replace(move, phase="given", epoch=epoch, stamp_ms=context.now_ms, parts=order.parts)
         self.map.assign(SlotRange(move.first, move.last, move.target, epoch))
         self._set_state(FOREIGN, move.first, move.last)
         self._hand_over(Handover(True, move.first, move.last, move.target, epoch))

@@ -84,9 +84,7 @@ class ShardMachine:
 
     def take_order(self):
         move = self.shards.outgoing
-        return orders.Take(
-            self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index
-        )
+        return orders.Take(self.shards.number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
 
     def finish(self, target, give):
         results = [self.order(give), target.order(self.take_order()), self.order(orders.Done(give.move))]
