@@ -187,6 +187,20 @@ def test_invalid_options_are_rejected_before_the_run_starts(shared_cluster, ligh
         assert "no raftkv node answers" in refused("--cluster", address, "--nemesis", "none")
 
 
+@pytest.mark.parametrize("load", ["light", in_soak("full")])
+def test_sharded_run_moves_the_keys_of_its_workloads(light_chaos, tmp_path, load):
+    if load == "light":
+        run, size = light_chaos, ("--shards", "2", "--nodes", "1", "--time", "5", "-n", "rebalance,kill-leader")
+    else:
+        run, size = chaos, ("--shards", "3", "--time", str(scaled(60)), "-n", "rebalance,kill,partition")
+    done = run("run", "-w", "register,append,queue,expiry,bank", *size, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+    directory, found = results(tmp_path / "runs")
+    assert {"ownership", "moves"} < {check["name"] for check in found["checks"]}
+    assert any(move["keys"] for move in found["moves"])
+    assert "Slot migrations" in (directory / "report.html").read_text()
+
+
 def test_nemesis_name_selects_all_nemeses_with_that_prefix():
     assert {nemesis.name for nemesis in select_nemeses("kill")} == {"kill-leader", "kill-follower", "kill-all"}
     assert [nemesis.name for nemesis in select_nemeses("transfer,none")] == ["transfer"]

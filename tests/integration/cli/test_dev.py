@@ -9,14 +9,20 @@ import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import NamedTemporaryFile
+from urllib.request import urlopen
 
 import pytest
 
 from raftkv.admin.connection import Connection
 from raftkv.admin.topology import (
+    API_OFFSET,
+    LOOPBACK,
+    PROXY_OFFSET,
     Member,
     fixed_layout,
     log_tail,
+    ports_in_use,
+    sharded_layout,
 )
 from tests.forks import FORKS
 from tests.integration.cli import forked_dev
@@ -185,3 +191,28 @@ def test_nodes_are_stopped_although_the_output_is_closed(tmp_path):
         dev.stdout.close()
         dev.terminate()
     assert gone(pid)
+
+
+def test_a_directory_with_data_grows_to_three_shards_and_restarts_with_them(tmp_path, wait_until):
+    ports = iter(lambda: free_fixed_layout(1, tmp_path), None)
+    port = next(port for port in ports if not ports_in_use(sharded_layout(3, 1, port, tmp_path)))
+    members = sharded_layout(3, 1, port, tmp_path)
+    keys = [f"key:{number}" for number in range(90)]
+    for shards in (["--shards", "1"], ["--shards", "3"], []):
+        dev = Dev(wait_until, tmp_path, port, "--nodes", "1", "--eventual", "1", *shards)
+        try:
+            dev.wait_ready()
+            if shards == ["--shards", "1"]:
+                call(members[0], "MSET", *(word for key in keys for word in (key, key)))
+                continue
+            assert dev.reason("adding shard 2") == bool(shards)
+            assert all(15 < call(member, "DBSIZE") < 45 for member in members)
+            with Connection(LOOPBACK, members[2].client_port + PROXY_OFFSET, timeout_s=10) as proxy:
+                assert [proxy.request("GET", key).decode() for key in keys] == keys
+            with urlopen(f"http://{LOOPBACK}:{members[1].client_port + API_OFFSET}/console", timeout=10) as page:
+                assert b"<title>raftkv" in page.read()
+        finally:
+            code = dev.stop(signal.SIGTERM)
+        assert code == 0
+    refused = FORKS.run("dev", "--shards", "2", "--port", str(port), "--data", str(tmp_path))
+    assert (refused.returncode, "holds 3 shards" in refused.stderr) == (2, True)
