@@ -10,7 +10,9 @@ from typing import Any, Final, NamedTuple
 
 from chaos.run.injected_bugs import INJECTED_BUGS, InjectedBug
 from chaos.run.nemeses import select_nemeses
-from chaos.run.runner import Plan, Run
+from chaos.run.runner import Plan
+from chaos.run.sharded_run import new_run
+from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster
 from chaos.workloads import WORKLOADS
 from raftkv.errors import ConfigError
@@ -76,6 +78,9 @@ def detect(name: str, runs: Path) -> Detection:
         shutil.rmtree(directory, ignore_errors=True)
         found = run_scenario(bug, number, directory, patch)
         reasons = [f"{item['key']}: {item['reason']}" for item in found["violations"] if item["check"] == bug.model]
+        reasons += [
+            check["note"] for check in found["checks"] if (check["name"], check["verdict"]) == (bug.model, "refuted")
+        ]
         if reasons:
             shutil.rmtree(directory)
             return Detection(name, number, reasons[0])
@@ -86,16 +91,14 @@ def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") 
     """Run the workload and nemeses that expose ``bug`` once, and return the results. ``patch`` is the code that injects
     the bug; without it, the history should be valid.
     """
-    nemeses, timeout_s = select_nemeses(bug.nemesis), BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S
+    nemeses = select_nemeses(bug.nemesis, sharded=bug.shards > 1)
+    timeout_s = BUGGY_TIMEOUT_S if patch else HEALTHY_TIMEOUT_S
     rng = Random(seed)  # noqa: S311 -- reproducible, no secret
-    target = LocalCluster(
-        directory / "nodes",
-        NODES,
-        frozenset(nemesis.needs for nemesis in nemeses),
-        rng,
-        patch=patch,
-        timeout_s=timeout_s,
-        **dict(bug.settings),
+    wanted, files = frozenset(nemesis.needs for nemesis in nemeses), directory / "nodes"
+    target = (
+        ShardedTarget(files, bug.shards, 1, wanted, rng, patch=patch)
+        if bug.shards > 1
+        else LocalCluster(files, NODES, wanted, rng, patch=patch, timeout_s=timeout_s, **dict(bug.settings))
     )
     try:
         plan = Plan(
@@ -109,7 +112,7 @@ def run_scenario(bug: InjectedBug, seed: int, directory: Path, patch: str = "") 
             converged_within_s=timeout_s,
             writes_between=WRITES,
         )
-        Run(plan, target, _discard_progress).execute()
+        new_run(plan, target, _discard_progress).execute()
     finally:
         target.close()
     found: dict[str, Any] = json.loads((directory / "results.json").read_text(encoding="utf-8"))

@@ -48,6 +48,7 @@ from raftkv.machine import machine
 from raftkv.machine.batch import Group
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
+from raftkv.machine.shards import state as shard_state
 from raftkv.machine.watches import Watches
 from raftkv.protocol.replies import OK, Reply
 from raftkv.server.eventual import fence
@@ -69,13 +70,14 @@ class InjectedBug:
     workload: str
     nemesis: str
     model: str
-    """The model whose checker must report a violation."""
+    """The model whose checker must report a violation, or the name of another check that must fail."""
     runs: int
     """The number of runs within which the bug must be detected."""
     seconds: float = 8.0
     clients: int = 16
     settings: Sequence[tuple[str, Any]] = ()
     """Node settings under which the faulty code runs, however few operations a slow machine completes."""
+    shards: int = 1
 
 
 def inject(name: str) -> None:
@@ -513,5 +515,25 @@ INJECTED_BUGS: Final[dict[str, InjectedBug]] = {
         "members",
         "eventual-hash",
         runs=3,
+    ),
+    "take-drops-keys": InjectedBug(
+        "a shard takes slots over without their keys",
+        "folklore",
+        [(shard_state, "install_part", lambda _machine, _data, _given_ms, _index: None)],
+        "queue",
+        "rebalance",
+        "queue",
+        runs=3,
+        shards=2,
+    ),
+    "give-keeps-keys": InjectedBug(
+        "a shard keeps the keys of slots that it has given away",
+        "folklore",
+        [(shard_state, "drop_slots", lambda _machine, _slots: None)],
+        "append",
+        "rebalance",
+        "ownership",
+        runs=3,
+        shards=2,
     ),
 }

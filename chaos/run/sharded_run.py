@@ -94,6 +94,11 @@ class ShardedRun(Run):
         return {"checks": checks, "moves": found}
 
 
+def new_run(plan: Plan, target: Target, progress: ProgressCallback) -> Run:
+    """Return the kind of run that suits ``target``."""
+    return ShardedRun(plan, target, progress) if isinstance(target, ShardedTarget) else Run(plan, target, progress)
+
+
 def _is_in_shard(owners: Sequence[int], shard: int, key: str) -> bool:
     return owners[slot_of(key)] == shard
 

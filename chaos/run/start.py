@@ -17,8 +17,8 @@ from chaos.checkers.models import Validity
 from chaos.report import write as write_report
 from chaos.run.attached import AttachedCluster, ComposeCluster
 from chaos.run.nemeses import Nemesis, select_nemeses
-from chaos.run.runner import Plan, ProgressCallback, Run
-from chaos.run.sharded_run import ShardedRun
+from chaos.run.runner import Plan, ProgressCallback
+from chaos.run.sharded_run import new_run
 from chaos.run.sharded_target import ShardedTarget
 from chaos.run.targets import LocalCluster, Target, hook
 from chaos.run.verdict import print_verdict
@@ -90,10 +90,7 @@ def start(options: RunOptions) -> Validity:
                 on_fault=hook(options.on_fault) if options.on_fault else None,
                 plain=options.plain,
             )
-            run = (
-                ShardedRun(plan, target, progress) if isinstance(target, ShardedTarget) else Run(plan, target, progress)
-            )
-            validity = run.execute()
+            validity = new_run(plan, target, progress).execute()
         finally:
             target.close()
     if validity == "ok":
