@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any
 
+from chaos.cluster import wait_until
 from chaos.history import Operation
 from chaos.run.nemeses import Nemesis
 from chaos.run.observer import Observer
 from chaos.run.rebalancer import Move, Rebalancer
 from chaos.run.runner import CLUSTER_ERRORS, Plan, ProgressCallback, Run, named_check
 from chaos.run.sharded_target import ShardedTarget
-from chaos.run.targets import Target
+from chaos.run.targets import CONVERGED_WITHIN_S, Target
 from chaos.shards import slot_of
 
 
@@ -45,9 +46,15 @@ class ShardedRun(Run):
         return False  # cluster clients connect to the leaders
 
     def _inject_faults(self, until: float, observer: Observer) -> None:
-        moving: AbstractContextManager[None] = self._rebalancer.running(until) if self._rebalances else nullcontext()
-        with moving:
+        if not self._rebalances:
             super()._inject_faults(until, observer)
+            return
+        with self._rebalancer.running(until):
+            super()._inject_faults(until, observer)
+            # However short the run, one plan must finish while the clients are still writing.
+            finished = partial(wait_until, lambda: self._rebalancer.moves, "a plan is finished", CONVERGED_WITHIN_S)
+            if not self.failures and self._attempt("move any slot", finished):
+                self._await_writes()
         self.load.unexpected_errors.extend(self._rebalancer.errors)
 
     def _final_reads(self) -> None:
