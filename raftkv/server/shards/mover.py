@@ -212,6 +212,9 @@ class Mover:
         Other work runs while each part travels.
         """
         state = self._replica.state
+        # A deposed leader's order is forwarded, so its result can arrive before the earlier writes are applied here.
+        if state.outgoing is None or (state.outgoing.id, state.outgoing.phase) != (move, "frozen"):
+            raise CommandError("the move was interrupted before its keys were sent")
         parts = size = 0
         for data in pack_slots(self._replica.machine, batch.first, batch.last):
             size += len(data)
@@ -260,9 +263,7 @@ class Mover:
                 await self._order(move.target, orders.Discard(source, move.id))
                 await replica.commit(orders.Done(move.id))
             else:
-                take = orders.Take(
-                    source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index
-                )
+                take = orders.Take(source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)
                 await self._order(move.target, take)
                 await replica.commit(orders.Done(move.id))
                 self._view.learn_ranges([SlotRange(move.first, move.last, move.target, move.epoch)])

@@ -40,7 +40,8 @@ def events(web, query=""):
         connection.request("GET", f"/changes?{query}", headers={"Authorization": f"Bearer {web.password}"})
         with connection.getresponse() as response:
             assert response.headers["Content-Type"] == "text/event-stream"
-            assert response.readline() == b'data: "ready"\n'
+            first = next(line for line in response if line.startswith(b"data"))  # a keep-alive may come earlier
+            assert first == b'data: "ready"\n'
             yield response
 
 
