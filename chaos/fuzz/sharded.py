@@ -104,10 +104,7 @@ def _next_orders(machines: Sequence[StateMachine], rng: Random) -> Iterator[tupl
         if move.phase != "frozen" and staged == []:
             yield number, orders.Done(move.id)
         elif move.phase == "given":
-            yield (
-                other,
-                orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts, move.index),
-            )
+            yield (other, orders.Take(number, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts))
         elif move.phase == "aborted":
             yield other, orders.Discard(number, move.id)
         elif rng.random() < 0.1:
@@ -150,7 +147,7 @@ class _Cluster:
             move, frozen = machine.shards.outgoing, machine.keyspace.frozen_slots
             now_ms = max([machine.stamp_ms, step.timestamp_ms, *(other.stamp_ms for other in machines)])
             before = _contents(machine, frozen, now_ms)
-            if before and rng.random() < 0.2:
+            if before:
                 database, key = rng.choice([*before])
                 groups.insert(0, memory.evict_group(database, [key], 0, expiring=False))
             shard.apply(step._replace(groups=groups))

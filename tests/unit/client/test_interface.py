@@ -101,7 +101,7 @@ def test_every_error_that_the_client_creates_is_exported():
 def test_the_reference_page_is_current():
     page = make_reference.TARGET.read_text(encoding="utf-8")
     assert page == make_reference.render(), "run python -m raftkv.client.make_reference"
-    assert [name for name in public(client.RaftKV) if f"| `{name}(" not in page] == []
+    assert [name for name in public(client.RaftKV) if f"| `{name}(" not in page and f"| `{name}` |" not in page] == []
     assert "|  |" not in page, "a method has no docstring"
 
 
