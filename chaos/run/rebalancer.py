@@ -21,7 +21,7 @@ from raftkv.errors import RaftKVError
 from raftkv.store.slots import SLOTS
 
 POLL_S: Final = 0.1
-REQUEST_S: Final = 5.0
+REQUEST_S: Final = 20.0
 REMOVE_AFTER: Final = 0.7
 """The fraction of the run after which a shard is removed."""
 REBALANCE_SHARE: Final = 0.1
