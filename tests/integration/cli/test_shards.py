@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 import signal
+from contextlib import closing
 
 import pytest
 
 from chaos.shards import slot_of
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shards import ShardAdmin, is_running
+from raftkv.client import RaftKV
 from tests.forks import FORKS
 
 KEYS = 600
@@ -56,8 +60,11 @@ def test_grow_move_rebalance_and_shrink(make_sharded):
 
     assert "shard 0" in shards(cluster, "remove", 0, code=1).stderr
     assert "9" in shards(cluster, "remove", 9, code=1).stderr
-    for _ in range(2):
-        assert "shard 1 is removed" in shards(cluster, "remove", 1).stdout
+    with RaftKV(cluster.addresses) as client:
+        client.delete(cluster.key_in(1, "absent"))  # opens a session on shard 1
+        for _ in range(2):
+            assert "Keep its nodes running" in shards(cluster, "remove", 1).stdout
+        assert "Its nodes can be stopped" in shards(cluster, "remove", 1, "--force").stdout
     assert "stays removed" in shards(cluster, "add", second).stdout
     assert (sum(sizes(cluster)), sizes(cluster)[1]) == (KEYS, 0)
     assert set(cluster.assert_one_owner_per_slot()) == {0, 2}
@@ -78,7 +85,10 @@ def test_a_plan_outlives_the_command_and_the_nodes_and_can_be_cancelled(make_sha
     assert "a rebalance is in progress" in shards(cluster, "remove", 1, code=1).stderr
     assert "the plan is cancelled" in shards(cluster, "cancel").stdout
     cluster.move_key(key, 1, wait=False)
-    cluster[1].kill(0)
+    with closing(ShardAdmin(Endpoint(*cluster[1].members[0].client))) as admin:
+        admin.status()
+        cluster[1].kill(0)
+        assert is_running(admin.status()), "it goes on through another node"
     cluster[0].kill(0)
     cluster[0].heal()
     assert "shard 1 is unavailable" in shards(cluster, "status", code=1).stdout
