@@ -85,6 +85,7 @@ _FULL: Final = "NOSPACE"
 The server returns this error before it checks the session for a duplicate.
 """
 _NO_ACCESS: Final = frozenset({"NOAUTH", "WRONGPASS", "NOPERM"})
+_NO_ADDRESSES: Final[frozenset[str]] = frozenset()
 _READS: Final = re.compile(r"linearizable|bounded \d{1,9}|token|local")
 
 
@@ -145,31 +146,31 @@ class Options(TlsOptions):
 class RetryBudget:
     """The retry budget of one operation: its deadline and its failure counts."""
 
-    __slots__ = ("_hops_left", "_policy", "_without_tls", "failures", "last_error", "until")
+    __slots__ = ("_hops", "_policy", "_without_tls", "failures", "last_error", "until")
 
     def __init__(self, policy: Policy) -> None:
         self._policy = policy
         self.until = policy.monotonic() + policy.options.deadline_s
-        self.renew()
+        self.failures = self._hops = 0
+        self._without_tls = _NO_ADDRESSES
         self.last_error: RaftKVError | None = None
 
     def renew(self) -> None:
         """Reset the failure counts after a success."""
-        self.failures = 0
-        self._without_tls: set[str] = set()
-        self._hops_left = len(self._policy.topology.home.nodes.known) + 1
+        self.failures = self._hops = 0
+        self._without_tls = _NO_ADDRESSES
 
     def hop(self) -> bool:
         """Return whether to retry without backoff, which is allowed once per node and once more for the leader."""
-        self._hops_left -= 1
-        return self._hops_left >= 0
+        self._hops += 1
+        return self._hops <= len(self._policy.nodes.known) + 1
 
     def is_hopeless(self, address: str, error: RaftKVError) -> bool:
         """Record a TLS failure, and return whether TLS has now failed with every node, so that retrying is
         pointless.
         """
         if isinstance(error, TlsError):
-            self._without_tls.add(address)
+            self._without_tls |= {address}
         return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes.known)
 
     def left_s(self) -> float:
@@ -284,7 +285,7 @@ class Policy:
         self, budget: RetryBudget, shard: Shard, waiting: Sequence[Request]
     ) -> Generator[Effect, Outcome, list[Request]]:
         """Send as many requests as fit in one exchange. Return those that are not done, after any backoff."""
-        chunk, later = _split(waiting)
+        chunk, later = _split(waiting) if len(waiting) > 1 else (waiting, [])
         for request in chunk:
             if request.kind is _WRITE and request.session is None and not _take(shard, request):
                 yield from self._await_sequence(shard, request, chunk, budget)
@@ -334,7 +335,7 @@ class Policy:
             return [_start_over(chunk[0]), *later]
         elif later:
             budget.renew()
-        return pending + later
+        return pending + later if later else pending
 
     def _handle_outcome(
         self, shard: Shard, chunk: Sequence[Request], outcome: Outcome, at: int, address: str, budget: RetryBudget
@@ -605,14 +606,13 @@ class Policy:
 
 def _split(waiting: Sequence[Request]) -> tuple[Sequence[Request], list[Request]]:
     """Return the longest prefix of ``waiting`` that fits in one exchange, and the rest. One request always fits."""
-    if len(waiting) > 1:
-        commands = size = 0
-        for at, request in enumerate(waiting):
-            commands += request.replies
-            for argv in request.commands:
-                size += sum(map(len, argv))
-            if at and (commands > EXCHANGE_COMMANDS_MAX or size > EXCHANGE_BYTES_MAX):
-                return waiting[:at], list(waiting[at:])
+    commands = size = 0
+    for at, request in enumerate(waiting):
+        commands += request.replies
+        for argv in request.commands:
+            size += sum(map(len, argv))
+        if at and (commands > EXCHANGE_COMMANDS_MAX or size > EXCHANGE_BYTES_MAX):
+            return waiting[:at], list(waiting[at:])
     return waiting, []
 
 

@@ -164,9 +164,11 @@ class Router:
 
     def _complete(self, shard: Shard, part: Part) -> Flow:
         """Send ``part`` until it is done, or its shard turns out to be retired."""
-        while not part.done and (part.in_doubt or not shard.retired):
+        while not part.done:
             yield from self._send(shard, [part])
             yield from self.refresh()
+            if shard.retired and not part.in_doubt:
+                return
 
 
 def keep_slot_order(chunk: Sequence[Request], moved: Sequence[Request]) -> list[Request]:

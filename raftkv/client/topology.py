@@ -109,7 +109,7 @@ class Topology:
             self.shards, self.eventual = shards, bool(reply[b"eventual"])
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
-                if self.eventual and self.home is self.first:  # every node accepts writes, so stay with the given one
+                if self.eventual and self.home is self.first and address:  # any node accepts writes, so stay there
                     self.first.nodes.set_leader(address)
             if self.home.retired:
                 self.home = self.first

@@ -260,6 +260,18 @@ def test_examples(sharded, name, expected, monkeypatch, capsys):
     assert expected in capsys.readouterr().out
 
 
+@pytest.mark.soak
+def test_the_cart_example_stays_available_in_a_partition_of_shard_0(make_sharded, monkeypatch, capsys):
+    cluster = make_sharded(0, 3, fsync="no", faults="yes")
+    cluster.prepare().extra_env.update({node: {"RAFTKV_EVENTUAL": "1"} for node in range(3)})
+    cluster.start(2)
+    monkeypatch.setattr(sys, "argv", ["cart.py", "--nodes", ",".join(cluster[0].addresses)])
+    runpy.run_path(str(EXAMPLES / "cart.py"), run_name="__main__")
+    output = capsys.readouterr().out
+    assert "here:  ({'cup': '1', 'tea': '2'}, 2)" in output
+    assert "both:  {'cup': '1', 'honey': '1', 'tea': '5'}, 3 visits" in output
+
+
 def test_running_clients_notice_that_the_cluster_has_become_sharded(make_sharded):
     cluster = make_sharded(1, spares=1, fsync="no")
     counter, lister, swapper, locker = clients = [RaftKV(cluster[0].addresses, decode_responses=True) for _ in range(4)]
