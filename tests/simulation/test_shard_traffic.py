@@ -1,6 +1,6 @@
-"""The messages between shards grow linearly with their number, while they are idle and while they rebalance.
+"""Up to 64 shards, the traffic between them grows linearly with their number while they are idle and when one is added.
 
-The bytes of a rebalance cannot: each shard learns each change to the slot map, and there is a change for each shard.
+Spreading one shard's slots over all others is quadratic: there is a move for each shard, and each shard learns of each.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ def test_the_traffic_per_shard_does_not_grow_with_the_number_of_shards(shards):
     assert many["idle"].messages < 1.5 * few["idle"].messages
     assert many["idle"].bytes < 1.5 * few["idle"].bytes
     assert many["add"].messages < 1.5 * few["add"].messages
-    # One source makes its moves one at a time, so spreading takes longer with more targets. Its rate is bounded.
-    assert many["spread"].messages / many["spread"].seconds < 2 / gossip.PAUSE_S
-    for phase in ("spread", "add"):
-        assert many[phase].bytes / shards < 1.1 * few[phase].bytes / 8
+    assert many["add"].bytes < 1.5 * few["add"].bytes
+    # One source makes its moves one at a time, so spreading takes longer with more targets, and shards poll meanwhile.
+    polls = many["spread"].seconds / gossip.PAUSE_S
+    assert many["spread"].messages - 2 * polls < few["spread"].messages
+    assert many["spread"].bytes / shards < few["spread"].bytes / 8
