@@ -43,7 +43,7 @@ UNKNOWN: Final = object()
 """The reply to a write whose outcome is unknown."""
 REFUSED: Final = object()
 """The reply to a request that is bound to a shard, and that this shard refused."""
-REFUSALS: Final = (b"-WRONGSHARD", b"-TRYAGAIN", b"-NOSPACE", b"-QUARANTINED")
+REFUSALS: Final = (b"-WRONGSHARD", b"-TRYAGAIN", b"-NOSPACE", b"-EXECABORT Transaction discarded because of: NOSPACE")
 
 
 class Kind(Enum):
@@ -214,6 +214,9 @@ class Router:
         elif request.bound_to is not None:
             request.done(REFUSED)
         else:
+            if run is not None and request.kind is not Kind.BLOCKING and self._world.storming:
+                # An earlier attempt at a refused request is the most dangerous late message, so there always is one.
+                self._world.scheduler.after(LATE_MAX_S * self._rng.random(), _submit_late, request, node, run)
             self._refresh(request, node)
             self._back_off(self.send, request)
         return True
@@ -252,10 +255,15 @@ def _submit(request: Request, node: ShardNode, run: SessionRequest | None, done:
     node.propose(encode_group(Group(kind, request.database, len(request.commands), data, request.watches, run)), done)
 
 
+def _submit_late(request: Request, node: ShardNode, run: SessionRequest) -> None:
+    if node.is_serving:
+        _submit(request, node, run, lambda _result, _error: None)
+
+
 def _decode(request: Request, node: ShardNode, reply: bytes) -> Any:
     (value,) = ReplyParser().feed(reply)
     if any(isinstance(item, ResponseError) for item in (value if isinstance(value, list) else [value])):
-        raise Violation("reply", f"{request.commands} at {node.id} was answered {reply!r}")
+        raise Violation("reply", f"{request.commands[0]} at {node.id} was answered {reply!r}")
     return value
 
 
