@@ -58,8 +58,9 @@ class Caller:
         return self._node.shards.owner(slot) if self.is_sharded else 0
 
     def eventual_databases(self) -> tuple[int, ...]:
-        """Return the numbers of the eventual databases."""
-        return self._node.machine.eventual
+        """Return the numbers of the eventual databases. In a sharded cluster, only shard 0 stores them."""
+        machine = self._node.machine
+        return machine.shards.directory.eventual if self.shard else machine.eventual
 
     def is_eventual(self, db: str) -> bool:
         """Return whether a database, given by name or number, is eventual."""

@@ -24,6 +24,7 @@ def growing(browser, tmp_path, request):
     webs = [ApiClient(port, PASSWORD) for port in free_ports(2)]
     for web in webs:
         sharded.prepare().extra_args = {0: ["--api-listen", f"127.0.0.1:{web.port}"]}
+    sharded[0].extra_args[0] += ["--eventual", "1"]
     request.node.stash.setdefault(CLUSTERS, []).extend(sharded.shards)
     try:
         sharded.start(1, spares=1)
@@ -60,6 +61,10 @@ def test_the_view_follows_a_migration_and_the_loss_of_a_shard(growing):
     assert webs[1]("POST /shards/locate", {"key": key}).ok == {"slot": slot_of(key), "shard": 0}
     page.get_by_label("Find a key").fill(key)
     expect(page.locator("output")).to_contain_text(f"Slot {slot_of(key)} is on Shard 0")
+
+    identity = webs[1]("GET /whoami").ok
+    assert (identity["shard"], identity["databases"][1]["mode"]) == (1, "eventual")
+    assert "shard 0" in webs[1]("GET /eventual?db=1").problem["detail"]
 
     # A full target refuses the slots, which holds the plan still.
     ask(sharded[1], "CONFIG", "SET", "maxmemory", "1")
