@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import threading
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final, Self
 
@@ -31,13 +32,16 @@ def is_sharded(endpoint: Endpoint) -> bool:
 
 
 def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:
-    """Return a node of each shard that is not retired: its leader, if it has one. Raises RaftKVError or OSError."""
+    """Return a node of each shard: its leader, if it has one. Raises RaftKVError or OSError.
+
+    A shard that is joining or leaving is left out while it has no slots, because it need not be running.
+    """
     with endpoint.connect(REPLY_S) as connection:
         reply = connection.request("RAFT.SHARDS", "STATUS")
     assert isinstance(reply, bytes)
     found = {}
     for shard in json.loads(reply)["shards"]:
-        if shard["state"] == "retired":
+        if shard["state"] != "active" and not shard["slots"]:
             continue
         members = [member for member in shard["members"] if member["client_address"]]
         if not members:
@@ -48,11 +52,20 @@ def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:
     return found
 
 
+@contextmanager
+def naming_shard(number: int) -> Iterator[None]:
+    """Turn a failure into a RaftKVError that says which shard it concerns."""
+    try:
+        yield
+    except (RaftKVError, OSError) as error:
+        raise RaftKVError(f"shard {number}: {getattr(error, 'message', error)}") from error
+
+
 class ShardHold:
     """A context manager inside which no shard starts a move. Entering it waits for the open moves.
 
     The hold is a lease in the memory of each leader, so it ends with this process, but also with a change of leader.
-    Callers therefore verify what they have copied. Methods raise RaftKVError or OSError.
+    Callers therefore verify what they have copied. Methods raise RaftKVError.
     """
 
     def __init__(self, shards: dict[int, Endpoint]) -> None:
@@ -64,7 +77,9 @@ class ShardHold:
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            self._connections = [stack.enter_context(item.connect(REPLY_S)) for item in self._shards.values()]
+            for number, endpoint in self._shards.items():
+                with naming_shard(number):
+                    self._connections.append(stack.enter_context(endpoint.connect(REPLY_S)))
             self.ownership()
             thread = threading.Thread(target=self._renew, daemon=True)
             thread.start()
@@ -81,13 +96,11 @@ class ShardHold:
         found = []
         with self._lock:
             for number, connection in zip(self._shards, self._connections, strict=True):
-                try:
+                with naming_shard(number):
                     found.append(connection.request("RAFT.BACKUP", "HOLD", LEASE_MS))
-                except ReplyError as error:
-                    raise RaftKVError(f"shard {number}: {error}") from None
         return found
 
     def _renew(self) -> None:
         while not self._stopped.wait(RENEW_S):
-            with suppress(OSError, RaftKVError):
+            with suppress(RaftKVError):
                 self.ownership()

@@ -145,13 +145,18 @@ class Catalog:
         host = self._host
         return 1 + self._state.changes + host.users.table.revision if host.shards.number == 0 else self._state.changes
 
+    @property
+    def generation(self) -> int:
+        """The generation of the scripts. On shard 0 it is above that of a new shard, whose own scripts must go."""
+        return self._state.generation + (self._host.shards.number == 0)
+
     def content(self) -> Content:
-        """Return the current catalog of shard 0. Later changes do not affect the result."""
+        """Return the current catalog. Later changes do not affect the result."""
         keyspace = self._host.keyspace
         scripts, functions = keyspace.library.state()
         return Content(
             self.revision,
-            1 + self._state.generation,  # above that of a new shard, whose own scripts must go
+            self.generation,
             {name: text for name, text, is_transient in scripts if not is_transient},
             self._host.users.table.users,
             functions,
@@ -175,7 +180,7 @@ class Catalog:
             return self._run(context, order)
         if isinstance(order, AddScripts):
             self._add_scripts(context.keyspace, order)
-        elif order.revision > self.revision and order.base in {None, self.revision}:
+        elif self._is_next(order):
             self._copy(context.keyspace, order)
         return self.revision
 
@@ -224,6 +229,9 @@ class Catalog:
         if order.generation == self._state.generation:
             for text in order.scripts:
                 keyspace.library.load(digest_of(text), text)
+
+    def _is_next(self, order: Copy) -> bool:
+        return order.revision > self.revision and order.base in {None, self.revision}
 
     def _copy(self, keyspace: Keyspace, order: Copy) -> None:
         for database, wanted in zip(keyspace.databases, order.indexes or (), strict=False):

@@ -32,6 +32,7 @@ from raftkv.errors import ApplyFailedError, InvariantError, RaftKVError
 from raftkv.machine.batch import timestamp_of
 from raftkv.machine.machine import StateMachine
 from raftkv.offline.backup import translate_errors
+from raftkv.offline.manifest import MANIFEST
 from raftkv.offline.state import load_snapshot
 from raftkv.store.keyspace import Database
 
@@ -155,6 +156,8 @@ def load_point(text: str, files: Files | None = None) -> RestoredState:
     with translate_errors(path):
         if files.exists(join(path, IDENTITY)):
             return _reject_target(_from_node(path, files), target)
+        if files.exists(join(path, MANIFEST)):
+            raise RaftKVError(f"{path} is the backup of a sharded cluster; name one of the sources in its {MANIFEST}")
         if not _is_file(files, path):
             return from_archive(path, target, files)
         file = files.open_read(path)

@@ -32,6 +32,10 @@ BUGS = {
     "session-shard": (5, TWICE),
     "session-first": (2, TWICE),
     "session-refusal": (2, TWICE),
+    "catalog-order": (1, ("catalog",)),
+    "catalog-flush": (1, ("left behind",)),
+    "catalog-publish": (1, ("catalog",)),
+    "catalog-move": (1, ("catalog",)),
 }
 """For each guard: a seed that is known to find its bug, and the kinds of violation that it may cause."""
 

@@ -14,12 +14,14 @@ from chaos.sim.cluster.node import Done, Node
 from chaos.sim.cluster.sim_cluster import Timeline
 from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.profiles import Profile
+from chaos.sim.shards.catalog import CatalogAgreement
 from chaos.sim.shards.checkers import Ownership
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.simulation import Simulation
 from raftkv.consensus.outcomes import Cause
 from raftkv.errors import RaftKVError, UnknownOutcomeError
 from raftkv.machine.batch import Group, encode_group
+from raftkv.server.catalog import CatalogControl
 from raftkv.server.shards import GroupStatus, MemberView, Replica, ShardControl
 
 STEP_S: Final = 0.1
@@ -36,6 +38,7 @@ class Surroundings(Protocol):
     timeline: Timeline
     tunnels: Tunnels
     ownership: Ownership
+    agreement: CatalogAgreement
     only_faults: frozenset[int] | None
     size: int
     """The number of shards."""
@@ -64,6 +67,7 @@ class ShardNode(SimMember):
         self.cluster_id = group.cluster_id
         self.connection_ids = count(1)
         self.control: ShardControl
+        self.catalog: CatalogControl
 
     @property
     def is_serving(self) -> bool:
@@ -87,6 +91,7 @@ class ShardNode(SimMember):
                 log=_TracedLog(self),
             )
         )
+        self.catalog = CatalogControl(self.control, lambda done: done(None, None))  # no node has connections to close
         others = self.replica.on_leader_change
 
         def on_leader_change(*args: Any) -> None:
@@ -101,6 +106,7 @@ class ShardNode(SimMember):
         self.later(STEP_S, self._step)
         if not self.replica.core.halted:
             self.control.step()
+            self.catalog.step()
 
     def serve(self, data: bytes, reply: Callable[[bytes], None]) -> None:
         """Handle a request from another shard."""
@@ -165,15 +171,17 @@ def _ignore_result(_result: object, _error: RaftKVError | None) -> None:
 
 
 class _ShardChecker(InvariantChecker):
-    """Also reports each step to the checker of slot ownership."""
+    """Also reports each step to the checkers of slot ownership and of the catalog."""
 
-    def __init__(self, group: ShardGroup, ownership: Ownership) -> None:
+    def __init__(self, group: ShardGroup, world: Surroundings) -> None:
         super().__init__(group.on_leader)
-        self._observe = partial(ownership.observe, group.cluster_id)
+        self._observe = partial(world.ownership.observe, group.cluster_id)
+        self._agreement = world.agreement
 
     def after_step(self, member: Node) -> None:
         super().after_step(member)
         self._observe(member)
+        self._agreement.observe(member)
 
 
 class ShardGroup(Simulation):
@@ -188,7 +196,7 @@ class ShardGroup(Simulation):
         self.clients.clear()  # the clients of a sharded cluster belong to no shard
 
     def make_checks(self) -> InvariantChecker:
-        return _ShardChecker(self, self._surroundings.ownership)
+        return _ShardChecker(self, self._surroundings)
 
     def make_member(self, node_id: str) -> ShardNode:
         node = self.tunnels.nodes[node_id] = ShardNode(self, node_id)

@@ -12,6 +12,7 @@ from chaos.sim.shards.router import Request, Router
 from raftkv.commands.registry import Argv, Context
 from raftkv.errors import CommandError
 from raftkv.machine.batch import Group, SessionRequest
+from raftkv.machine.catalog import AddScripts, Catalog, Copy
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.sessions import Sessions
 from raftkv.machine.shards import orders
@@ -19,6 +20,8 @@ from raftkv.machine.shards.guard import SlotError
 from raftkv.machine.shards.slot_map import SlotRange
 from raftkv.machine.shards.state import ShardState
 from raftkv.machine.watches import Watches
+from raftkv.server.catalog import CatalogControl
+from raftkv.store.keyspace import Keyspace
 
 _abort = ShardState._abort
 _stage = ShardState._stage
@@ -27,6 +30,7 @@ _take = ShardState._take
 _retry_in_doubt = Router.retry_in_doubt
 _apply_run = StateMachine._apply_run
 _store_reply = Sessions.store_reply
+_add_scripts = Catalog._add_scripts
 
 
 # -- the steps of a move
@@ -90,6 +94,19 @@ def _forget_refusal(self: Sessions, run: SessionRequest, reply: tuple[bytes, byt
         _store_reply(self, run, reply)
 
 
+# -- the catalog
+def _is_any_copy_next(_self: Catalog, _order: Copy) -> bool:
+    return True
+
+
+def _add_old_scripts(self: Catalog, keyspace: Keyspace, order: AddScripts) -> None:
+    _add_scripts(self, keyspace, replace(order, generation=max(order.generation, self.generation)))
+
+
+async def _skip(_self: CatalogControl, *_args: object, **_options: object) -> None:
+    return None
+
+
 SHARD_GUARDS: Final[dict[str, GuardSwitch]] = {
     "abort-after-give": GuardSwitch(
         "a late ABORT returns committed slots to their source", ((ShardState, "_abort", _abort_after_give),)
@@ -123,5 +140,17 @@ SHARD_GUARDS: Final[dict[str, GuardSwitch]] = {
     "session-refusal": GuardSwitch(
         "a late copy of a refused write is applied after the client has sent the write anew",
         ((Sessions, "store_reply", _forget_refusal),),
+    ),
+    "catalog-order": GuardSwitch(
+        "a late copy of the catalog brings back a deleted user", ((Catalog, "_is_next", _is_any_copy_next),)
+    ),
+    "catalog-flush": GuardSwitch(
+        "a late copy brings back scripts after SCRIPT FLUSH", ((Catalog, "_add_scripts", _add_old_scripts),)
+    ),
+    "catalog-publish": GuardSwitch(
+        "a change of users or scripts is acknowledged before every shard has it", ((CatalogControl, "publish", _skip),)
+    ),
+    "catalog-move": GuardSwitch(
+        "keys move to a shard that lacks the users and scripts of their source", ((CatalogControl, "_prepare", _skip),)
     ),
 }

@@ -24,6 +24,7 @@ from chaos.sim.faults.nemesis import FAULTS
 from chaos.sim.profiles import Profile
 from chaos.sim.shards.administrator import Administrator
 from chaos.sim.shards.ballast import ballast_entry, check_ballast
+from chaos.sim.shards.catalog import CatalogAgreement, CatalogClient, stale_catalogs
 from chaos.sim.shards.checkers import Ownership, check_placement, unfinished_work
 from chaos.sim.shards.faults import SHARD_FAULTS, sharded_profile
 from chaos.sim.shards.group import ShardGroup
@@ -71,10 +72,14 @@ class ShardedSimulation:
         self.scheduler, self.trace = timeline.scheduler, timeline.trace
         self.tunnels = Tunnels(timeline, profile, Random(f"{self.label}/tunnels"))  # noqa: S311 -- seeded on purpose
         self.ownership = Ownership(self.note, HOT_SLOTS)
+        self.agreement = CatalogAgreement()
         self.history = History()
         self.storming = self.draining = False
         self.groups = [ShardGroup(self, position, profile, nodes) for position in range(size)]
         self.administrator = Administrator(self)
+        self.catalog_client = CatalogClient(
+            self, self.agreement, lambda: [node for group in self.groups for node in group.nodes]
+        )
         self.workloads = Workloads(self, has_queue=profile.needs_server_layer)
 
     def note(self, kind: str, where: str, text: str) -> None:
@@ -114,6 +119,7 @@ class ShardedSimulation:
         for group in self.groups:
             group.begin_storm()
         self.administrator.poll()
+        self.catalog_client.poll()
         self.run_for(self.profile.storm_s)
         self._heal()
         self.await_rebalance()
@@ -198,6 +204,7 @@ class ShardedSimulation:
             yield from (f"{client.name} has no reply" for client in self.workloads.clients if client.busy)
             yield from (group.describe_nodes() for group in self.groups if not group.is_settled())
             yield from unfinished_work(self._machines())
+            yield from stale_catalogs(self._machines())
 
         self._await(self.profile.drain_s, "left behind", unsettled)
         for group in self.groups:
@@ -226,6 +233,7 @@ class ShardedSimulation:
         first, *others = parts = [group.result(violation, lines) for group in self.groups]
         totals = {name: sum((getattr(part, name) for part in others), getattr(first, name)) for name in SUMMED}
         totals["guards"].update({f"moves_{phase}": count for phase, count in self.ownership.moves.items()})
+        totals["guards"]["catalog_changes"] = self.catalog_client.acknowledged
         history = self.history
         done = {number: time_s for part in parts for number, time_s in part.done.items()}
         return replace(

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.shard_hold import ShardHold, shard_endpoints
+from raftkv.admin.shard_hold import ShardHold, naming_shard, shard_endpoints
 from raftkv.errors import RaftKVError
 from raftkv.offline import backup as files
 from raftkv.offline.manifest import (
@@ -59,17 +59,23 @@ def take(endpoint: Endpoint, folder: Path, save: Callable[[Endpoint, Path], obje
                 return _take_once(shard_endpoints(endpoint), folder, save, hold=hold)
         except OwnershipError as error:
             if attempt == ATTEMPTS or not hold:
-                raise RaftKVError(f"{error.message}. Nothing was written; try again, without --stale") from None
+                remedy = "try again" if hold else "run RAFT.SNAPSHOT on the leader of each shard, or leave out --stale"
+                raise RaftKVError(f"{error.message}. Nothing was written; {remedy}") from None
         attempt += 1
 
 
 def _take_once(
     shards: dict[int, Endpoint], folder: Path, save: Callable[[Endpoint, Path], object], *, hold: bool
 ) -> Manifest:
-    names = [f"shard-{number}.backup" for number in shards]
+    names = {number: f"shard-{number}.backup" for number in shards}
+
+    def copy(number: int) -> None:
+        with naming_shard(number):
+            save(shards[number], folder / names[number])
+
     with ShardHold(shards) if hold else nullcontext(), ThreadPoolExecutor(PARALLEL) as threads:
-        list(threads.map(save, shards.values(), [folder / name for name in names]))
-    manifest, _ = assemble([backup_candidate(folder, name) for name in names])
+        list(threads.map(copy, shards))
+    manifest, _ = assemble([backup_candidate(folder, name) for name in names.values()])
     write_manifest(folder, manifest)
     return manifest
 

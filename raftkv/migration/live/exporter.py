@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import tempfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, Final
 
 from raftkv.admin.endpoint import Endpoint
-from raftkv.admin.shard_hold import ShardHold, is_sharded, shard_endpoints
+from raftkv.admin.shard_hold import ShardHold, is_sharded, naming_shard, shard_endpoints
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
 from raftkv.migration.file_source import ImportSource
@@ -38,7 +38,7 @@ def _fetch(node: Endpoint, file: IO[bytes]) -> int:
     shards = shard_endpoints(node)
     with ShardHold(shards) as hold:
         before = hold.ownership()
-        size = sum(map(file.write, join(_copies(shards.values()))))
+        size = sum(map(file.write, join(_copies(shards))))
         # Every move raises an epoch, so equal ranges prove that each key was in exactly one copy.
         if hold.ownership() != before or sum(last + 1 - first for own in before for first, last, _ in own) != SLOTS:
             raise RaftKVError("slots moved between shards during the export; nothing was exported. Try again")
@@ -46,10 +46,11 @@ def _fetch(node: Endpoint, file: IO[bytes]) -> int:
     return size
 
 
-def _copies(nodes: Iterable[Endpoint]) -> Iterator[IO[bytes]]:
-    for node in nodes:
+def _copies(shards: dict[int, Endpoint]) -> Iterator[IO[bytes]]:
+    for number, node in shards.items():
         with tempfile.TemporaryFile() as file:
-            _sync(node, file)
+            with naming_shard(number):
+                _sync(node, file)
             yield file
 
 

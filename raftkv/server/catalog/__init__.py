@@ -1,5 +1,11 @@
-"""Keeps users, loaded scripts, functions and index definitions the same on all shards (:mod:`raftkv.machine.catalog`)."""
+"""Keeps users, loaded scripts, functions and index definitions the same on all shards (:mod:`raftkv.machine.catalog`).
 
+service    ``node.catalog``, the interface for the rest of the server
+control    the protocol, which does no I/O, so the simulator runs it too
+publisher  sends each shard what it lacks
+"""
+
+from raftkv.server.catalog.control import CatalogControl
 from raftkv.server.catalog.service import CatalogService
 
-__all__ = ["CatalogService"]
+__all__ = ["CatalogControl", "CatalogService"]

@@ -2,49 +2,89 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
-from typing import TypeAlias
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Final, TypeAlias
 
-from raftkv.errors import BusyError
-from raftkv.machine.catalog import AddScripts, Catalog, Content, Copy
+from raftkv.errors import BusyError, RaftKVError
+from raftkv.machine.catalog import AddScripts, Content, Copy
+from raftkv.server.shards import Replica, Signal, Steps, Task
 
-Send: TypeAlias = Callable[[int, AddScripts | Copy | None], Awaitable[int]]
+RETRY_S: Final = 0.25
+"""The delay after a failed copy, while a request is waiting for it."""
+
+Send: TypeAlias = Callable[[int, AddScripts | Copy | None], Steps[int]]
 """Logs an order, if there is one, on the given shard, and returns the revision that the shard has."""
 
 
-class Publisher:
-    """Sends each shard what it lacks. A change costs one or two messages per shard, and nothing is sent without one.
+@dataclass(slots=True)
+class _Progress:
+    """What this node knows about the catalog of another shard."""
 
-    Several nodes may publish at once, because a shard ignores every order that does not move it forward.
+    confirmed: Content | None = None
+    """The newest content that the shard is known to have."""
+    copying: bool = False
+    failed_at: float = -inf
+    error: str = ""
+
+
+class Publisher:
+    """Sends each shard what it lacks, one copy at a time, so concurrent changes share one.
+
+    A change costs one or two messages per shard, and nothing is sent without one. Several nodes may publish at once,
+    because a shard ignores every order that does not move it forward.
     """
 
-    def __init__(self, catalog: Catalog, send: Send) -> None:
-        self._catalog = catalog
+    def __init__(self, replica: Replica, send: Send) -> None:
+        self._replica = replica
+        self._catalog = replica.machine.catalog
         self._send = send
         self._content: Content | None = None
-        self._confirmed: dict[int, Content] = {}
-        """The newest content that each shard is known to have."""
-        self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._progress: defaultdict[int, _Progress] = defaultdict(_Progress)
+        self._copy_ended = Signal(replica.call_later)
 
-    def has(self, shard: int, revision: int) -> bool:
-        """Return whether the shard is known to have at least this revision."""
-        return shard in self._confirmed and self._confirmed[shard].revision >= revision
+    def start(self, shard: int, retry_s: float) -> None:
+        """Begin a copy if the shard may be behind, unless one is running or failed less than ``retry_s`` ago."""
+        progress = self._progress[shard]
+        if progress.copying or self._has(shard, self._catalog.revision):
+            return
+        if self._replica.clock.monotonic() >= progress.failed_at + retry_s:
+            progress.copying = True
+            Task(self._replica.call_later, self._update(shard), partial(self._on_copy_ended, progress))
 
-    async def update(self, shard: int) -> None:
-        """Bring a shard up to this node's revision. Raises RaftKVError."""
-        wanted = self._catalog.revision
-        async with self._locks[shard]:
-            if self.has(shard, wanted):  # concurrent changes share one copy
-                return
-            content, base = self._current(), self._confirmed.get(shard)
-            held = await (self._send(shard, None) if base is None else self._copy(shard, content, base))
-            if held < content.revision:  # unknown to this node, or another node has published meanwhile
-                held = await self._copy(shard, content, None)
-            if held < content.revision:
-                raise BusyError(f"shard {shard} has revision {held} of the catalog, not {content.revision}")
-            self._confirmed[shard] = content
+    async def wait(self, shard: int, timeout_s: float) -> None:
+        """Bring a shard up to this node's revision. Raises BusyError if it has not confirmed that in time."""
+        clock, wanted = self._replica.clock, self._catalog.revision
+        deadline = clock.monotonic() + timeout_s
+        while not self._has(shard, wanted):
+            if clock.monotonic() >= deadline:
+                raise BusyError(self._progress[shard].error or f"no answer within {timeout_s:g} s")
+            self.start(shard, RETRY_S)
+            await self._copy_ended.wait(RETRY_S)
+
+    def _has(self, shard: int, revision: int) -> bool:
+        confirmed = self._progress[shard].confirmed
+        return confirmed is not None and confirmed.revision >= revision
+
+    def _on_copy_ended(self, progress: _Progress, content: Content, error: RaftKVError | None) -> None:
+        progress.copying = False
+        if error is None:
+            progress.confirmed, progress.error = content, ""
+        else:
+            progress.failed_at, progress.error = self._replica.clock.monotonic(), error.message
+        self._copy_ended.notify()
+
+    async def _update(self, shard: int) -> Content:
+        content, base = self._current(), self._progress[shard].confirmed
+        held = await (self._send(shard, None) if base is None else self._copy(shard, content, base))
+        if held < content.revision:  # unknown to this node, or another node has published meanwhile
+            held = await self._copy(shard, content, None)
+        if held < content.revision:
+            raise BusyError(f"shard {shard} has revision {held} of the catalog, not {content.revision}")
+        return content
 
     async def _copy(self, shard: int, content: Content, base: Content | None) -> int:
         held = 0

@@ -122,7 +122,7 @@ class RaftGroup(Component):
         self.integrity = Integrity(raft.replica, machine, lambda peer: raft.supports(peer, V4), log)
         self.memory = MemoryBudget(settings, machine, self._eventual_views, memory_available(), rng)
         self.shards = ShardService(settings, raft, machine, self._time, submit, self._free_bytes, log)
-        self.catalog = CatalogService(self.shards, machine, raft, submit, self.acl_replicator)
+        self.catalog = CatalogService(self.shards, self.acl_replicator)
         self.move_hold = MoveHold(clock.monotonic)
         self.shards.control.mover.may_start_move = self.move_hold.allows_moves
         self.eventual = EventualLoader(

@@ -14,19 +14,22 @@ statistics      the figures for INFO and the metrics
 replica, tasks  what is passed in, and the coroutines on top of it
 """
 
-from raftkv.server.shards.control import ShardControl
+from raftkv.server.shards.control import ELECTION_S, ShardControl
 from raftkv.server.shards.messages import Add, Cancel, Change, Method, MoveSlots, Plan, Rebalance, Remove
 from raftkv.server.shards.replica import GroupStatus, MemberView, Replica
 from raftkv.server.shards.service import ShardService
 from raftkv.server.shards.statistics import ShardStatistics
+from raftkv.server.shards.tasks import Done, Signal, Steps, Task, gather
 from raftkv.server.shards.transport import SERVICE
 from raftkv.server.shards.view import ShardView
 
 __all__ = [
+    "ELECTION_S",
     "SERVICE",
     "Add",
     "Cancel",
     "Change",
+    "Done",
     "GroupStatus",
     "MemberView",
     "Method",
@@ -39,4 +42,8 @@ __all__ = [
     "ShardService",
     "ShardStatistics",
     "ShardView",
+    "Signal",
+    "Steps",
+    "Task",
+    "gather",
 ]

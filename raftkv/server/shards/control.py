@@ -52,6 +52,10 @@ class ShardControl:
         if replica.state.number is not None:
             view.on_state_change()
 
+    @property
+    def replica(self) -> Replica:
+        return self._replica
+
     def _on_state_change(self) -> None:
         self.view.on_state_change()
         if self._role is None:

@@ -77,7 +77,11 @@ class Replica:
 
     async def commit(self, order: Order) -> Any:
         """Commit an order to this shard's log, and return its result. Raises its error."""
-        result: object = await Operation(lambda done: self.submit(order_group(order), done))
+        return await self.commit_group(order_group(order))
+
+    async def commit_group(self, group: Group) -> Any:
+        """Commit any record, as :meth:`commit` does."""
+        result: object = await Operation(lambda done: self.submit(group, done))
         if isinstance(result, RaftKVError):
             raise result
         return result

@@ -68,7 +68,6 @@ class ShardService(Component):
         )
         self.transport: TunnelTransport = TunnelTransport(raft.links.tunnels, control.rpc.serve)
         self._view = control.view
-        self.before_move = control.mover.before_move
 
     # ------------------------------------------------------------ the view
     @property

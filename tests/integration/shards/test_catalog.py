@@ -107,3 +107,30 @@ def test_the_admin_of_a_new_shard_is_replaced_and_reset_admin_reaches_all_shards
     assert not accepts(1, "bootstrap-password")
     restart(admin_password="a-new-password", reset_admin="true")
     wait_until(lambda: accepts(0, "a-new-password") and accepts(1, "a-new-password"), "the new password")
+
+
+@pytest.mark.soak
+def test_revoked_passwords_end_on_a_shard_that_was_down_and_changes_wait_for_an_election(make_sharded):
+    def logins(shard, node):
+        with sharded[shard].connect(node) as connection:
+            return [connection.call("AUTH", *pair) == "OK" for pair in (("ada", "pw"), ("bob", "old"), ("bob", "new"))]
+
+    sharded = make_sharded(2, nodes=3)
+    with sharded[0].connect(sharded[0].follower(), timeout_s=30) as home:
+        home.request("ACL", "SETUSER", "ada", "on", ">pw")
+        home.request("ACL", "SETUSER", "bob", "on", ">old")
+        sharded[1].kill(0, 1, 2)
+        assert home.call("ACL", "DELUSER", "ada").startswith("PARTIAL")
+        assert home.call("ACL", "SETUSER", "bob", "resetpass", ">new").startswith("PARTIAL")
+        sharded.heal()
+        assert home.request("ACL", "DELUSER", "ada") == 0  # returns once every node enforces all changes
+    assert [logins(shard, node) for shard in (0, 1) for node in range(3)] == [[False, False, True]] * 6
+
+    with sharded[1].connect(0, timeout_s=30) as other:
+        sharded[0].kill(sharded[0].leader())
+        other.request("RAFT.SHARDS", "STATUS")  # finds the old tunnel closed, so that the next call is not in doubt
+        assert other.request("FUNCTION", "LOAD", LIBRARY) == b"lib"
+        sharded[0].kill(*sharded[0].running)
+        wait_until(lambda: other.call("FUNCTION", "FLUSH").startswith("CLUSTERDOWN"), "a definite failure")
+        assert other.request("FCALL", "seven", 0) == 7
+    assert logins(1, 1) == [False, False, True]

@@ -1,12 +1,14 @@
 """``raftkv backup``, ``restore`` and ``recover`` on a sharded cluster."""
 
 import json
+import shutil
 import time
 
 import pytest
 
 from chaos.cluster import wait_until
 from chaos.shards import ShardedCluster, slot_of
+from raftkv.client import RaftKV
 from tests.forks import FORKS
 from tests.ports import free_ports
 
@@ -26,15 +28,25 @@ def on_owners(sharded, command, *args):
         return [(zero if slot_of(key) in claims[0] else one).request(command, key, *args) for key in KEYS]
 
 
+def restore(backup, new):
+    """Restore every node of a stopped cluster, and set its cluster id."""
+    layout = [
+        f"--shard={at}:" + ",".join(f"{member.node_id}=127.0.0.1:{member.peer_port}" for member in shard.members)
+        for at, shard in enumerate(new.shards)
+    ]
+    for shard in new.shards:
+        for node, member in enumerate(shard.members):
+            member.data.parent.mkdir(parents=True, exist_ok=True)
+            words = ["--data", member.data, "--id", member.node_id, "--cluster-id", "again", *layout, "--json"]
+            shard.extra_args[node] = ["--cluster-id", json.loads(run("restore", backup, *words))["cluster_id"]]
+
+
 def restore_and_check(backup, folder, value):
     """Restore to new addresses, and check that the result is a working sharded cluster with the data."""
     new = ShardedCluster(folder, ports=free_ports)
-    members = [new.prepare().members[0] for _ in range(2)]
-    layout = [f"--shard={at}:{member.node_id}=127.0.0.1:{member.peer_port}" for at, member in enumerate(members)]
-    for shard, member in zip(new.shards, members, strict=True):
-        member.data.parent.mkdir(parents=True, exist_ok=True)
-        words = ["--data", member.data, "--id", member.node_id, "--cluster-id", "again", *layout, "--json"]
-        shard.extra_args[0] = ["--cluster-id", json.loads(run("restore", backup, *words))["cluster_id"]]
+    for _ in range(2):
+        new.prepare()
+    restore(backup, new)
     try:
         new.heal()
         new.assert_one_owner_per_slot()
@@ -58,9 +70,11 @@ def test_a_backup_during_a_rebalance_and_the_directories_of_survivors_restore_to
     assert "verified" in run("backup", "verify", backup)
     assert "exists" in run("backup", "-p", sharded[1].ports[0], "-o", backup, code=1)
     assert "restored together" in run("restore", backup / "shard-1.backup", "--data", tmp_path / "one", code=2)
+    assert "backup of a sharded cluster" in run("diff", backup, backup, code=2)
     on_owners(sharded, "SET", "second")
-    for shard in sharded.shards:
-        shard.kill(0)
+    sharded[0].kill(0)
+    assert "shard 0: cannot connect" in run("backup", "-p", sharded[1].ports[0], "-o", tmp_path / "none", code=1)
+    sharded[1].kill(0)
     restore_and_check(backup, tmp_path / "from-backup", b"first")
 
     survivors = [shard.members[0].data for shard in sharded.shards]
@@ -111,3 +125,66 @@ def test_the_archives_of_all_shards_restore_to_one_time(tmp_path):
     run("backup", "combine", "-o", tmp_path / "then", *early)
     assert "verified" in run("backup", "verify", tmp_path / "then")
     restore_and_check(tmp_path / "then", tmp_path / "new", b"first")
+
+
+@pytest.mark.soak
+def test_the_runbook_recovers_from_a_lost_quorum_and_the_result_rebalances_and_is_backed_up(make_sharded, tmp_path):
+    sharded = make_sharded(2, nodes=3)
+    on_owners(sharded, "SET", "first")
+    with sharded.connect(1) as connection:
+        connection.request("ACL", "SETUSER", "ada")
+    for shard in sharded.shards:
+        shard.wait_converged()
+        for node in shard.running:
+            with shard.connect(node) as connection:
+                connection.request("RAFT.SNAPSHOT")
+    on_owners(sharded, "SET", "second")
+    sharded[1].wait_converged()
+    survivor = sharded[1].follower()
+    sharded[1].kill(*{0, 1, 2} - {survivor})
+    port = sharded[0].ports[0]
+    assert "shard 1: " in run("backup", "-p", port, "-o", tmp_path / "stale", code=1)
+    run("backup", "-p", port, "-o", tmp_path / "stale", "--stale")
+
+    sharded[1].stop(survivor)
+    for node in range(3):
+        sharded[0].stop(node)
+    for number, members in enumerate([sharded[0].members, [sharded[1].members[survivor]]]):
+        reports = {member.data: json.loads(run("recover", "--data", member.data, "--json")) for member in members}
+        _, _, best = max((report["last_term"], report["last_index"], data) for data, report in reports.items())
+        shutil.copytree(best, tmp_path / "work" / f"shard{number}")
+    run("backup", "combine", "-o", tmp_path / "work" / "recovered", *sorted((tmp_path / "work").iterdir()))
+    (tmp_path / "work").rename(tmp_path / "copy")
+    for member in [*sharded[0].members, *sharded[1].members]:
+        shutil.rmtree(member.data)
+    restore(tmp_path / "copy" / "recovered", sharded)
+    sharded.heal()
+    assert on_owners(sharded, "GET") == [b"second"] * len(KEYS)
+
+    on_owners(sharded, "SET", "third")
+    sharded.move(0, 12_000, 1)
+    sharded[1].kill(sharded[1].leader())
+    sharded.heal()
+    sharded.rebalance()
+    for shard in sharded.shards:
+        shard.wait_converged()
+    run("backup", "-p", port, "-o", tmp_path / "second")
+    sharded.close()
+    restore_and_check(tmp_path / "second", tmp_path / "from-second", b"third")
+    restore_and_check(tmp_path / "stale", tmp_path / "from-stale", b"first")
+
+
+@pytest.mark.soak
+def test_a_backup_does_not_need_a_removed_shard_that_still_has_sessions(make_sharded, tmp_path):
+    sharded = make_sharded(3)
+    with RaftKV(sharded.addresses) as client:
+        client.set(sharded.key_in(2), "opens a session")
+        sharded.remove(2)
+        on_owners(sharded, "SET", "first")
+        with sharded.connect(1) as connection:
+            connection.request("ACL", "SETUSER", "ada")
+        assert sharded.status()["shards"][2]["state"] == "draining"
+        sharded[2].kill(0)
+        run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup")
+        sharded.heal()
+    restore_and_check(tmp_path / "backup", tmp_path / "new", b"first")

@@ -1,0 +1,174 @@
+"""Sends cluster-wide changes to shard 0, and waits until every shard has them. It does no I/O.
+
+A change takes two requests to shard 0: one commits it, and one publishes it. So an error of the first says whether the
+change happened, and any error of the second is PARTIAL. The leader of shard 0 also publishes by itself, until every
+shard has caught up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct
+
+from raftkv.access.users import User
+from raftkv.commands.registry import Argv
+from raftkv.errors import BusyError, NoLeaderError, PartialError, RaftKVError
+from raftkv.machine.catalog import AddScripts, Copy, Run, catalog_group
+from raftkv.machine.users import UserTable, change_group
+from raftkv.protocol.encoder import encode
+from raftkv.server.catalog.publisher import Publisher
+from raftkv.server.shards import ELECTION_S, Done, Method, ShardControl, Task, gather
+
+CALL_S: Final = 10.0
+"""The timeout of a request to another shard."""
+PUBLISH_S: Final = 5.0
+"""How long a client waits for a shard before it gets PARTIAL."""
+RETRY_S: Final = 0.1
+BACKGROUND_RETRY_S: Final = 1.0
+RETIRED_RETRY_S: Final = 60.0
+"""A retired shard that does not answer has probably been shut down."""
+
+Q = TypeVar("Q")
+R = TypeVar("R")
+
+
+class _UserChange(Struct):
+    seen: UserTable
+    actor: str
+    users: dict[str, User]
+
+
+class _Publish(Struct):
+    users: bool = False
+    """Whether to wait until every node enforces the users."""
+    only: int | None = None
+    """The one shard to bring up to date."""
+
+
+class _Install(Struct):
+    order: AddScripts | Copy | None
+
+
+_RUN: Final = Method[Run, bytes]("catalog.run", Run, bytes, repeatable=False)
+_READ_USERS: Final = Method[bool, UserTable]("catalog.read_users", bool, UserTable)
+_CHANGE_USERS: Final = Method[_UserChange, int]("catalog.change_users", _UserChange, int, repeatable=False)
+_PUBLISH: Final = Method[_Publish, bool]("catalog.publish", _Publish, bool)
+_INSTALL: Final = Method[_Install, int]("catalog.install", _Install, int)
+_CONFIRM: Final = Method[bool, None]("catalog.confirm", bool, None)
+
+
+class CatalogControl:
+    """One node's part in sharing the catalog. Call :meth:`step` about ten times a second.
+
+    Its coroutines run as tasks (:mod:`raftkv.server.shards.tasks`), and raise RaftKVError.
+    """
+
+    def __init__(self, shards: ShardControl, confirm_users: Callable[[Done], object]) -> None:
+        """``confirm_users`` calls back once every member of this shard enforces the users committed so far."""
+        self._replica = replica = shards.replica
+        self._rpc = rpc = shards.rpc
+        self._catalog = replica.machine.catalog
+        self._publisher = Publisher(replica, lambda shard, order: rpc.request(shard, _INSTALL, _Install(order), CALL_S))
+        self._prepared: dict[int, int] = {}
+        """For each target of a move, a revision that it is known to have."""
+        rpc.register_steps(_RUN, self._serve_run)
+        rpc.register_steps(_READ_USERS, self._serve_read_users)
+        rpc.register_steps(_CHANGE_USERS, self._serve_change_users)
+        rpc.register_steps(_PUBLISH, self._serve_publish)
+        rpc.register_steps(_INSTALL, self._serve_install)
+        rpc.register(_CONFIRM, lambda _request, done: confirm_users(done))
+        shards.mover.before_move.append(lambda target, done: Task(replica.call_later, self._prepare(target), done))
+
+    # ------------------------------------------------------------ on the client's node
+    async def run(self, database: int, argv: Argv) -> bytes:
+        """Run a cluster-wide command, and return its encoded reply once every shard has its effect."""
+        reply = await self._call(0, _RUN, Run(database, argv))
+        await self.publish(users=False)
+        return reply
+
+    async def read_users(self) -> UserTable:
+        """Return the current users of shard 0."""
+        if not self._catalog.revision:  # the first copy drops this node's bootstrap users, which must not spread
+            await self._call(0, _PUBLISH, _Publish(only=self._replica.state.number))
+            await self._replica.barrier()
+        return await self._call(0, _READ_USERS, True)
+
+    async def change_users(self, seen: UserTable, actor: str, users: Mapping[str, User]) -> int:
+        """Commit a change on shard 0. The arguments and the result are those of :func:`change_group`."""
+        return await self._call(0, _CHANGE_USERS, _UserChange(seen, actor, dict(users)))
+
+    async def publish(self, *, users: bool) -> None:
+        """Wait until every shard has the changes so far and, with ``users``, every node enforces them."""
+        try:
+            await self._call(0, _PUBLISH, _Publish(users))
+        except RaftKVError as error:
+            raise PartialError(
+                f"the change is committed and will reach every shard, but not all have confirmed it: {error.message}"
+            ) from None
+
+    async def _prepare(self, target: int) -> None:
+        """Make sure that keys never move to a shard whose catalog is older than this shard's."""
+        revision = self._catalog.revision
+        if target and self._prepared.get(target, -1) < revision:
+            await self._rpc.request(0, _PUBLISH, _Publish(only=target), CALL_S)
+            self._prepared[target] = revision
+
+    async def _call(self, shard: int, method: Method[Q, R], request: Q, timeout_s: float = CALL_S) -> R:
+        """Call a shard, and wait for an election if it has no leader."""
+        clock = self._replica.clock
+        deadline = clock.monotonic() + ELECTION_S
+        while True:
+            try:
+                return await self._rpc.request(shard, method, request, timeout_s)
+            except RaftKVError as error:
+                if error.code != NoLeaderError.code or clock.monotonic() >= deadline:
+                    raise
+            await self._replica.sleep(RETRY_S)
+
+    # ------------------------------------------------------------ on shard 0
+    def step(self) -> None:
+        """On the leader of shard 0, update the shards that are behind. A retired shard still accepts logins."""
+        state = self._replica.state
+        if state.number == 0 and self._replica.status().is_leader:
+            for shard in state.directory.shards:
+                if shard.number and shard.state != "joining":
+                    self._publisher.start(
+                        shard.number, RETIRED_RETRY_S if shard.state == "retired" else BACKGROUND_RETRY_S
+                    )
+
+    async def _serve_run(self, order: Run) -> bytes:
+        return encode(await self._replica.commit_group(catalog_group(order)), 2)
+
+    async def _serve_read_users(self, _request: bool) -> UserTable:
+        await self._replica.barrier()
+        return self._replica.machine.users.table
+
+    async def _serve_change_users(self, change: _UserChange) -> int:
+        return int(await self._replica.commit_group(change_group(change.seen, change.actor, change.users)))
+
+    async def _serve_publish(self, request: _Publish) -> bool:
+        replica = self._replica
+        await replica.barrier()
+        numbers = [shard.number for shard in replica.state.directory.shards if shard.state != "retired"]
+        numbers = numbers if request.only is None else [request.only]
+        outcomes: list[Any] = await gather(
+            replica.call_later, (self._publish_to(number, users=request.users) for number in numbers)
+        )
+        failures = [f"shard {shard} ({error.message})" for shard, error in zip(numbers, outcomes, strict=True) if error]
+        if failures:
+            raise BusyError("; ".join(failures))
+        return True
+
+    async def _publish_to(self, shard: int, *, users: bool) -> None:
+        if shard:
+            await self._publisher.wait(shard, PUBLISH_S)
+        if users:
+            await self._call(shard, _CONFIRM, True, CALL_S - PUBLISH_S)
+
+    # ------------------------------------------------------------ on the other shards
+    async def _serve_install(self, request: _Install) -> int:
+        if request.order is None:
+            return self._catalog.revision
+        return int(await self._replica.commit_group(catalog_group(request.order)))
