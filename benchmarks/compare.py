@@ -20,7 +20,7 @@ from typing import Final
 
 from rich.console import Console
 
-from benchmarks import costs, failover, handover, members, persistence, report, rounds, scaling, table, tools
+from benchmarks import costs, failover, handover, members, persistence, report, rounds, scaling, shards, table, tools
 from benchmarks.lineup import EXTRA, Lineup, prepare
 from benchmarks.run import FULL, QUICK, Extent, Run
 from benchmarks.systems import Etcd, Eventual, LoadedSystem, OtherRaftKV, RaftKV, RedisStandalone
@@ -96,6 +96,7 @@ SINGLE: Final[dict[str, Callable[[Run], None]]] = {
     "persistence": disk,
     "members": eventual_members,
     "costs": costs.measure,
+    "shards": shards.measure,
 }
 """Parts that are measured once, after the rounds."""
 DEFAULT_PARTS: Final = ("table", "scaling")

@@ -84,6 +84,23 @@ COST_GOALS: Final = tuple(
 )
 """Enabling a feature must not multiply the CPU time per command by more than in Redis (``benchmarks.costs``)."""
 
+SHARD_CASES: Final = {f"{op.upper()} 50x{pipeline}": (op, pipeline) for op in ("set", "get") for pipeline in (1, 16)}
+"""The operation and pipeline depth of each load in ``benchmarks.shards``."""
+
+SHARD_GOALS: Final = (
+    *(
+        Goal(f"CPU per {case}, three shards : one", f"shards/{case} CPU, three shards : one", (), 1.1, at_most=True)
+        for case in SHARD_CASES
+    ),
+    *(
+        Goal(f"{case}, proxy port : cluster client", f"shards/{case}, proxy : cluster client", (), 0.6)
+        for case in SHARD_CASES
+    ),
+    Goal("rebalance of 1 M keys, errors", "shards/rebalance errors", (), 0.0, at_most=True),
+    Goal("rebalance of 1 M keys, p99, ms", "shards/rebalance worst p99 ms", (), 50.0, at_most=True),
+    Goal("rebalance of 1 M keys, keys a second", "shards/rebalance lowest keys /s", (), 20_000.0),
+)
+
 GOALS: Final = (
     Goal("SET 50x16 : plain Redis", "raftkv/set 50x16", ("redis/set 50x16",), PIPELINED_SET_TO_REDIS.wanted),
     Goal("SET 50x100 : plain Redis", "raftkv/set 50x100", ("redis/set 50x100",), 0.5),
@@ -165,6 +182,7 @@ GOALS: Final = (
     ),
     Goal("leader killed: raftkv : etcd", "raftkv/failover s", ("etcd/failover s",), 1.0, at_most=True),
     *COST_GOALS,
+    *SHARD_GOALS,
 )
 
 DEFAULT_TEST_GOALS: Final = tuple(

@@ -8,11 +8,12 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal, Required, TypedDict, Unpack
 
 HERE: Final = Path(__file__).parent
 BUILD: Final = HERE / ".build"
@@ -27,6 +28,25 @@ _ETCDBENCH: Final = re.compile(
 )
 _REFUSED: Final = "Error from server: "
 """The prefix that redis-benchmark prints before it exits on an error reply."""
+
+Routing = Literal["none", "cluster", "shard"]
+"""Send everything to one port, route by slot as a cluster client does, or use only the keys that the port owns."""
+_ROUTING: Final = {"none": (), "cluster": ("-C",), "shard": ("-O",)}
+
+
+class LoadOptions(TypedDict, total=False):
+    """How loadgen loads a server."""
+
+    clients: Required[int]
+    pipeline: int
+    wait_ms: int
+    first: str
+    """A command that each connection sends first, and that must return a status reply."""
+    command: Sequence[str]
+    """Replaces the SET or GET."""
+    expect: str
+    """How each reply begins; by default, as those of SET or GET do."""
+    routing: Routing
 
 
 class BenchError(Exception):
@@ -47,6 +67,8 @@ class Sample:
     """The first error reply."""
     processor_us: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """The (user, system) CPU time per command for each role (``leader``, ``follower``)."""
+    max_ms: float | None = None
+    """The longest latency, if the generator reports it."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the sample in a JSON-serializable form."""
@@ -129,60 +151,65 @@ def run(command: Sequence[str | Path], *, env: dict[str, str] | None = None, tim
     return done.stdout
 
 
-def resp(
-    port: int,
-    mode: str,
-    *,
-    clients: int,
-    pipeline: int = 1,
-    seconds: float,
-    keys: int,
-    wait_ms: int = 1000,
-    first: str = "",
-    command: Sequence[str] = (),
-    expect: str = "",
-) -> Sample:
+def resp(port: int, mode: str, *, seconds: float, keys: int, **options: Unpack[LoadOptions]) -> Sample:
     """Run loadgen for ``seconds`` (``fill``: until each key is written, within that time).
-
-    ``first`` is a command that each connection sends first, and that must return a status reply. ``command``
-    replaces the SET or GET, and ``expect`` is how its replies begin; by default, as those of SET or GET do.
 
     Raises BenchError if loadgen fails or a reply is missing. Error replies are counted in the sample.
     """
-    expect = expect or (f"${VALUE_BYTES}\r\n" if mode == "get" else "+OK\r\n")
-    out = run(
-        [
-            BUILD / "loadgen",
-            "-p",
-            str(port),
-            "-m",
-            mode,
-            "-c",
-            str(clients),
-            "-P",
-            str(pipeline),
-            "-n",
-            "2000000000",
-            "-d",
-            str(VALUE_BYTES),
-            "-r",
-            str(keys),
-            "-t",
-            str(wait_ms),
-            "-T",
-            str(seconds),
-            "-j",
-            "-e",
-            expect,
-            "-i",
-            first or "PING",  # so that the server has accepted every connection before the clock starts
-            *command,
-        ],
-        timeout_s=seconds + SLACK_S,
-    )
+    sample = _sample(run(_loadgen(port, mode, seconds, keys, options), timeout_s=seconds + SLACK_S))
+    if mode == "fill" and sample.commands != keys:
+        raise BenchError(f"only {sample.commands} of {keys} keys were written within {seconds:g} s")
+    return sample
+
+
+@contextmanager
+def background_resp(
+    port: int, mode: str, *, seconds: float, keys: int, **options: Unpack[LoadOptions]
+) -> Iterator[Callable[[], Sample]]:
+    """Run loadgen for at most ``seconds``, and yield a function that ends it and returns its sample."""
+    args = _loadgen(port, mode, seconds, keys, options)
+    with subprocess.Popen(args, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+
+        def finish() -> Sample:
+            process.terminate()
+            out, errors = process.communicate()  # loadgen gives up on a stalled server by itself
+            if process.returncode:
+                raise CommandError(args, process.returncode, errors)
+            return _sample(out)
+
+        try:
+            yield finish
+        finally:
+            process.kill()
+
+
+def _loadgen(port: int, mode: str, seconds: float, keys: int, options: LoadOptions) -> list[str]:
+    values = {
+        "-p": port,
+        "-m": mode,
+        "-c": options["clients"],
+        "-P": options.get("pipeline", 1),
+        "-n": 2_000_000_000,
+        "-d": VALUE_BYTES,
+        "-r": keys,
+        "-t": options.get("wait_ms", 1000),
+        "-T": seconds,
+        "-e": options.get("expect") or (f"${VALUE_BYTES}\r\n" if mode == "get" else "+OK\r\n"),
+        "-i": options.get("first")
+        or "PING",  # so that the server has accepted every connection before the clock starts
+    }
+    words = [str(word) for pair in values.items() for word in pair]
+    return [
+        str(BUILD / "loadgen"),
+        "-j",
+        *words,
+        *_ROUTING[options.get("routing", "none")],
+        *options.get("command", ()),
+    ]
+
+
+def _sample(out: str) -> Sample:
     found = json.loads(out)
-    if mode == "fill" and found["n"] != keys:
-        raise BenchError(f"only {found['n']} of {keys} keys were written within {seconds:g} s")
     return Sample(
         found["rps"],
         found["p50"],
@@ -190,6 +217,7 @@ def resp(
         found["errs"] + found["miss"],
         found["n"],
         found["err1"] or ("a key was missing" if found["miss"] else ""),
+        max_ms=found["max"],
     )
 
 
