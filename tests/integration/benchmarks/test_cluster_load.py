@@ -29,7 +29,7 @@ def test_loadgen_routes_by_slot_and_follows_redirects(make_sharded, monkeypatch,
         wait_until(lambda: send_command(second, "DBSIZE") + send_command(first, "DBSIZE") == KEYS, "writes follow")
         assert finish().errors == 0
 
-    assert tools.resp(first, "get", seconds=0.05, **load).error.startswith("MOVED")
+    assert tools.resp(first, "get", seconds=0.05, **load).error.startswith("-MOVED")
     for routing in ("cluster", "shard"):
         assert tools.resp(second, "get", seconds=0.05, routing=routing, **load).errors == 0
 
