@@ -108,13 +108,14 @@ def check_part(keyspace: Keyspace, data: bytes, slots: range) -> None:
     """Raise CommandError unless :func:`install_part` would succeed, with data of the given slots only."""
     try:
         part = msgspec.msgpack.decode(data, type=_Part)
-        items = [item for table in part.tables for item in _items(table)]
+        values = [value for table in part.tables for value in _values(table)]
     except _UNREADABLE:
         raise CommandError("the staged keys cannot be read") from None
-    if any(isinstance(value_type_of(value), ContainerType) and not len(value) for _, value in items):
+    others = [value for value in values if type(value) is not bytes]
+    if any(isinstance(value_type_of(value), ContainerType) and not len(value) for value in others):
         raise CommandError("a staged key is an empty container")
     if not (
-        all(key_slot(key) in slots for key, _ in items)
+        all(slot in slots for table in part.tables for slot in set(map(key_slot, table.keys)))
         and all(belongs_to(item, slots) for item in part.records.values())
     ):
         raise CommandError("the staged keys do not belong to the slots of their move")
@@ -132,7 +133,7 @@ def install_part(machine: SlotData, data: bytes, given_ms: int, index: int) -> N
         for number in set(table.types):
             keyspace.mark_used(BY_NUMBER[number])
         with _unobserved(keyspace.databases[table.database]) as database:
-            for key, value in _items(table):
+            for key, value in zip(table.keys, _values(table), strict=True):
                 database.set(key, value)
                 if key in table.deadlines:
                     database.set_expiry(key, table.deadlines[key])
@@ -162,9 +163,10 @@ def _keys(database: Database, slots: range) -> list[bytes]:
     return [key for slot in slots for key in database.bucket(slot)]
 
 
-def _items(table: _Table) -> Iterator[tuple[bytes, Any]]:
-    for key, number, packed in zip(table.keys, table.types, table.values, strict=True):
-        yield key, BY_NUMBER[number].unpack(packed)
+def _values(table: _Table) -> list[Any]:
+    """Unpack the values. Raises ValueError if the columns differ in length."""
+    columns = zip(table.keys, table.types, table.values, strict=True)
+    return [BY_NUMBER[number].unpack(packed) for _, number, packed in columns]
 
 
 @contextmanager
