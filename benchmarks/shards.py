@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
@@ -21,7 +21,7 @@ from benchmarks import tools
 from benchmarks.goals import SHARD_CASES
 from benchmarks.processor import exact_cpu_s
 from benchmarks.run import Run
-from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, wait_until
+from benchmarks.systems import FILL_WITHIN_S, LoadedSystem, RaftKV, wait_until
 from benchmarks.tools import BenchError, Routing, Sample
 from benchmarks.turns import alternate, send_command, verified
 from benchmarks.workloads import CLIENTS
@@ -194,31 +194,35 @@ def rebalancing(run: Run) -> None:
     with Shards(run.directory, SHARDS) as system:
         system.fill(keys)
         for shard in range(1, SHARDS):
-            rate, loads = _rebalance_under_load(system, shard, keys)
-            rates.append(rate)
-            samples += loads.values()
-            run.figures(f"{system.name}/rebalance to {shard + 1} shards, keys /s", [rate])
-            for op, sample in loads.items():
-                case = f"{op} {CLIENTS // 2}x1, to {shard + 1} shards"
-                run.sample(system.name, case, partial(replace, sample))
-        if (found := sum(shard["keys"] for shard in system.cluster.status()["shards"])) != keys:
-            raise BenchError(f"the shards hold {found} keys instead of {keys}")
+            with _load(run, system, f"to {shard + 1} shards") as found:
+                rates.append(system.rebalance(shard))
+            samples += found
+        run.figures(f"{system.name}/rebalance keys /s", rates)
+        with _load(run, system, "after rebalancing"):
+            time.sleep(run.extent.seconds)
+        if (held := sum(shard["keys"] for shard in system.cluster.status()["shards"])) != keys:
+            raise BenchError(f"the shards hold {held} keys instead of {keys}")
     for name, value in rebalance_figures(rates, samples).items():
         run.figures_of_keys(f"{Shards.name}/{name}", [value])
 
 
-def _rebalance_under_load(system: Shards, shard: int, keys: int) -> tuple[float, dict[str, Sample]]:
+@contextmanager
+def _load(run: Run, system: Shards, title: str) -> Iterator[list[Sample]]:
+    """Write and read during a ``with`` block. Afterwards, the yielded list holds the samples, which are recorded."""
+    clients, samples = CLIENTS // 2, list[Sample]()
     load = partial(
         tools.background_resp,
         system.port,
-        clients=CLIENTS // 2,
+        clients=clients,
         seconds=2 * REBALANCE_WITHIN_S,
-        keys=keys,
+        keys=run.extent.memory_keys,
         routing="cluster",
     )
-    with ExitStack() as stack:
-        loads = {op: stack.enter_context(load(op)) for op in ("set", "get")}
-        return system.rebalance(shard), {op: finish() for op, finish in loads.items()}
+    with load("set") as finish_writes, load("get") as finish_reads:
+        yield samples
+        samples += finish_writes(), finish_reads()
+    for op, sample in zip(("set", "get"), samples, strict=True):
+        run.sample(RaftKV.name, f"{op} {clients}x1, {title}", partial(replace, sample))
 
 
 def measure(run: Run) -> None:
