@@ -33,7 +33,7 @@ BUGS = {
     "session-first": (2, TWICE),
     "session-refusal": (2, TWICE),
     "catalog-order": (1, ("catalog",)),
-    "catalog-flush": (1, ("left behind",)),
+    "catalog-flush": (4, ("left behind",)),
     "catalog-publish": (1, ("catalog",)),
     "catalog-move": (1, ("catalog",)),
 }
@@ -59,6 +59,7 @@ def first_failure(guard: str, profile: str = "calm") -> tuple[Plan, Result]:
 def test_slots_migrate_amid_faults(profile, nodes, shards):
     result = passing(Plan(1, profile, nodes, storm_s=STORM_S, shards=shards))
     assert result.guards["moves_given"] > 1
+    assert result.guards["catalog_changes"]
     assert result.faults
     assert result.acknowledged > 50
 

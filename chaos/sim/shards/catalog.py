@@ -109,7 +109,7 @@ def stale_catalogs(machines: Mapping[str, StateMachine]) -> Iterator[str]:
         if machine.shards.number in in_use and (
             (found.revision, found.scripts) != (expected.revision, expected.scripts) or _differences(found, expected)
         ):
-            yield f"{node_id} has revision {found.revision} of the catalog, which differs from {expected.revision}"
+            yield f"the catalog of {node_id} at revision {found.revision} is not shard 0's at {expected.revision}"
 
 
 class CatalogClient:
