@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Final, Literal, Self, TypeVar, Unpack, overload
+from weakref import WeakSet
 
 from raftkv.client.base import Batch, ClientOptions, make_policy, options_of, result_of, single_request
 from raftkv.client.changes import Changes, Messages
@@ -25,6 +27,21 @@ from raftkv.client.urls import parse_url
 from raftkv.errors import CommandError, NoLeaderError
 
 R = TypeVar("R")
+
+_CLIENTS: Final[WeakSet[RaftKV[Any]]] = WeakSet()
+
+
+def _reset_after_fork() -> None:
+    """Give a child process its own connections and sessions.
+
+    In a shared session, both processes would use the same sequence numbers, and one's writes would count as retries.
+    """
+    for client in _CLIENTS:
+        client._policy.reset_after_fork()
+        client._pool = client._pool.replace_after_fork()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)
 
 
 class RaftKV(Commands[T]):
@@ -59,6 +76,7 @@ class RaftKV(Commands[T]):
         self._policy = make_policy(options_of(nodes, options), threading.Event)
         self._pool = Pool(self._policy)
         self._decode = decode_responses
+        _CLIENTS.add(self)
 
     @classmethod
     def cluster(cls, nodes: Sequence[str], **options: Any) -> Self:

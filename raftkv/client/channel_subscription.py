@@ -13,7 +13,7 @@ from raftkv.client.conversion import Word, convert_reply, text, to_bytes
 from raftkv.client.errors import NoAnswerError
 from raftkv.client.policy import Policy
 from raftkv.client.subscription import EventStream, Link
-from raftkv.client.topology import READ_MAP
+from raftkv.client.topology import READ_MAP, Shard
 from raftkv.errors import RaftKVError
 from raftkv.protocol.replies import Push
 
@@ -74,10 +74,27 @@ class ChannelState(Link):
         """The channels or patterns that each subscribe command has added, with their handlers."""
         self._unsent: deque[ChannelCommand] = deque()
         self._unconfirmed: deque[ChannelCommand] = deque()
+        self._attempts = 0
+        """The connections that were tried since the last one that worked."""
 
     @abstractmethod
     def _on_event(self, kind: bytes, content: Sequence[Any]) -> None:
         """Buffer or drop a message, a confirmation, or the reply to a caller's PING."""
+
+    def _pick(self) -> str:
+        """After each round of the shard's nodes, try another shard, since this one may be removed and shut down."""
+        nodes, self._attempts = self._nodes(), self._attempts + 1
+        rounds, position = divmod(self._attempts, len(nodes.known) + 1)
+        others = [shard.nodes for shard in self._policy.topology.active() if shard.nodes is not nodes]
+        if position == 0 and others and self._policy.topology.has_map:
+            nodes = others[(rounds - 1) % len(others)]
+        return nodes.pick(spread=True)
+
+    def _accepts(self, shard: Shard) -> bool:
+        """Any shard but a removed one has all plain channels, and can redirect the shard channels of a removed one."""
+        if self._shard is not None and self._policy.topology.shards[self._shard].retired:
+            self._shard = None
+        return not shard.retired and self._shard in {None, shard.number}
 
     def _requests(self) -> list[list[bytes]]:
         interrupted = [command for command in self._unconfirmed if command.from_caller or command.is_relocated]
@@ -106,7 +123,7 @@ class ChannelState(Link):
                 self._on_plain_reply(self._unconfirmed[0], reply)
 
     def _on_push(self, kind: bytes, content: Sequence[Any]) -> None:
-        self._subscribed, self._budget = True, None
+        self._subscribed, self._budget, self._attempts = True, None, 0
         command = self._unconfirmed[0] if self._unconfirmed else None
         if kind == b"sunsubscribe" and not (command and command.name == kind and content[0] in command.targets):
             if content[0] in self._active[b"ssubscribe"]:  # its slot has moved
@@ -135,7 +152,7 @@ class ChannelState(Link):
             command.error = reply
         elif command.from_caller:
             self._on_event(b"pong", [None, next(iter(command.targets), b"")])
-        self._subscribed, self._budget = True, None
+        self._subscribed, self._budget, self._attempts = True, None, 0
         self._unconfirmed.popleft().done = True
 
     def _relocate(self, command: ChannelCommand) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
@@ -30,6 +31,10 @@ class Exchange:
     """Whether a new connection is dropped if its handshake shows that another node is the leader."""
     reuse: bool = True
     """Whether the connection may return to the pool afterwards."""
+    is_nested: bool = False
+    """Whether the caller holds another connection. It then uses the pool of the blocking commands, because callers that
+    hold all ordinary connections would wait for each other.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +74,17 @@ class Outcome:
 
 
 Flow: TypeAlias = Generator[Effect, Outcome, None]
+
+
+def nested(flow: Flow) -> Flow:
+    """Run ``flow`` for a caller that holds a connection."""
+    with closing(flow), suppress(StopIteration):
+        effect = next(flow)
+        while True:
+            for item in effect.exchanges if isinstance(effect, Exchanges) else [effect]:
+                if isinstance(item, Exchange):
+                    item.is_nested = True
+            effect = flow.send((yield effect))
 
 
 def together(flows: Sequence[Flow]) -> Flow:

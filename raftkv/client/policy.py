@@ -35,7 +35,7 @@ from typing import Any, Final
 
 from raftkv.client.block_timeouts import streams_read_from_end
 from raftkv.client.conversion import to_bytes
-from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor
+from raftkv.client.effects import Effect, Exchange, Flow, Outcome, Wait, WaitFor, nested
 from raftkv.client.errors import (
     ConnectionLostError,
     CrossSlotError,
@@ -165,13 +165,13 @@ class RetryBudget:
         self._hops += 1
         return self._hops <= len(self._policy.nodes.known) + 1
 
-    def is_hopeless(self, address: str, error: RaftKVError) -> bool:
-        """Record a TLS failure, and return whether TLS has now failed with every node, so that retrying is
+    def is_hopeless(self, nodes: Nodes, address: str, error: RaftKVError) -> bool:
+        """Record a TLS failure, and return whether TLS has now failed with all ``nodes``, so that retrying is
         pointless.
         """
         if isinstance(error, TlsError):
             self._without_tls |= {address}
-        return isinstance(error, TlsError) and len(self._without_tls) >= len(self._policy.nodes.known)
+        return isinstance(error, TlsError) and self._without_tls.issuperset(nodes.known)
 
     def left_s(self) -> float:
         return self.until - self._policy.monotonic()
@@ -208,6 +208,13 @@ class Policy:
     def nodes(self) -> Nodes:
         """The nodes that serve the commands without keys: all nodes, unless the cluster is sharded."""
         return self.topology.home.nodes
+
+    def reset_after_fork(self) -> None:
+        """Forget the parent's sessions, and replace the locks that its threads may have held."""
+        self.topology = Topology(self.topology.addresses(), self.monotonic)
+        self.liveness = Liveness(self.options.attempt_timeout_s, self.monotonic)
+        self._tokens = self._tokens.copy()
+        self._lock = threading.Lock()
 
     # ---------------------------------------------------------------- connecting
     def hello(self) -> tuple[bytes, int]:
@@ -364,7 +371,9 @@ class Policy:
         if outcome.error is None:
             return pending
         budget.last_error = outcome.error
-        if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(address, outcome.error):
+        if isinstance(outcome.error, AuthError | ResponseError) or budget.is_hopeless(
+            shard.nodes, address, outcome.error
+        ):
             for request in pending:
                 request.reject(outcome.error)
             return []
@@ -564,7 +573,7 @@ class Policy:
                 request.finish(CrossSlotError("CROSSSLOT a transaction's keys must share the watched keys' hash tag"))
                 return False
             if is_foreign:  # a read of a key that is not watched
-                yield from self.run([request])
+                yield from nested(self.run([request]))
                 return False
         shard = self.topology.shard_at(address) or self.topology.first
         timeout_s, wait_s = self.options.attempt_timeout_s, self.options.deadline_s

@@ -21,6 +21,12 @@ class ReadTokens:
         self._covered: set[int] = set()
         self._lock = threading.Lock()
 
+    def copy(self) -> ReadTokens:
+        """Return the same requirements under a new lock."""
+        tokens = ReadTokens()
+        tokens.generation, tokens._indexes, tokens._covered = self.generation, dict(self._indexes), set(self._covered)
+        return tokens
+
     def add(self, token: int | str | bytes) -> None:
         """Require ``token`` as well as all earlier ones. Raises ValueError if it is malformed."""
         indexes = parse_token(token if isinstance(token, bytes) else str(token).encode())

@@ -80,7 +80,10 @@ class Router:
             request.slot = slot_of(request.commands)
         if self._is_eventual(request):
             return self._topology.first
-        return self._topology.home if request.slot is None else self._topology.owner(request.slot)
+        if request.slot is not None:
+            return self._topology.owner(request.slot)
+        home = self._topology.home
+        return home if home.has_slots or request.kind is not RequestKind.WRITE else self._topology.first
 
     def _is_eventual(self, request: Request) -> bool:
         return self._topology.eventual and request.commands[0][0].upper() not in _ANY_DATABASE

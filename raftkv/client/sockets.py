@@ -184,7 +184,7 @@ class Pool:
         deadline = time.monotonic() + effect.wait_s
         if effect.connection is not None:
             return self._exchange(effect.connection, effect, min(deadline, time.monotonic() + effect.timeout_s))
-        slots = self._blocking_slots if effect.block_s else self._slots
+        slots = self._blocking_slots if effect.block_s or effect.is_nested else self._slots
         try:
             idle = self._grant(slots, effect.address, deadline)
             begun = time.monotonic()
@@ -217,7 +217,7 @@ class Pool:
         try:
             for at, effect in enumerate(effects):
                 with self._lock:
-                    idle = None if effect.block_s else self._slots.take_idle(effect.address)
+                    idle = None if effect.block_s or effect.is_nested else self._slots.take_idle(effect.address)
                 if idle is not None and idle.stale():
                     self.release(effect.address, idle, reusable=False)
                 elif idle is not None:
@@ -252,6 +252,14 @@ class Pool:
             self._closed = True
             for connection in [*self._slots.drain(), *self._blocking_slots.drain()]:
                 connection.close()
+
+    def replace_after_fork(self) -> Pool:
+        """Close this process's copies of the idle connections, and return an empty pool."""
+        pool = Pool(self._policy)
+        pool._closed = self._closed
+        self._lock = threading.Lock()  # a thread of the parent may have held it
+        self.close()
+        return pool
 
     def _exchange(self, connection: Connection, effect: Exchange, until: float) -> Outcome:
         """Send and read. While a command is blocked, check at intervals that its node still works."""

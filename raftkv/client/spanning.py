@@ -30,6 +30,8 @@ class Part(Request):
 
     slots: int = 0
     """The slots that the shard owned while the command ran."""
+    possible_slots: int = 0
+    """Those slots, and the ones that arrived or left around that time."""
 
     @property
     def replies(self) -> int:
@@ -40,10 +42,11 @@ class Part(Request):
 
     def reply_among(self, replies: Sequence[Any]) -> Any:
         before, reply, after = replies
-        self.slots = 0
+        self.slots = self.possible_slots = 0
         if isinstance(before, list) and isinstance(after, list):
-            earlier = _by_epoch(before)
-            self.slots = sum(slots & earlier[epoch] for epoch, slots in _by_epoch(after).items())
+            earlier, later = _by_epoch(before), _by_epoch(after)
+            self.slots = sum(slots & earlier[epoch] for epoch, slots in later.items())
+            self.possible_slots = sum(earlier.values()) | sum(later.values())
         return reply
 
     def take_over(self, request: Request) -> None:
@@ -106,9 +109,24 @@ class Merger:
 
 
 class _Write(Merger):
+    """Runs once on every shard that has slots, and reports the slots that a move made it miss or repeat."""
+
+    def __init__(self, argv: Sequence[bytes]) -> None:
+        super().__init__(argv, _first)
+        self._repeated = 0
+
+    def next_shards(self, topology: Topology) -> list[Shard]:
+        return [shard for shard in super().next_shards(topology) if shard.has_slots or shard is topology.first]
+
+    def add(self, shard: Shard, part: Part) -> None:
+        self._repeated |= part.slots & ~self._missing
+        super().add(shard, part)
+
     def result(self) -> Any:
         if self._missing:
             return PartialError("slots moved while the shards ran the command, so it has missed their keys")
+        if self._repeated and self._argv[0].upper() == b"SWAPDB":
+            return PartialError("slots moved while the shards ran the command, so it has swapped their keys twice")
         return super().result()
 
 
@@ -119,6 +137,39 @@ class _EverySlot(Merger):
         if not self.answered:
             return topology.active()
         return list(dict.fromkeys(map(topology.owner, _members(self._missing))))
+
+
+class _Token(_EverySlot):
+    """Collects one log index per shard, and asks again while two shards' answers claim the same slot.
+
+    The source's index would then precede the move and the target's follow it. A change stream that starts there could
+    deliver a key's older changes after its newer ones.
+    """
+
+    def __init__(self, argv: Sequence[bytes]) -> None:
+        super().__init__(argv, lambda tokens: format_token(parse_token(b",".join(tokens))))
+        self._claims: dict[Shard, int] = {}
+
+    @property
+    def is_complete(self) -> bool:
+        return not self._missing and not self._rivals()
+
+    def next_shards(self, topology: Topology) -> list[Shard]:
+        return list(dict.fromkeys([*super().next_shards(topology), *self._rivals()]))
+
+    def informant(self, topology: Topology) -> Shard:
+        return super().informant(topology) if self._missing else self._rivals()[0]
+
+    def add(self, shard: Shard, part: Part) -> None:
+        super().add(shard, part)
+        self._claims[shard] = part.possible_slots
+
+    def _rivals(self) -> list[Shard]:
+        claimed = contested = 0
+        for slots in self._claims.values():
+            contested |= claimed & slots
+            claimed |= slots
+        return [shard for shard, slots in self._claims.items() if slots & contested]
 
 
 class _Keys(_EverySlot):
@@ -177,7 +228,7 @@ def merger_of(argv: Sequence[bytes], rng: Random) -> Merger:
         case [b"JSON.FIND", *_]:
             return _find_merger(argv)
         case [b"RAFT.TOKEN", *_]:
-            return _EverySlot(argv, lambda tokens: format_token(parse_token(b",".join(tokens))))
+            return _Token(argv)
         case [b"RANDOMKEY", *_]:
             return Merger(argv, lambda keys: rng.choice([key for key in keys if key is not None] or [None]))
         case [b"PUBSUB", name, *_] if name.upper().endswith(b"NUMSUB"):
@@ -185,7 +236,7 @@ def merger_of(argv: Sequence[bytes], rng: Random) -> Merger:
         case [b"DBSIZE" | b"PUBSUB", *_]:
             return Merger(argv, _total)
         case [name, *_]:
-            return (_Write if name in _WRITES else Merger)(argv, _first)
+            return _Write(argv) if name in _WRITES else Merger(argv, _first)
     raise AssertionError
 
 

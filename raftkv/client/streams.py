@@ -181,7 +181,7 @@ class Pool:
         deadline = now() + effect.wait_s
         if effect.connection is not None:
             return await self._exchange(effect.connection, effect, min(deadline, now() + effect.timeout_s))
-        slots = self._blocking_slots if effect.block_s else self._slots
+        slots = self._blocking_slots if effect.block_s or effect.is_nested else self._slots
         try:
             idle = await self._grant(slots, effect.address, deadline)
             begun = now()

@@ -10,7 +10,7 @@ from raftkv.client.errors import ConnectionLostError, NoAnswerError, ResponseErr
 from raftkv.client.nodes import Nodes
 from raftkv.client.policy import Policy, RetryBudget
 from raftkv.client.tls import check_tls_required
-from raftkv.client.topology import READ_MAP
+from raftkv.client.topology import READ_MAP, Shard
 from raftkv.errors import NodeStoppedError, NoLeaderError, RaftKVError
 from raftkv.protocol.encoder import encode_commands
 
@@ -104,6 +104,14 @@ class Link(ABC):
             return topology.shards[self._shard].nodes
         return topology.home.nodes
 
+    def _pick(self) -> str:
+        """Return the node for the next connection."""
+        return self._nodes().pick(spread=True)
+
+    def _accepts(self, shard: Shard) -> bool:
+        """Return whether a node of ``shard`` can serve this link."""
+        return shard.number == self._shard
+
     def _on_handshake_reply(self, reply: Any) -> bool:
         """Take ``reply`` if it belongs to the handshake, and return whether it did. Raises RaftKVError."""
         replies, topology = self._handshake_replies, self._policy.topology
@@ -116,8 +124,8 @@ class Link(ABC):
             if self._reads_map:
                 self._load_map(reply)
             found = topology.shard_at(self._address)
-            if self._shard is not None and (found is None or found.number != self._shard):
-                raise ResponseError(f"TRYAGAIN {self._address} is not a node of shard {self._shard}")
+            if found is None or not self._accepts(found):
+                raise ResponseError(f"TRYAGAIN {self._address} is not in a shard that has these {self._subject}")
         return True
 
     def _load_map(self, reply: Any) -> None:
@@ -139,7 +147,7 @@ class Link(ABC):
         if self._failure is not None:
             raise self._failure
         if self._connection is None:
-            self._address, self._handshake_replies = self._nodes().pick(spread=True), []
+            self._address, self._handshake_replies = self._pick(), []
             self._reads_map, (payload, length) = self._policy.topology.sharded, self._policy.hello()
             self._handshake_length = length + self._reads_map
             payload += encode_commands([READ_MAP] * self._reads_map + self._requests())
@@ -177,7 +185,7 @@ class Link(ABC):
         budget = self._budget = self._budget or RetryBudget(self._policy)
         if isinstance(error, TlsError):
             self._nodes().failed(self._address)
-        if not self._is_retryable(error) or budget.is_hopeless(self._address, error):
+        if not self._is_retryable(error) or budget.is_hopeless(self._nodes(), self._address, error):
             self._failure = error
         elif budget.left_s() <= 0:
             deadline_s = self._policy.options.deadline_s

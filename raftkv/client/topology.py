@@ -18,6 +18,8 @@ READ_MAP: Final = [b"RAFT.SLOTS"]
 """The command whose reply :meth:`Topology.load` parses."""
 REFRESH_S: Final = 0.1
 """The shortest interval between two requests for the map, unless a redirect names an unknown node."""
+MAP_AGE_S_MAX: Final = 10.0
+"""The age at which a leader check also renews the map. Commands without keys get no redirects that would."""
 
 
 @dataclass(slots=True, eq=False)
@@ -28,6 +30,8 @@ class Shard:
     nodes: Nodes
     retired: bool = False
     """Whether the shard was removed. It still answers the retries of its sessions."""
+    has_slots: bool = True
+    """A shard without slots gets no writes, because a removed shard retires only when its sessions have expired."""
     session: Session | None = None
     opening: Any = None
     """While a session is being opened, the event that is set afterwards."""
@@ -70,6 +74,10 @@ class Topology:
         """Return the shards that are not retired."""
         return [shard for shard in self.shards.values() if not shard.retired]
 
+    def addresses(self) -> list[str]:
+        """Return the seeds, followed by the other known nodes."""
+        return [address for shard in (self.seeds, *self.active()) for address in shard.nodes.known]
+
     def shard_at(self, address: str) -> Shard | None:
         """Return the shard of a node, or None if it is not in the map."""
         if not self.sharded:
@@ -82,6 +90,8 @@ class Topology:
             self._shard_at[address], self.sharded = status[b"shard"], True
         shard = self.shard_at(address)
         if shard is not None:
+            if self._monotonic() > self._refresh_at + MAP_AGE_S_MAX:
+                self._stale = True
             return shard.nodes.learn(address, status)
         self._stale = True
         halted = self.seeds.nodes.learn(address, status)
@@ -94,6 +104,7 @@ class Topology:
         owners = [0] * SLOTS
         for first, last, number in reply[b"slots"]:
             owners[first : last + 1] = [number] * (last + 1 - first)
+        numbers = set(owners)
         with self._lock:
             shards, is_first = dict(self.shards), not self._owners
             for number, retired, leader, members in reply[b"shards"]:
@@ -105,7 +116,7 @@ class Topology:
                 shard = shards.setdefault(number, Shard(number, nodes))
                 if is_first or not set(addresses) <= set(shard.nodes.known):
                     shard.nodes = nodes
-                shard.retired = shard.retired or bool(retired)
+                shard.retired, shard.has_slots = shard.retired or bool(retired), number in numbers
             self.shards, self.eventual = shards, bool(reply[b"eventual"])
             if is_first:
                 self.home = shards.get(reply[b"shard"], self.first)
@@ -113,7 +124,7 @@ class Topology:
                     self.first.nodes.set_leader(address)
             if self.home.retired:
                 self.home = self.first
-            if shards.keys() >= set(owners):
+            if shards.keys() >= numbers:
                 self._owners = owners
             self._refresh_at = self._monotonic() + REFRESH_S
 

@@ -38,9 +38,12 @@ class HandoverListener:
 
     @contain("listener")
     def _changed(self) -> None:
-        if (owners := self._machine.shards.map.owners.tobytes()) != self._owners:
+        shards = self._machine.shards
+        if (owners := shards.map.owners.tobytes()) != self._owners:
             self._owners = owners
             self._pubsub.drop_foreign_channels()
+        if shards.is_retired:
+            self._pubsub.retire()
 
     @contain("listener")
     def _handed_over(self, handover: Handover) -> None:

@@ -114,6 +114,12 @@ class ShardState:
         """Called at ``Give``, before the keys are dropped, and at ``Take``, after they are installed."""
 
     @property
+    def is_retired(self) -> bool:
+        """Whether this shard has been removed from the cluster."""
+        own = self.directory.shard(self.number or 0)
+        return own is not None and own.state == "retired"
+
+    @property
     def rebalancing(self) -> bool:
         """Whether keys may be on their way between shards."""
         return bool(self.directory.plan or self.outgoing or any(item.parts for item in self.incoming.values()))

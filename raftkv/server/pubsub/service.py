@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from raftkv.commands.glob import compile_glob
+from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
 from raftkv.protocol.replies import Push, Raw, Reply
 from raftkv.server.client_state import CHANNEL, PATTERN, SHARD, Client, SubscriptionType
@@ -49,6 +50,7 @@ class PubSub(Component):
         """Returns whether a shard channel belongs to this shard."""
         self.relay: Callable[[bytes, bytes, bool], None] = lambda _channel, _message, _is_logged: None
         """Passes a message for an ordinary channel on to the other shards."""
+        self._is_retired = False
 
     def attach(self, events: GroupEvents) -> None:
         events.link_changed.subscribe(self.peers.on_link)
@@ -63,6 +65,8 @@ class PubSub(Component):
 
         Raises CommandError for a pattern that is too long, before any of the names is registered or announced.
         """
+        if self._is_retired:
+            raise CommandError("this shard was removed, and gets no messages; subscribe on another", code="CLUSTERDOWN")
         if kind == PATTERN:
             for name in names:
                 compile_glob(name)
@@ -134,6 +138,13 @@ class PubSub(Component):
             for client in [*subscribers[name].values()]:
                 client.push(encode(self.unsubscribe(client, SHARD, [name]), client.proto))
                 client.refresh_dispatch()
+
+    def retire(self) -> None:
+        """Disconnect all subscribers and refuse new ones, because the other shards no longer send messages here."""
+        self._is_retired = True
+        groups = [clients for kind in KINDS for clients in self._subscribers.by_type[kind].values()]
+        for client in {number: client for clients in groups for number, client in clients.items()}.values():
+            client.close()
 
     def _leave(self, kind: SubscriptionType, name: bytes, client: Client) -> None:
         clients = self._subscribers.by_type[kind][name]

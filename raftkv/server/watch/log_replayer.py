@@ -105,19 +105,22 @@ class LogReplayer:
         )
 
     async def changes(
-        self, base: ReplayBase, first: int, last: int, interests: InterestIndex[Any]
+        self, base: ReplayBase, first: int, last: int, interests: InterestIndex[Any], *, is_added_shard: bool
     ) -> AsyncGenerator[tuple[int, Entry], None]:
         """Yield (index, changes) for the applied entries ``first`` to ``last``.
 
         Entry ``last`` is yielded even if it has no changes. On a shard, the slot map before ``first`` comes first, as
-        markers. Raises RaftKVError.
+        markers. What an added shard did before it joined is left out: those keys were never the cluster's. Raises
+        RaftKVError.
         """
         aborts = await self._aborts(base.index + 1)
         with translate_errors("a process that replays the log"):
             parent_end, child_end = socket.socketpair()
             with parent_end, child_end:
                 child = forked.start(
-                    "a replay", lambda: _replay(child_end, base, first, last, interests, aborts), {child_end.fileno()}
+                    "a replay",
+                    lambda: _replay(child_end, base, first, last, interests, aborts, is_added_shard),
+                    {child_end.fileno()},
                 )
                 child_end.close()
                 try:
@@ -185,7 +188,13 @@ async def _read_changes(reader: asyncio.StreamReader) -> tuple[int, Entry]:
 
 # ------------------------------------------------------------------ in the child
 def _replay(
-    parent: socket.socket, base: ReplayBase, first: int, last: int, interests: InterestIndex[Any], aborts: Aborts
+    parent: socket.socket,
+    base: ReplayBase,
+    first: int,
+    last: int,
+    interests: InterestIndex[Any],
+    aborts: Aborts,
+    is_added_shard: bool,
 ) -> None:
     logging.disable()  # scripts have already logged their output once
     try:
@@ -204,6 +213,8 @@ def _replay(
                     parent.sendall(_framed(index - 1, msgspec.msgpack.encode(Entry([], known))))
             aborts.replay(machine, index, payload)
             found = changes.take().get(index, [])
+            if is_added_shard and machine.shards.number is None:
+                found = []
             if found or index == last:
                 parent.sendall(_framed(index, msgspec.msgpack.encode(Entry.of(found))))
             if index == last:

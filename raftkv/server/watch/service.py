@@ -234,8 +234,7 @@ class WatchService(Component):
             self._end(self._watchers.values(), NoLeaderError("this node has no leader; resume on another node"))
         for watcher in [watcher for watcher in self._watchers.values() if not watcher.client.buffers()[1]]:
             self._send(watcher, self._applied if watcher.is_live else watcher.sent_index, Entry([], []))
-        shards = self._machine.shards
-        if (own := shards.directory.shard(shards.number or 0)) is not None and own.state == "retired":
+        if self._machine.shards.is_retired:
             finished = [watcher for watcher in self._watchers.values() if watcher.is_live]
             self._end(finished, CommandError("this shard was removed, and will have no more changes", code="RETIRED"))
 
@@ -264,7 +263,8 @@ class WatchService(Component):
         for watcher in watchers:
             watcher.buffered = bytearray()
             interests.add(watcher, watcher.interests)
-        async with aclosing(self._replayer.changes(base, first, last, interests)) as found:
+        replay = self._replayer.changes(base, first, last, interests, is_added_shard=bool(self._machine.shards.number))
+        async with aclosing(replay) as found:
             async for index, entry in found:
                 for watcher, own in _by_watcher(interests, watchers, index, entry).items():
                     if (

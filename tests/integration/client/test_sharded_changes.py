@@ -94,3 +94,15 @@ def test_a_stream_outlives_adding_and_removing_a_shard(make_sharded, reads_live)
         with reader.changes(prefix="", after=changes.index) as rest:
             writer.set("last", 1)
             assert next(rest).key == b"last"
+
+
+def test_what_a_shard_did_before_it_was_added_is_not_a_change(make_sharded):
+    cluster = make_sharded(1, spares=1, fsync="no")
+    with cluster.connect(1) as spare:
+        spare.request("SET", "k", 100)
+        spare.request("DEL", "k")
+    with RaftKV(cluster[0].addresses) as client, client.changes("k") as changes:
+        client.incr("k")
+        cluster.add(1)
+        wander(cluster, client, "k", [1])
+        assert values(changes, 3) == increments(1, 3)

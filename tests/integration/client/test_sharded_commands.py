@@ -111,6 +111,17 @@ def test_a_watched_transaction_fails_when_its_slot_moves_and_is_retried(sharded,
             transaction.multi().incr("stock").execute()
 
 
+def test_transactions_that_hold_every_connection_can_read_other_slots(sharded, client):
+    async def read_async():
+        async with AsyncRaftKV(sharded[0].addresses, max_connections=1) as other:
+            return await other.transaction(lambda tx: tx.get("elsewhere"), "stock")
+
+    client.set("elsewhere", 5)
+    with RaftKV(sharded[0].addresses, max_connections=1) as other:
+        assert other.transaction(lambda tx: (tx.get("elsewhere"), tx.dbsize()), "stock") == (b"5", 1)
+    assert asyncio.run(read_async()) == b"5"
+
+
 def test_scripts_run_on_the_shard_of_their_keys(sharded, client):
     script = client.register_script("return redis.call('INCR', KEYS[1])")
     assert [script([sharded.key_in(shard)]) for shard in range(3)] == [1, 1, 1]

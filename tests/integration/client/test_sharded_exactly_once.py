@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -107,6 +108,20 @@ def test_a_transaction_and_a_blocking_pop_survive_a_lost_reply_and_a_move(sharde
         intercept(client, lose_reply_then_move(sharded, client, key, 2))
         assert list(client.blpop([key], 5)) == [key, "a"]
         assert client.lrange(key, 0, -1) == ["b"]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_has_its_own_sessions(sharded):
+    keys = [sharded.key_in(shard, "forked") for shard in range(3)]
+    with RaftKV(sharded[0].addresses) as client:
+        assert [client.incr(key) for key in keys] == [1, 1, 1]
+        if (child := os.fork()) == 0:
+            try:
+                os._exit([client.incrby(key, 10) for key in keys] != [11, 11, 11])
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+        assert [client.incr(key) for key in keys] == [12, 12, 12]
 
 
 def test_a_session_is_unknown_on_other_shards(sharded):

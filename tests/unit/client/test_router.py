@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.client import BusyError, ConnectionLostError, PartialError, ResponseError
+from raftkv.client import BusyError, ConnectionLostError, PartialError, ResponseError, TlsError
 from raftkv.client.base import single_request
 from raftkv.client.change_subscription import _started_before_a_move
 from raftkv.client.effects import Exchanges, Outcome
@@ -149,3 +149,41 @@ def test_a_stream_that_started_before_a_move_that_another_has_seen_starts_again(
     target = SimpleNamespace(start_ranges=[[0, 9, 1, 1], [10, 16383, 0, 0]])
     assert _started_before_a_move({0: source, 1: target}) == [source]
     assert _started_before_a_move({0: SimpleNamespace(start_ranges=target.start_ranges), 1: target}) == []
+
+
+def test_a_swap_that_a_move_has_applied_twice_to_a_slot_is_partial():
+    for command, expected in ((b"SWAPDB 0 1", PartialError), (b"FLUSHDB", bytes)):
+        merger, source, target = merger_of(command.split(), Random(1)), [[0, 8191, 0]], [[8191, 16383, 1]]
+        merger.add(0, part(merger, source, b"OK", source))
+        merger.add(1, part(merger, target, b"OK", target))
+        assert isinstance(merger.result(), expected)
+
+
+def test_a_token_never_has_the_source_before_a_move_and_the_target_after_it(driver):
+    topology, merger = driver.policy.topology, merger_of([b"RAFT.TOKEN"], Random(1))
+    source, target = topology.active()
+    kept, taken = [[0, 8190, 0]], [[8191, 16383, 1]]
+    merger.add(source, part(merger, [[0, 8191, 0]], b"0:5", kept))
+    merger.add(target, part(merger, taken, b"1:9", taken))
+    assert not merger.is_complete
+    assert source in merger.next_shards(topology)
+    merger.add(source, part(merger, kept, b"0:7", kept))
+    assert (merger.is_complete, merger.result()) == (True, b"0:7,1:9")
+
+
+def test_writes_keep_no_session_alive_on_a_shard_that_has_lost_its_slots(driver):
+    topology, everything = driver.policy.topology, [[0, 16383, 1]]
+    topology.home = topology.shards[1]
+    driver.clock.now += 60
+    driver.run([write("EVAL", "return 1", "0")], [1, {b"shard": 1, b"role": b"leader"}])
+    drained, status = MAP | {b"slots": [[0, 16383, 0]]}, {b"shard": 0, b"role": b"leader"}
+    driver.run([write("EVAL", "return 1", "0")], [drained], [1, status])
+    driver.run([single_request(["FLUSHDB"])], [everything, b"OK", everything])
+    assert [address for address, _ in driver.sent[-2:]] == ["a:1", "a:1"]
+
+
+def test_a_bad_certificate_on_one_node_does_not_fail_a_shard_with_others(driver):
+    driver.policy.topology.load("a:1", MAP | {b"shards": [[1, 0, b"b:2", [b"b:2", b"c:3"]]]})
+    refused = Outcome((), TlsError("b:2: the certificate has expired"), sent=False)
+    driver.policy.topology.doubt = lambda *_args, **_options: None
+    assert driver.run([read("GET", "a")], refused, [b"1"]) == [b"1"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import yaml
@@ -15,6 +16,7 @@ from raftkv.errors import ConfigError
 from raftkv.server.http_api import Api
 from raftkv.server.http_api.problems import STATUSES
 from raftkv.server.http_api.routes import ROUTES
+from raftkv.server.http_api.routes.browse import _LogProgress
 from raftkv.server.monitoring import HttpServer
 from tests.integration.web import ApiClient
 from tests.ports import free_ports
@@ -62,6 +64,13 @@ def test_requests_get_loading_during_recovery():
 
     answer = asyncio.run(play(*free_ports(1)))
     assert (answer.refused, answer.headers["Retry-After"]) == ((503, "LOADING"), "1")
+
+
+def test_a_key_stream_stops_watching_when_the_token_shows_that_the_cluster_is_sharded():
+    progress, connection = _LogProgress(), AsyncMock(**{"execute.side_effect": [7, 8, b"0:9"]})
+    for now, is_quiet in enumerate([False, True, False]):
+        asyncio.run(progress.read(connection, now))
+        assert progress.is_quiet == is_quiet
 
 
 def test_compose_publishes_the_api_on_loopback():

@@ -139,6 +139,9 @@ class _LogProgress:
 
     async def read(self, connection: NodeConnection, now: float) -> None:
         index = await connection.execute([b"RAFT.TOKEN"])
+        if not isinstance(index, int):  # the cluster has just become sharded
+            self.index, self.is_quiet = None, False
+            return
         self.is_quiet = self.index is not None and index - self.index <= QUIET_ENTRIES_PER_S * (now - self._read_at)
         self.index, self._read_at = index, now
 
