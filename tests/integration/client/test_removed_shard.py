@@ -17,9 +17,9 @@ def test_subscriptions_and_commands_move_to_another_shard(make_sharded, is_shut_
 
     def remove():
         cluster.remove(1)
-        wait_until(lambda: cluster.status()["shards"][1]["state"] == "retired", "the shard is retired")
         with cluster.connect(1) as connection:
-            wait_until(lambda: "CLUSTERDOWN" in str(connection.call("SUBSCRIBE", "x")), "it refuses subscribers")
+            wait_until(lambda: not connection.request("PUBSUB", "CHANNELS"), "the subscriber is disconnected")
+            assert connection.call("SUBSCRIBE", "news").startswith("CLUSTERDOWN")
         if is_shut_down:
             cluster[1].kill(0)
 
