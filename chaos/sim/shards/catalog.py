@@ -1,115 +1,25 @@
-"""Changes the users, scripts, functions and index definitions of a simulated cluster, and checks that its shards agree."""
+"""Changes the users, scripts, functions and index definitions of a simulated sharded cluster."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from chaos.sim.checkers.invariants import Violation
-from chaos.sim.cluster.node import Node
+from chaos.sim.shards.agreement import CatalogAgreement
+from chaos.sim.shards.group import ShardNode
+from chaos.sim.shards.workloads import World
 from raftkv.access.users import User
 from raftkv.commands.registry import Argv
 from raftkv.errors import RaftKVError
-from raftkv.machine.catalog import Content
-from raftkv.machine.machine import StateMachine
 from raftkv.server.shards import Steps, Task
-
-if TYPE_CHECKING:
-    from chaos.sim.shards.group import ShardNode
-    from chaos.sim.shards.workloads import World
 
 PAUSE_S: Final = 0.4
 """The longest pause between two changes. The next one does not wait for the reply."""
 DATABASE: Final = 3
 """The database that gets indexes."""
-
-
-class CatalogAgreement:
-    """Checks after every step that a shard with a revision of the catalog holds what shard 0 held at that revision.
-
-    Revisions never decrease, and a shard gets keys only once its revision has reached that of their source.
-    """
-
-    def __init__(self) -> None:
-        self.revisions: dict[int, int] = {}
-        """The revision of each shard, after the newest entry that any of its replicas has applied."""
-        self._indexes: dict[int, int] = {}
-        self._contents: dict[int, Content] = {}
-        """Shard 0's, by revision."""
-        self._seen: dict[str, int] = {}
-        """The revision of each node when it was last compared."""
-        self._moves: dict[int, tuple[int, int]] = {}
-        """For each shard, its last move and its revision then. It prepares the next move with at least that one."""
-
-    def observe(self, member: Node) -> None:
-        machine = member.machine
-        number = machine.shards.number
-        if number is None:
-            return
-        revision = machine.catalog.revision
-        if revision and self._seen.get(member.id) != revision:
-            self._seen[member.id] = revision
-            self._compare(member.id, machine)
-        if machine.index > self._indexes.get(number, 0):
-            if revision < self.revisions.get(number, 0):
-                raise Violation(
-                    "catalog", f"shard {number} returns from revision {self.revisions[number]} to {revision}"
-                )
-            self._indexes[number], self.revisions[number] = machine.index, revision
-            self._check_move(number, machine)
-
-    def _compare(self, node_id: str, machine: StateMachine) -> None:
-        found = machine.catalog.content()
-        if machine.shards.number == 0:
-            self._contents.setdefault(found.revision, found)
-        expected = self._contents.get(found.revision)
-        if expected is None:
-            raise Violation("catalog", f"{node_id} has revision {found.revision}, which shard 0 never had")
-        # Scripts travel ahead of their revision, so a later SCRIPT FLUSH may have arrived already.
-        is_flushed = machine.shards.number and machine.catalog.generation > expected.generation
-        differing = _differences(found, expected)
-        if not (is_flushed or expected.scripts.keys() <= found.scripts.keys()):
-            differing.append("scripts")
-        if differing:
-            raise Violation("catalog", f"{node_id} has other {differing} than shard 0 had at revision {found.revision}")
-
-    def _check_move(self, source: int, machine: StateMachine) -> None:
-        move = machine.shards.outgoing
-        last, needed = self._moves.get(source, (None, 1))
-        if move is None or move.id == last:
-            return
-        self._moves[source] = move.id, self.revisions[source]
-        if (held := self.revisions.get(move.target, 0)) < needed:
-            raise Violation(
-                "catalog", f"shard {move.target} gets keys at revision {held}, but their source had {needed}"
-            )
-
-
-def _differences(found: Content, expected: Content) -> list[str]:
-    same = {
-        "users": found.users == expected.users,
-        "functions": dict(found.functions) == dict(expected.functions),
-        "indexes": [*map(set, found.indexes)] == [*map(set, expected.indexes)],
-    }
-    return [name for name, is_same in same.items() if not is_same]
-
-
-def stale_catalogs(machines: Mapping[str, StateMachine]) -> Iterator[str]:
-    """Describe each node whose catalog is not exactly the newest. That of a retired shard may lag."""
-    shards = {node_id: machine for node_id, machine in machines.items() if machine.shards.number is not None}
-    home = max((item for item in shards.values() if not item.shards.number), key=lambda item: item.index, default=None)
-    if home is None:
-        return
-    expected = home.catalog.content()
-    in_use = {shard.number for shard in home.shards.directory.shards if shard.state != "retired"}
-    for node_id, machine in shards.items():
-        found = machine.catalog.content()
-        if machine.shards.number in in_use and (
-            (found.revision, found.scripts) != (expected.revision, expected.scripts) or _differences(found, expected)
-        ):
-            yield f"the catalog of {node_id} at revision {found.revision} is not shard 0's at {expected.revision}"
 
 
 class CatalogClient:

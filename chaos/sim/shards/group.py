@@ -14,7 +14,7 @@ from chaos.sim.cluster.node import Done, Node
 from chaos.sim.cluster.sim_cluster import Timeline
 from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.profiles import Profile
-from chaos.sim.shards.catalog import CatalogAgreement
+from chaos.sim.shards.agreement import CatalogAgreement
 from chaos.sim.shards.checkers import Ownership
 from chaos.sim.shards.tunnels import Tunnels
 from chaos.sim.simulation import Simulation

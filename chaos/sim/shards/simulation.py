@@ -23,8 +23,9 @@ from chaos.sim.faults.basic import InjectedFault
 from chaos.sim.faults.nemesis import FAULTS
 from chaos.sim.profiles import Profile
 from chaos.sim.shards.administrator import Administrator
+from chaos.sim.shards.agreement import CatalogAgreement, stale_catalogs
 from chaos.sim.shards.ballast import ballast_entry, check_ballast
-from chaos.sim.shards.catalog import CatalogAgreement, CatalogClient, stale_catalogs
+from chaos.sim.shards.catalog import CatalogClient
 from chaos.sim.shards.checkers import Ownership, check_placement, unfinished_work
 from chaos.sim.shards.faults import SHARD_FAULTS, sharded_profile
 from chaos.sim.shards.group import ShardGroup

@@ -70,7 +70,9 @@ class CatalogControl:
         self._replica = replica = shards.replica
         self._rpc = rpc = shards.rpc
         self._catalog = replica.machine.catalog
-        self._publisher = Publisher(replica, lambda shard, order: rpc.request(shard, _INSTALL, _Install(order), CALL_S))
+        self._publisher = Publisher(
+            replica, lambda shard, order, timeout_s: rpc.request(shard, _INSTALL, _Install(order), timeout_s)
+        )
         self._prepared: dict[int, int] = {}
         """For each target of a move, a revision that it is known to have."""
         rpc.register_steps(_RUN, self._serve_run)

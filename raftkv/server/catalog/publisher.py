@@ -15,9 +15,13 @@ from raftkv.server.shards import Replica, Signal, Steps, Task
 
 RETRY_S: Final = 0.25
 """The delay after a failed copy, while a request is waiting for it."""
+FIRST_TIMEOUT_S: Final = 1.5
+"""Short, so that a request outlasts a leader that hangs."""
+RETRY_TIMEOUT_S: Final = 10.0
+"""Long, because the first attempt may have failed for the size of the copy."""
 
-Send: TypeAlias = Callable[[int, AddScripts | Copy | None], Steps[int]]
-"""Logs an order, if there is one, on the given shard, and returns the revision that the shard has."""
+Send: TypeAlias = Callable[[int, AddScripts | Copy | None, float], Steps[int]]
+"""Logs an order, if there is one, on the given shard within a timeout, and returns the revision that the shard has."""
 
 
 @dataclass(slots=True)
@@ -79,7 +83,7 @@ class Publisher:
 
     async def _update(self, shard: int) -> Content:
         content, base = self._current(), self._progress[shard].confirmed
-        held = await (self._send(shard, None) if base is None else self._copy(shard, content, base))
+        held = await (self._install(shard, None) if base is None else self._copy(shard, content, base))
         if held < content.revision:  # unknown to this node, or another node has published meanwhile
             held = await self._copy(shard, content, None)
         if held < content.revision:
@@ -89,8 +93,11 @@ class Publisher:
     async def _copy(self, shard: int, content: Content, base: Content | None) -> int:
         held = 0
         for order in content.orders_after(base):
-            held = await self._send(shard, order)
+            held = await self._install(shard, order)
         return held
+
+    def _install(self, shard: int, order: AddScripts | Copy | None) -> Steps[int]:
+        return self._send(shard, order, RETRY_TIMEOUT_S if self._progress[shard].error else FIRST_TIMEOUT_S)
 
     def _current(self) -> Content:
         if self._content is None or self._content.revision != self._catalog.revision:
