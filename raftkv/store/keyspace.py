@@ -184,11 +184,13 @@ class Database:
             self._after_fast_path(grown, changed_keys)
         return results
 
-    def _fast_path_args(self, changed_keys: list[bytes], *, writes: bool) -> tuple[Any, ...]:
+    def _fast_path_args(
+        self, changed_keys: list[bytes], slot_states: bytearray | None = None, *, writes: bool
+    ) -> tuple[Any, ...]:
         """Return the internal structures of this database that the fast path (:mod:`raftkv.fast`) takes as arguments.
 
         The fast path appends each key that it changes to ``changed_keys``, but only if the database has a change
-        callback (:attr:`watched`) or a JSON index.
+        callback (:attr:`watched`) or a JSON index. ``slot_states`` replaces those of the keyspace.
         """
         if writes and not self._buckets:
             self._allocate()
@@ -205,7 +207,7 @@ class Database:
             self.eventual,
             self.awaited,
             self.ledger,
-            self._keyspace.slot_states,
+            slot_states or self._keyspace.slot_states,
         )
 
     def _after_fast_path(self, size_delta: int, changed_keys: list[bytes]) -> None:

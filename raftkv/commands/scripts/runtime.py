@@ -113,18 +113,16 @@ class ScriptRuntime:
         try:
             if ctx.keyspace.slot_states is None:
                 return self.engine.run(program, argv[3:], count)
-            return self._run_in_one_slot(program, argv[3:], count, flags)
+            if flags is not None and b"no-cluster" in flags:
+                raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
+            self._slot.begin(argv[3] if count else None)
+            try:
+                reply = self.engine.run(program, argv[3:], count)
+            except CommandError as error:
+                reply = error.with_traceback(None)
+            return without_redirect(reply) if isinstance(reply, CommandError) else reply
         finally:
             ctx.db_index, ctx.out_of_memory = database, full
-
-    def _run_in_one_slot(self, program: Program, args: Argv, count: int, flags: Collection[bytes] | None) -> Reply:
-        if flags is not None and b"no-cluster" in flags:
-            raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
-        self._slot.begin(args[:count])
-        try:
-            return without_redirect(self.engine.run(program, args, count))
-        except CommandError as error:
-            return without_redirect(error.with_traceback(None))
 
     def _open_database(self) -> tuple[Database, tuple[Any, ...]] | None:
         """Return the selected database for commands that run in C, or None if :meth:`_call` has to check, report or
@@ -137,8 +135,8 @@ class ScriptRuntime:
         if ctx.monitor is not None and ctx.monitor.clients:
             return None
         # The first write to an empty database is left to Python, so that a read does not allocate its slots.
-        parts = db._fast_path_args([], writes=db.size > 0 and not self._read_only)
-        return db, parts if ctx.keyspace.slot_states is None else (*parts[:-1], self._slot.states)
+        states = None if ctx.keyspace.slot_states is None else self._slot.states
+        return db, db._fast_path_args([], states, writes=db.size > 0 and not self._read_only)
 
     def _call(self, argv: Argv) -> Reply:
         """Execute a command for ``redis.call``. Raises CommandError."""

@@ -12,7 +12,6 @@ from raftkv.commands.registry import Argv
 from raftkv.commands.slots import HASH_TAG_ADVICE, check_flush, data_command, is_served, single_key_commands, slot_keys
 from raftkv.errors import CommandError
 from raftkv.protocol.encoder import encode
-from raftkv.protocol.replies import Reply
 from raftkv.store.keyspace import Keyspace
 from raftkv.store.slots import FOREIGN, OWNED, SLOTS, key_slot
 
@@ -28,12 +27,12 @@ class ScriptSlot:
         self.states = bytearray([FOREIGN]) * SLOTS
         """Slot states in which only that slot is served, so that the fast path leaves all others to :meth:`check`."""
 
-    def begin(self, keys: list[bytes]) -> None:
-        """Start a script whose declared ``keys`` the shard has accepted."""
+    def begin(self, key: bytes | None) -> None:
+        """Start a script whose declared keys the shard has accepted. ``key`` is the first of them, if any."""
         if self._slot is not None:
             self.states[self._slot], self._slot = FOREIGN, None
-        if keys:
-            self._slot = slot = key_slot(keys[0])
+        if key is not None:
+            self._slot = slot = key_slot(key)
             self.states[slot] = OWNED
 
     def check(self, keyspace: Keyspace, argv: Argv) -> None:
@@ -57,8 +56,7 @@ class ScriptSlot:
             self._slot, self.states[wanted] = wanted, OWNED
 
 
-def without_redirect(reply: Reply) -> Reply:
-    """Return a script's reply, but as an ordinary error if it looks like a redirect."""
-    if isinstance(reply, CommandError) and (line := encode(reply, 2)).startswith(_REDIRECTS):
-        return CommandError(line[1:-2].decode(errors="replace"))
-    return reply
+def without_redirect(error: CommandError) -> CommandError:
+    """Return a script's error, but as an ordinary one if it looks like a redirect."""
+    line = encode(error, 2)
+    return CommandError(line[1:-2].decode(errors="replace")) if line.startswith(_REDIRECTS) else error
