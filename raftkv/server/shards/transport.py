@@ -69,7 +69,8 @@ class _Link:
         self._target = target
         self._frames: _Frames | None = None
         self._unsent: dict[int, bytes] = {}
-        self._pending: dict[int, tuple[Done, asyncio.TimerHandle]] = {}
+        self._pending: dict[int, tuple[Done, asyncio.TimerHandle, float]] = {}
+        """The callback, timer and timeout of each request."""
         self._number = self._received = 0
         self._used_at = self._loop.time()
         self.closed = False
@@ -104,7 +105,7 @@ class _Link:
         else:
             self._number += 1
             timer = self._loop.call_later(timeout_s, self._expire, self._number, self._received, timeout_s)
-            self._pending[self._number] = (done, timer)
+            self._pending[self._number] = (done, timer, timeout_s)
             if frames is None:
                 self._unsent[self._number] = data
             else:
@@ -113,17 +114,19 @@ class _Link:
     def _on_response(self, number: int, data: bytes) -> None:
         self._received += 1
         if number in self._pending:
-            done, timer = self._pending.pop(number)
+            done, timer, _ = self._pending.pop(number)
             timer.cancel()
             done(data, None)
 
     def _expire(self, number: int, received: int, timeout_s: float) -> None:
         self._fail(number, f"{self._target.node_id} did not answer within {timeout_s:.1f} s")
-        if self._frames is not None and received == self._received:  # the connection may be dead without having closed
+        # The connection may be dead without having closed. But it is also silent behind a large request.
+        is_excused = any(allowed_s > timeout_s for _, _, allowed_s in self._pending.values())
+        if self._frames is not None and received == self._received and not is_excused:
             self.close()
 
     def _fail(self, number: int, message: str) -> None:
-        done, timer = self._pending.pop(number)
+        done, timer, _ = self._pending.pop(number)
         timer.cancel()
         done(None, UnknownOutcomeError(message) if self._unsent.pop(number, None) is None else TunnelError(message))
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.consensus.transport.tunnels import TunnelError, TunnelTarget
-from raftkv.errors import BusyError, UnknownOutcomeError
+from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.server.client_state import completed
 from raftkv.server.shards import transport
 from raftkv.server.shards.transport import TunnelTransport
@@ -87,6 +87,18 @@ async def test_a_silent_tunnel_is_replaced():
         with pytest.raises(UnknownOutcomeError, match="did not answer"):
             await call(b"ignored", 0.01)
         assert (await call(b"x"), len(opened)) == (b"x", 2)
+
+
+@in_loop
+async def test_a_short_timeout_does_not_end_a_request_that_may_take_longer():
+    held = []
+    async with connected(lambda _data, reply: held.append(reply)) as (call, _, _):
+        slow = call(b"large")
+        while len(held) < 2:
+            with pytest.raises(RaftKVError, match="did not answer"):
+                await call(b"small", 0.05)
+        held[0](b"staged")
+        assert await slow == b"staged"
 
 
 @in_loop
