@@ -67,7 +67,8 @@ class Changes:
         status = self.admin.status()
         shard = shard_numbered(status, number)
         done: Json | None
-        if shard is not None and shard["state"] == "draining" and is_running(status):
+        gives_up = self.force and status["phase"] == "finishing"  # a cancelled plan may be waiting for this shard
+        if shard is not None and shard["state"] == "draining" and is_running(status) and not gives_up:
             done = self._attach(status)
         elif shard is not None and (shard["state"] == "retired" or (is_removed(shard) and not self.force)):
             done = status

@@ -63,6 +63,8 @@ class Directory(Struct, frozen=True):
     """Identifies the sharded cluster, so that a group cannot become a shard of two."""
     cancelled: bool = False
     """Whether the plan was stopped. It remains until every shard has closed its move."""
+    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES)], ...] = ()
+    """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
 
     @property
     def live_shards(self) -> list[Shard]:
@@ -73,9 +75,6 @@ class Directory(Struct, frozen=True):
     def is_busy(self) -> bool:
         """Whether a plan is in progress or a shard is joining."""
         return bool(self.plan) or any(shard.state == "joining" for shard in self.shards)
-
-    eventual: tuple[Annotated[int, Meta(ge=0, lt=DATABASES)], ...] = ()
-    """The eventual databases, which exist on shard 0 only. That shard sets this field when it is enlisted."""
 
     def shard(self, number: int) -> Shard | None:
         """Return the shard with this number, if there is one."""

@@ -118,6 +118,11 @@ class ShardState:
         """Whether keys may be on their way between shards."""
         return bool(self.directory.plan or self.outgoing or any(item.parts for item in self.incoming.values()))
 
+    @property
+    def is_valid(self) -> bool:
+        """False from a failed apply until the state is rebuilt. An order may then be half applied, and later aborted."""
+        return self.number is None or self._host.keyspace.slot_states is not None
+
     def is_moving(self, slot: int) -> bool:
         """Return whether the slot is part of an open move from or to this shard."""
         move = self.outgoing
@@ -178,6 +183,8 @@ class ShardState:
         eventual = order.directory.eventual if order.number else self._host.eventual
         self.number, self.directory = order.number, replace(order.directory, eventual=eventual)
         self._install_guard(keyspace)
+        if order.number:  # no element would ever arrive for the clients that blocked here
+            self._host.blocked.redirect(range(SLOTS))
 
     def _set_directory(self, directory: Directory) -> bool:
         if directory.id != self.directory.id:

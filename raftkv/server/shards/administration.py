@@ -15,7 +15,7 @@ from raftkv.consensus.transport.tunnels import TunnelTarget
 from raftkv.errors import BusyError, CommandError, RaftKVError
 from raftkv.machine.shards.directory import SHARDS_MAX, Directory, Shard, Transfer
 from raftkv.machine.shards.orders import Enlist, SetDirectory
-from raftkv.server.shards.coordinator import listed_members, with_shard
+from raftkv.server.shards.coordinator import GIVING_UP, listed_members, with_shard
 from raftkv.server.shards.gossip import Gossip, name_shard
 from raftkv.server.shards.messages import (
     CHANGE,
@@ -174,11 +174,13 @@ class Administration:
         if change.number == 0:
             raise CommandError("shard 0 cannot be removed, because it holds the directory of shards")
         shard = _listed(directory, change.number)
-        _require_idle(directory)
-        if change.force:
+        if change.force and (directory.cancelled or not directory.is_busy):
             retired = with_shard(directory, replace(shard, state="retired"))
+            if directory.cancelled:
+                await self._require_no_move_to(shard.number, retired)
             if _NOBODY not in (await self._measure(retired, whole=False)).owners:
                 return retired, Plan(directory.revision, shard.number)
+        _require_idle(directory)
         layout = await self._measure(directory)
         return _balanced(with_shard(directory, replace(shard, state="draining")), layout, change, shard.number)
 
@@ -195,6 +197,14 @@ class Administration:
         return _with_plan(directory, layout, planned, change, None)
 
     # ------------------------------------------------------------ asking the shards
+    async def _require_no_move_to(self, target: int, directory: Directory) -> None:
+        """Raise an error if one of the shards could still give slots to ``target`` under the cancelled plan."""
+        for shard in directory.live_shards:
+            report = (await self._gossip.describe(shard.number)).report
+            move = report.move
+            if report.revision < directory.revision or (move and (move.target, move.phase) == (target, "frozen")):
+                raise BusyError(f"shard {shard.number} has not stopped moving slots yet; nothing was done, try again")
+
     async def _measure(self, directory: Directory, *, whole: bool = True) -> _Layout:
         """Ask every shard for its slots. With ``whole``, raise an error unless each slot has an owner."""
         layout, call_later = _Layout(), self._replica.call_later
@@ -232,6 +242,10 @@ def _listed(directory: Directory, number: int) -> Shard:
 
 
 def _require_idle(directory: Directory) -> None:
+    if directory.cancelled:
+        raise CommandError(
+            f"the cancelled rebalance ends when every shard has confirmed it; nothing was done. {GIVING_UP}"
+        )
     if directory.is_busy:
         raise CommandError("a rebalance is in progress; wait for it, or stop it with RAFT.SHARDS CANCEL")
 

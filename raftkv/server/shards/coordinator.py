@@ -27,6 +27,11 @@ RETRY_S: Final = 0.25
 IDLE_S: Final = 1.0
 CONFIRM_S: Final = 5.0
 """A shard that has not confirmed a revision of a plan for this long is reported."""
+GIVING_UP: Final = (
+    "A shard that is gone for good can be removed with FORCE if it has no slots; otherwise recover it from its disks or "
+    "a backup"
+)
+_UNCONFIRMED_PLAN: Final = "the plan; check that its leader can reach shard 0's peer ports"
 
 
 def listed_members(members: Iterable[MemberView]) -> tuple[ShardMember, ...]:
@@ -60,8 +65,9 @@ class Coordinator:
         directory, (revision, since) = self._replica.state.directory, self._revision_since
         if revision != directory.revision or self._replica.clock.monotonic() < since + CONFIRM_S:
             return []
+        problem = "the cancellation. " + GIVING_UP if directory.cancelled else _UNCONFIRMED_PLAN
         return [
-            f"shard {shard.number} has not confirmed the plan; check that its leader can reach shard 0's peer ports"
+            f"shard {shard.number} has not confirmed {problem}"
             for shard in directory.live_shards
             if self._current_report(shard, revision) is None
         ]

@@ -122,7 +122,7 @@ class Gossip:
                 with suppress(RaftKVError):
                     await self._rpc.request(hub, REPORT, report)
             if self._upstream is None:
-                self._ask_silent_shards()
+                self._contact_silent_shards(report)
             await replica.sleep(PAUSE_S)
             await view.changed.wait(HEARTBEAT_S - PAUSE_S, seen)
 
@@ -131,11 +131,16 @@ class Gossip:
         done(None, None)
 
     # ------------------------------------------------------------ asking directly
-    def _ask_silent_shards(self) -> None:
+    def _contact_silent_shards(self, report: ShardReport) -> None:
+        """Ask them. Shard 0 also reports to them, since a shard that missed a change of its members cannot find it."""
         view, now = self._view, self._replica.clock.monotonic()
         for shard in view.directory.shards:
-            if shard.state in ("active", "draining") and now > view.heard_at.setdefault(shard.number, now) + SILENCE_S:
+            if shard.state not in ("active", "draining") or shard.number in self._refreshing:
+                continue
+            if now > view.heard_at.setdefault(shard.number, now) + SILENCE_S:
                 self.refresh(shard.number)
+                if report.status.number == 0:
+                    Task(self._replica.call_later, self._rpc.request(shard.number, REPORT, report))
 
     def refresh(self, shard: int) -> None:
         """Ask a shard for its leader and slots, unless it has just been asked."""

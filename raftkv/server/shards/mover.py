@@ -2,7 +2,7 @@
 
 The steps of a move are in :mod:`raftkv.machine.shards.orders`. The mover keeps nothing that matters for safety: after
 any failure or change of leader, the open move in the replicated state says what to do. A frozen move is aborted, a
-given one is sent to the target until it confirms, and an aborted one is discarded there.
+given one is sent to the target until it confirms, and an aborted one is discarded there unless the target has retired.
 """
 
 from __future__ import annotations
@@ -129,7 +129,9 @@ class Mover:
             if revision != state.directory.revision:
                 revision, self._failed_targets, self._large_slots = state.directory.revision, {}, {}
                 self.last_error = self.last_error if state.directory.plan else ""
-            if (move := state.outgoing) is not None:
+            if not state.is_valid:  # a Give that failed must not be followed by Take
+                await self._view.changed.wait(IDLE_S)
+            elif (move := state.outgoing) is not None:
                 if not await self._close(move):
                     await replica.sleep(self._failed_targets[move.target].delay_s)
             elif (batch := self._next_batch()) is not None:
@@ -260,7 +262,8 @@ class Mover:
                 self.counters.aborted += 1
                 replica.log.info("move aborted", first=move.first, last=move.last, target=move.target)
             elif move.phase == "aborted":
-                await self._order(move.target, orders.Discard(source, move.id))
+                if any(shard.number == move.target for shard in replica.state.directory.live_shards):
+                    await self._order(move.target, orders.Discard(source, move.id))
                 await replica.commit(orders.Done(move.id))
             else:
                 take = orders.Take(source, move.id, move.first, move.last, move.epoch, move.stamp_ms, move.parts)

@@ -146,6 +146,14 @@ def test_freezing_ends_the_waits_on_its_slots(source):
     assert source.shards.unconfirmed() == []
 
 
+@pytest.mark.parametrize(("number", "reply"), [(0, None), (1, REDIRECT)])
+def test_a_client_that_blocked_before_sharding_waits_on_only_where_its_slot_is(number, reply):
+    shard = ShardMachine()
+    block(shard, 0, "BLPOP a 0")
+    shard.order(orders.Enlist(number, DIRECTORY))
+    assert reply_to(shard, 0) == reply
+
+
 @pytest.mark.parametrize("confirmation", ["leave", "next command"])
 def test_a_move_commits_only_after_the_deliveries_are_confirmed(source, target, confirmation):
     source.run("RPUSH a x y", "RPUSH b z")

@@ -107,6 +107,39 @@ class TestPlans:
         assert 0 < world.slots()[1] < 8000
         assert "rebalance cancelled" in world.events
 
+    @pytest.mark.parametrize("step", [orders.Freeze, orders.Give])
+    def test_a_cancelled_plan_can_give_up_on_a_dead_target_unless_it_was_given_slots(self, step):
+        world = World(spares=1)
+        once_after(world[0], step, world[1].kill_leader)
+        world.add(1)
+        world.wait(3)
+        with pytest.raises(RaftKVError, match="a rebalance is in progress"):
+            world.change(Remove(1, force=True))
+        world.change(Cancel())
+        world.wait(6)
+        assert any("can be removed with FORCE" in error for error in world.status()["errors"])
+        if step is orders.Give:
+            with pytest.raises(RaftKVError, match="recover it from its disks"):
+                world.change(Remove(1, force=True))
+            return
+        world.change(Remove(1, force=True))
+        assert [shard["state"] for shard in world.finish()["shards"]] == ["active", "retired"]
+        assert (world.slots(), world[0].run(["FLUSHALL"])) == ([SLOTS, 0], ["OK"])
+
+    def test_no_shard_retires_while_a_source_that_missed_the_cancellation_may_give_it_slots(self):
+        world = World(shards=3)
+        world.change(MoveSlots(0, SLOTS - 1, 1))
+        world.finish()
+        world[2].free_bytes = 0
+        world[1].run(["SET", "a", "1"])
+        world.change(MoveSlots(SLOT, SLOT, 2))
+        world.wait(1)
+        world.unreachable.add("c0")
+        world.wait(2)
+        world.change(Cancel())
+        with pytest.raises(RaftKVError, match="shard 1 has not stopped moving slots"):
+            world.change(Remove(2, force=True))
+
     def test_a_shard_that_got_keys_before_it_joined_is_reported_and_can_be_given_up(self):
         world = World(spares=1)
         once_after(world[0], orders.Enlist, lambda: fill(world[1], 1))
@@ -193,6 +226,23 @@ class TestFailures:
         world.change(MoveSlots(SLOT, SLOT, 0))
         world.finish()
         assert world[0].run(["GET", "a"]) == [b"new"]
+
+    def test_a_give_whose_apply_failed_is_not_followed_by_take(self):
+        world = World(shards=2)
+        source, before = world[0], []
+
+        def fail_in_give():
+            before.extend(source.machine.dump())
+            source.apply(orders.order_group(orders.Give(source.state.outgoing.id, 1)))
+            source.machine.discard()
+
+        once_after(world[1], orders.Stage, fail_in_give)
+        world.change(MoveSlots(0, 9, 1))
+        world.wait(2)
+        source.machine.load(before)  # rebuilt without the aborted entry
+        assert world.slots() == [8192, 8192]
+        world.finish()
+        assert world.slots() == [8182, 8202]
 
     def test_clocks_that_drift_apart_stop_the_moves_before_any_slot_is_frozen(self):
         world = World(shards=2)
@@ -286,6 +336,19 @@ class TestView:
         for group in world.groups:
             assert [member.node_id for member in group.state.directory.shard(1).members] == ["s1-n0", "new"]
             assert group.state.map.owners == world[0].state.map.owners
+
+    @pytest.mark.parametrize("replaced", [0, 1])
+    def test_a_shard_finds_one_whose_members_were_all_replaced_while_it_was_cut_off(self, replaced):
+        world = World(shards=2)
+        world.unreachable.update(("c0", "c1"))
+        world[replaced].kill_leader()
+        world[replaced].nodes[:] = [Node(world[replaced], "new", "elsewhere")]
+        world[replaced].elect("new")
+        world.wait(5)
+        world.unreachable.clear()
+        world.until(lambda: world.node(1 - replaced).view.shard(replaced).leader == "new", within_s=6)
+        world.change(MoveSlots(0, 9, 1), via=1)
+        world.finish()
 
     def test_idle_traffic_is_linear(self):
         def per_shard(shards):
