@@ -111,11 +111,12 @@ class ScriptRuntime:
             ctx.out_of_memory = False
         self._ctx, self._read_only, self._time_us = ctx, reads, 0
         try:
-            if ctx.keyspace.slot_states is None:
+            if ctx.keyspace.slot_states is not None:
+                if flags is not None and b"no-cluster" in flags:
+                    raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
+                self._slot.begin(argv[3] if count else None)
+            elif not ctx.keyspace.databases[database].eventual:  # those have no slots, but may be on a shard
                 return self.engine.run(program, argv[3:], count)
-            if flags is not None and b"no-cluster" in flags:
-                raise CommandError("Can not run script on cluster, 'no-cluster' flag is set.")
-            self._slot.begin(argv[3] if count else None)
             try:
                 reply = self.engine.run(program, argv[3:], count)
             except CommandError as error:
