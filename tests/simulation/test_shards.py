@@ -23,17 +23,17 @@ STORM_S = 4.0
 TWICE = ("not linearizable", "given twice", "flush", "came back")
 """The ways in which a write that is applied twice shows."""
 BUGS = {
-    "abort-after-give": (18, ("two owners", "lost key", *TWICE)),
-    "old-stage": (5, ("leftover", "rebalance stuck")),
-    "give-name": (4, ("given too early",)),
-    "take-name": (1, ("two owners",)),
-    "take-stamp": (2, ("came back",)),
-    "give-watches": (5, ("missed write",)),
-    "session-shard": (5, TWICE),
-    "session-first": (2, TWICE),
+    "abort-after-give": (5, ("two owners", "lost key", *TWICE)),
+    "old-stage": (1, ("leftover", "rebalance stuck")),
+    "give-name": (13, ("given too early",)),
+    "take-name": (5, ("two owners",)),
+    "take-stamp": (4, ("came back",)),
+    "give-watches": (33, ("missed write",)),
+    "session-shard": (3, TWICE),
+    "session-first": (3, TWICE),
     "session-refusal": (2, TWICE),
     "catalog-order": (1, ("catalog",)),
-    "catalog-flush": (4, ("left behind",)),
+    "catalog-flush": (4, ("catalog",)),
     "catalog-publish": (1, ("catalog",)),
     "catalog-move": (1, ("catalog",)),
 }

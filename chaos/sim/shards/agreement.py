@@ -22,6 +22,8 @@ class CatalogAgreement:
         self._indexes: dict[int, int] = {}
         self._contents: dict[int, Content] = {}
         """Shard 0's, by revision."""
+        self._scripts: dict[int, set[bytes]] = {}
+        """The scripts that shard 0 has had, by generation."""
         self._seen: dict[str, int] = {}
         """The revision of each node when it was last compared."""
         self._moves: dict[int, tuple[int, int]] = {}
@@ -48,13 +50,15 @@ class CatalogAgreement:
         found = machine.catalog.content()
         if machine.shards.number == 0:
             self._contents.setdefault(found.revision, found)
+            self._scripts.setdefault(found.generation, set()).update(found.scripts)
         expected = self._contents.get(found.revision)
         if expected is None:
             raise Violation("catalog", f"{node_id} has revision {found.revision}, which shard 0 never had")
         # Scripts travel ahead of their revision, so a later SCRIPT FLUSH may have arrived already.
-        is_flushed = machine.shards.number and machine.catalog.generation > expected.generation
+        is_flushed = found.generation > expected.generation
         differing = _differences(found, expected)
-        if not (is_flushed or expected.scripts.keys() <= found.scripts.keys()):
+        needed = set() if is_flushed else set(expected.scripts)
+        if not needed <= set(found.scripts) <= self._scripts.get(found.generation, set()):
             differing.append("scripts")
         if differing:
             raise Violation("catalog", f"{node_id} has other {differing} than shard 0 had at revision {found.revision}")

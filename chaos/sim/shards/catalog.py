@@ -34,9 +34,9 @@ class CatalogClient:
         self.acknowledged = 0
 
     def poll(self) -> None:
-        """Keep sending changes until the faults end."""
+        """Keep sending changes until the clients stop."""
         world = self._world
-        if not world.storming:
+        if world.draining:
             return
         world.scheduler.after(self._rng.uniform(0, PAUSE_S), self.poll)
         node = self._rng.choice(self._nodes())
