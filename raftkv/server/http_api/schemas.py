@@ -11,7 +11,7 @@ IDEMPOTENCY_KEY_PATTERN: Final = "^[!-~]{1,255}$"
 REPLAYED: Final = "Idempotent-Replayed"
 INDEX: Final = "Raft-Index"
 _LOG_INDEX: Final = "(0|[1-9][0-9]{0,17})"
-_SHARD_TOKEN: Final = f"(0|[1-9][0-9]{{0,2}}):{_LOG_INDEX}"
+_SHARD_TOKEN: Final = f"(0|[1-9][0-9]{{0,3}}):{_LOG_INDEX}"
 _TOKEN: Final = f"{_LOG_INDEX}|{_SHARD_TOKEN}(,{_SHARD_TOKEN})*"
 
 BATCH_MAX: Final = 10_000
