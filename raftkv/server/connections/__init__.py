@@ -2,6 +2,7 @@
 
 from raftkv.server.connections.batch_reader import BatchReader
 from raftkv.server.connections.blocking import blocking_timeout_ms, has_hung_up
+from raftkv.server.connections.cluster_wide import is_cluster_wide
 from raftkv.server.connections.connection import Connection
 from raftkv.server.connections.host import ConnectionHost, ReadPath, SocketReader, WritePath
 from raftkv.server.connections.listener import ClientListener
@@ -29,4 +30,5 @@ __all__ = [
     "connect_as",
     "has_hung_up",
     "identity_of",
+    "is_cluster_wide",
 ]

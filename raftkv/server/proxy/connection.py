@@ -26,9 +26,10 @@ from raftkv.server.connections import (
     ReplySequencer,
     blocking_timeout_ms,
     has_hung_up,
+    is_cluster_wide,
 )
 from raftkv.server.proxy.blocking import NILS, BlockedCommand
-from raftkv.server.proxy.context import Sender, sender_of
+from raftkv.server.proxy.context import Sender, login_of, sender_of
 from raftkv.server.proxy.paths import Lanes, ShardPaths
 from raftkv.server.proxy.refusals import REFUSED, refusal_of
 from raftkv.server.proxy.router import EVENTUAL_SHARD, Router, first_slot, keys_in
@@ -40,6 +41,7 @@ Special: TypeAlias = Callable[[ReplySequencer, ResolvedCommand], Reply]
 
 _NO_KIND: Final = -1
 """A kind that no request has, so that every new request waits for those in flight."""
+_ENDS: Final = frozenset({"EXEC", "RAFT.ONCE"})
 _UNBLOCKED: Final = CommandError("client unblocked via CLIENT UNBLOCK", code="UNBLOCKED")
 
 
@@ -111,7 +113,10 @@ class ProxiedConnection(Connection):
         client = self.client
         paths = self._paths or self._begin_relaying()
         client.eventual = self._router.is_eventual(client.db)
-        paths.configure(sender_of(client, self.reader.consistency), self.reader, self.writer)
+        sender = sender_of(client, self.reader.consistency)
+        if not self.node.access.up_to_date:
+            sender = sender.but(login=login_of(client))
+        paths.configure(sender, self.reader, self.writer)
         self.reader = self.writer = paths
 
     def _select_raft_paths(self) -> None:
@@ -143,6 +148,17 @@ class ProxiedConnection(Connection):
     # ------------------------------------------------------------ admit
     def _start_groups(self, groups: list[ScannedGroup]) -> bool:
         return self._paths is None and super()._start_groups(groups)
+
+    def _waits_for_acl(self, resolved: ResolvedCommand) -> bool:
+        """Let a relayed command go without this shard's leader: its own shard checks the login and the permissions."""
+        is_checked_later = self._paths is not None and self._is_relayed(resolved) and self._admit(resolved) is None
+        return not is_checked_later and super()._waits_for_acl(resolved)
+
+    def _is_relayed(self, resolved: ResolvedCommand) -> bool:
+        command = resolved.command
+        if self.client.transaction is not None:
+            return command.name in _ENDS and self._is_transaction_remote(resolved)
+        return command.scope == "data" and not is_cluster_wide(self.node, self.client, command)
 
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
         error = super()._admit(resolved)
@@ -212,7 +228,7 @@ class ProxiedConnection(Connection):
         """Return the handler of a server command that this node cannot run by itself."""
         command, client = resolved.command, self.client
         match command.full_name:
-            case "EXEC" | "RAFT.ONCE":
+            case name if name in _ENDS:
                 return self._exec if self._is_transaction_remote(resolved) else None
             case "WATCH":
                 return self._watch if client.transaction is None else None

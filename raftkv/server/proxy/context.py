@@ -12,6 +12,7 @@ is blocked, a line feed asks to unblock it. RESP ignores a blank line, so one th
 from __future__ import annotations
 
 import struct
+from hashlib import sha256
 from typing import Final
 
 import msgspec
@@ -41,6 +42,8 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the reply to a read also lists the slots that the shard owned at the instant of the read."""
     unrestricted: bool = False
     """Whether the commands are the proxy's own, to which the user's ACL rules do not apply."""
+    login: bytes = b""
+    """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
 
 
 class Sender(msgspec.Struct, frozen=True):
@@ -60,6 +63,12 @@ _DECODER: Final = msgspec.msgpack.Decoder(Context)
 def sender_of(client: Client, consistency: Consistency) -> Sender:
     """Return the client's current state."""
     return Sender(client.user, Context(client.db, client.proto, consistency, client.name, client.address))
+
+
+def login_of(client: Client) -> bytes:
+    """Return a digest of what decides who may log in as the client's user."""
+    user = client.account
+    return sha256(msgspec.msgpack.encode((user.secret, user.nopass, user.passwords))).digest()
 
 
 def encode_frame(context: Context) -> bytes:

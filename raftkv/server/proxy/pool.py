@@ -22,6 +22,10 @@ IDLE_S: Final = 30.0
 """An idle connection is closed after this long."""
 CONNECT_S: Final = 1.0
 """How long a member has to accept before the next one is tried. It doubles with every round."""
+DIALS_MAX: Final = 8
+"""How many connections to one shard are opened at once. Thousands of handshakes together would all time out, and take
+the peer port's TLS handshakes away from Raft.
+"""
 SUSPECT_S: Final = 10.0
 """For how long a member that has failed is tried last."""
 RETRY_S: Final = 0.1
@@ -38,6 +42,9 @@ class Pool:
         self._opening = 0
         self._idle: defaultdict[Destination, list[Upstream]] = defaultdict(list)
         self._suspected_until: dict[str, float] = {}
+        self._dials: defaultdict[int, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(DIALS_MAX))
+        self._reached_at: defaultdict[int, float] = defaultdict(float)
+        """When a connection to each shard was last opened."""
 
     def take(self, destination: Destination) -> Upstream | None:
         """Lease an idle connection, if there is one."""
@@ -68,25 +75,26 @@ class Pool:
 
     # ------------------------------------------------------------ opening
     async def _connect(self, destination: Destination) -> Upstream:
-        node = self._node
-        deadline = node.clock.monotonic() + node.settings.request_timeout_ms / 1000
-        cause, patience_s = "none of its members is known", CONNECT_S
+        node, shard, now = self._node, destination.shard, self._node.clock.monotonic
+        began, timeout_s = now(), node.settings.request_timeout_ms / 1000
+        cause, patience_s = "none of its members answers", CONNECT_S
         while True:
-            self._make_room()
-            for target in (None,) if destination.shard == node.shards.number else self._targets(destination.shard):
-                try:
-                    return await self._open_to(destination, target, patience_s)
-                except RaftKVError as error:
-                    cause = error.message
-            if node.clock.monotonic() >= deadline:
-                raise NoLeaderError(
-                    f"the proxy cannot reach shard {destination.shard}: {cause}; the command did not run"
-                )
-            node.shards.refresh(destination.shard)
+            async with self._dials[shard]:
+                if upstream := self.take(destination):
+                    return upstream
+                # Waiting for a turn is no failure while the shard accepts the connections of others.
+                if now() < max(began, self._reached_at[shard]) + timeout_s:
+                    self._make_room()
+                    for target in (None,) if shard == node.shards.number else self._targets(shard):
+                        try:
+                            return await self._open_to(destination, target, patience_s)
+                        except RaftKVError as error:
+                            cause = error.message
+            if now() >= began + timeout_s:
+                raise NoLeaderError(f"the proxy cannot reach shard {shard}: {cause}; the command did not run")
+            node.shards.refresh(shard)
             await asyncio.sleep(RETRY_S)
-            patience_s = min(2 * patience_s, node.settings.request_timeout_ms / 1000 + CONNECT_S)
-            if upstream := self.take(destination):
-                return upstream
+            patience_s = min(2 * patience_s, timeout_s + CONNECT_S)
 
     async def _open_to(self, destination: Destination, target: TunnelTarget | None, patience_s: float) -> Upstream:
         node = self._node
@@ -102,6 +110,7 @@ class Pool:
             raise BusyError(f"{upstream.node_id} closed the connection")
         upstream.since, upstream.bytes_max = node.now, node.settings.client_output_buffer_limit
         self._open.add(upstream)
+        self._reached_at[destination.shard] = node.clock.monotonic()
         return upstream
 
     async def _dial(self, target: TunnelTarget, request: dict[str, object], patience_s: float) -> asyncio.StreamWriter:

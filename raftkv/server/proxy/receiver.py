@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.commands.registry import Argv
-from raftkv.errors import BusyError, RaftKVError
+from raftkv.errors import BusyError, NoLeaderError, RaftKVError
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import LINEARIZABLE, PendingRequest, ResolvedCommand
 from raftkv.server.commands.connection import leave_transaction
 from raftkv.server.connections import ConnectionHost, ConnectionState, RelayedConnection
-from raftkv.server.proxy.context import FRAME_MARK, UNBLOCK, Context, decode_frame
+from raftkv.server.proxy.context import FRAME_MARK, UNBLOCK, Context, decode_frame, login_of
 
 
 class UpstreamReceiver(RelayedConnection):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
-    __slots__ = ("_frame", "_is_survey", "_is_unrestricted")
+    __slots__ = ("_frame", "_is_survey", "_is_unrestricted", "_login")
 
     def __init__(
         self, node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
@@ -30,6 +30,7 @@ class UpstreamReceiver(RelayedConnection):
         self._frame = b""
         """The start of an incomplete frame."""
         self._is_survey = self._is_unrestricted = False
+        self._login = b""
 
     def _accept(self) -> None:
         super()._accept()
@@ -78,14 +79,25 @@ class UpstreamReceiver(RelayedConnection):
             if not client.authenticated or client.user != client.certificate_user:
                 self.close()
         self._is_survey, self._is_unrestricted = context.survey, context.unrestricted
+        self._login = b"" if context.unrestricted else context.login
         self._select_paths()
 
     def _select_paths(self) -> None:
         super()._select_paths()
-        if self._is_survey:
+        if self._is_survey or self._is_login_outdated():
             self.fast_path = False
             if self.state is ConnectionState.FAST:
                 self.state = ConnectionState.READY
+
+    def _is_login_outdated(self) -> bool:
+        return bool(self._login) and self._login != login_of(self.client)
+
+    def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
+        if self._is_login_outdated():
+            return NoLeaderError(
+                "this user has changed since the proxy's node lost its leader; the command did not run; use another node"
+            )
+        return super()._admit(resolved)
 
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
         if not self._is_survey:

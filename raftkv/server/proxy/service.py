@@ -49,6 +49,8 @@ class Proxy(Component):
                 connection.shards_changed()
 
     def step(self) -> None:
+        if self._clients.by_id:  # a change may have come between accepting the first connection and its start
+            self._reload()
         self.router.pool.sweep()
 
     async def drain(self) -> None:

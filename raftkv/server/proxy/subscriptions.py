@@ -160,9 +160,8 @@ class _Feed:
         self._router, self._client, self.upstream, self._owner = router, client, upstream, owner
         self.subscribed: set[Subscription] = set()
         self._parser = ReplyParser()
-        self._awaited = 0
-        """The subscriptions that are neither confirmed nor refused yet."""
         self._settled = asyncio.Event()
+        """Whether the shard has answered all commands."""
         self._error: RaftKVError | None = None
         upstream.on_stream = self._receive
 
@@ -175,31 +174,30 @@ class _Feed:
         self.subscribed -= dropped
         commands = [[_PREFIXES[kind] + b"UNSUBSCRIBE", name] for kind, name in dropped]
         commands += ([_PREFIXES[kind] + b"SUBSCRIBE", name] for kind, name in added)
-        if commands:
-            # The client's own node checks its permissions, and disconnects it if they are withdrawn.
-            context = sender_of(self._client, LINEARIZABLE).but(proto=3, unrestricted=True).context
-            self.upstream.write(context, encode_commands(commands))
-        self._awaited += len(added)
-        if self._awaited:
-            self._settled.clear()
-            await self._settled.wait()
+        if not commands:
+            return
+        # The client's own node checks its permissions, and disconnects it if they are withdrawn.
+        context = sender_of(self._client, LINEARIZABLE).but(proto=3, unrestricted=True).context
+        # PONG ends the exchange. The shard recognizes the next frame only if no command is unread before it.
+        self.upstream.write(context, encode_commands([*commands, [b"PING"]]))
+        self._settled.clear()
+        await self._settled.wait()
         error, self._error = self._error, None
         if error is not None:
             raise error
 
     def _receive(self, data: bytes) -> None:
         if not data:
-            self.subscribed, self._awaited = set(), 0
+            self.subscribed = set()
+            self._settled.set()
             self._owner.repair()
         for item in self._parser.feed(data):
-            if isinstance(item, RaftKVError):
-                self._awaited -= 1
-                if self._router.redirect_in(encode(item, 2)) is None:
-                    self._error = item
-            else:
+            if isinstance(item, list):
                 self._handle(item)
-        if not self._awaited:
-            self._settled.set()
+            elif not isinstance(item, RaftKVError):
+                self._settled.set()
+            elif self._router.redirect_in(encode(item, 2)) is None:
+                self._error = item
 
     def _handle(self, push: list[Any]) -> None:
         verb, name, client = push[0], push[1], self._client
@@ -209,7 +207,6 @@ class _Feed:
                 client.push(encode(Push(push), client.proto))
         elif not verb.endswith(b"unsubscribe"):
             self.subscribed.add((kind, name))
-            self._awaited -= 1
         elif (kind, name) in self.subscribed:  # its slot has moved
             self.subscribed.remove((kind, name))
             self._owner.repair()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
+import pytest
 import redis
 
 from chaos.cluster import wait_until
@@ -159,3 +160,68 @@ def test_a_shard_fails_over(make_sharded):
         assert len(counts) <= int(proxy.request("GET", key)) <= len(counts) + unknown
         proxy.request("XADD", stream, "1-0", "field", "value")
         assert reader.read() == [[stream, [[b"1-0", [b"field", b"value"]]]]]
+
+
+def test_subscriptions_change_while_their_shard_is_slow(sharded, proxy, other):
+    here, there = sharded.key_in(0), sharded.key_in(1)
+    first, second, third = (f"{{{there}}}{number}".encode() for number in range(3))
+    proxy.request("SSUBSCRIBE", first)
+    proxy.request("SSUBSCRIBE", second)
+    sharded[1].pause(0)  # so that it reads both changes at once
+    try:
+        proxy.request("SUNSUBSCRIBE", first)
+        proxy.send(encode(("SSUBSCRIBE", third)))
+        with sharded.connect_proxy() as later:
+            later.request("GET", here)  # by its reply, the proxy has handled the commands above
+    finally:
+        sharded.heal()
+    assert proxy.read() == [b"ssubscribe", third, 2]
+    assert [other.request("SPUBLISH", name, "text") for name in (first, second, third)] == [0, 1, 1]
+
+
+@pytest.mark.parametrize("count", [50, pytest.param(2000, marks=pytest.mark.soak)])
+def test_many_clients_block_at_once(sharded, other, count):
+    key = sharded.key_in(1)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(sharded.connect_proxy()) for _ in range(count)]
+        for client in clients:
+            client.send(encode(("BRPOP", key, 0)))
+        wait_until(lambda: b"blocked_clients:%d\r" % count in other.request("INFO", "clients"), "all have blocked", 60)
+        other.request("LPUSH", key, *range(count))
+        assert sorted(int(client.read()[1]) for client in clients) == [*range(count)]
+
+
+def test_a_proxy_without_a_leader_serves_other_shards_but_no_withdrawn_password(make_sharded):
+    sharded = make_sharded(2, nodes=2, proxy=True, fsync="no", request_timeout_ms=1000)
+    here, there = sharded.key_in(1), sharded.key_in(0)
+    with sharded.connect(0) as admin, ExitStack() as stack:
+        for name in ("kept", "changed", "recreated", "narrowed"):
+            admin.request("ACL", "SETUSER", name, "on", ">old", "~*", "+@all")
+        sharded[1].kill(1)
+        wait_until(lambda: not sharded[1].status(0)["leader"], "shard 1 has no leader")
+
+        def log_in(name):
+            client = stack.enter_context(sharded.connect_proxy(1))
+            client.request("AUTH", name, "old")
+            return client
+
+        kept = log_in("kept")
+        assert kept.request("INCR", there) == 1
+        assert [kept.request(*argv) for argv in (["MULTI"], ["INCR", there], ["EXEC"])][-1] == [2]
+        assert kept.call("GET", here).startswith("CLUSTERDOWN")
+
+        def change(*words):
+            """Make an ACL change on shard 0, without waiting for shard 1 to confirm it."""
+            before = admin.request("ACL", "LIST")
+            stack.enter_context(sharded.connect(0)).send(encode(("ACL", *words)))
+            wait_until(lambda: admin.request("ACL", "LIST") != before, "shard 0 has the change")
+
+        change("SETUSER", "changed", "resetpass", ">new")
+        change("SETUSER", "narrowed", "-incr")
+        change("DELUSER", "recreated")
+        change("SETUSER", "recreated", "on", ">old", "~*", "+@all")
+        assert log_in("narrowed").call("INCR", there).startswith("NOPERM")
+        for client in map(log_in, ("changed", "recreated")):
+            assert client.call("INCR", there).startswith("CLUSTERDOWN this user has changed")
+            assert [client.call(*argv) for argv in (["MULTI"], ["INCR", there], ["EXEC"])][-1].startswith("CLUSTERDOWN")
+        assert kept.request("GET", there) == b"2"
