@@ -35,7 +35,7 @@ _IDEMPOTENCY_KEY: Final = {
 _INDEX: Final = {
     INDEX: {
         "description": "A log index that covers this response; on a sharded cluster, SHARD:INDEX.",
-        "schema": {"anyOf": [{"type": "integer"}, {"type": "string", "pattern": "^[0-9]+:[0-9]+$"}]},
+        "schema": {"type": "string", "pattern": "^([0-9]+:)?[0-9]+$"},
     }
 }
 _REPLAYED: Final = {
