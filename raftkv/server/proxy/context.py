@@ -23,6 +23,8 @@ REQUEST_KEY: Final = "upstream"
 """The member of a tunnel's request that asks for an upstream connection."""
 UNBLOCK: Final = b"\n"
 FRAME_MARK: Final = 0
+SHARED_REPLY_BYTES: Final = 256 * 2**20
+"""The replies to a shared exchange may take this much, even if ``client_output_buffer_limit`` is lower."""
 _HEAD: Final = struct.Struct("!BI")
 
 
@@ -42,8 +44,14 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the reply to a read also lists the slots that the shard owned at the instant of the read."""
     unrestricted: bool = False
     """Whether the commands are the proxy's own, to which the user's ACL rules do not apply."""
+    shared: bool = False
+    """Whether the commands are those of several clients. The proxy applies the output limit to each of them."""
     login: bytes = b""
     """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
+
+    def reply_bytes_max(self, limit: int) -> int:
+        """Return the limit for the replies of an exchange, given that for one client."""
+        return max(limit, SHARED_REPLY_BYTES) if self.shared else limit
 
 
 class Sender(msgspec.Struct, frozen=True):

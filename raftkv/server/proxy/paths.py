@@ -83,7 +83,9 @@ class ShardPaths:
 
     def _shared_sender(self) -> Sender:
         if self._shared is None:
-            self._shared = self.sender.but(name=SHARED_NAME, address=self._router.node.settings.proxy_listen)
+            self._shared = self.sender.but(
+                shared=True, name=SHARED_NAME, address=self._router.node.settings.proxy_listen
+            )
         return self._shared
 
     def _next(self) -> None:

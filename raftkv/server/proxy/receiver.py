@@ -18,7 +18,7 @@ from raftkv.server.proxy.context import FRAME_MARK, UNBLOCK, Context, decode_fra
 class UpstreamReceiver(RelayedConnection):
     """Runs the exchanges of a proxy, each in the context that the proxy announced for it."""
 
-    __slots__ = ("_frame", "_is_survey", "_is_unrestricted", "_login")
+    __slots__ = ("_announced", "_frame")
 
     def __init__(
         self, node: ConnectionHost, request: dict[str, Any], stream: asyncio.StreamWriter | None = None
@@ -29,8 +29,8 @@ class UpstreamReceiver(RelayedConnection):
         super().__init__(node, request, stream)
         self._frame = b""
         """The start of an incomplete frame."""
-        self._is_survey = self._is_unrestricted = False
-        self._login = b""
+        self._announced = Context(0, 2, LINEARIZABLE, "", "")
+        """The context of the last frame."""
 
     def _accept(self) -> None:
         super()._accept()
@@ -74,23 +74,35 @@ class UpstreamReceiver(RelayedConnection):
             client.transaction, client.transaction_failed = [], False
         if context.unrestricted:
             client.rights = client.socket_state.permit = None
-        elif self._is_unrestricted:
+        elif self._announced.unrestricted:
             self.node.access.init_client(client)
             if not client.authenticated or client.user != client.certificate_user:
                 self.close()
-        self._is_survey, self._is_unrestricted = context.survey, context.unrestricted
-        self._login = b"" if context.unrestricted else context.login
+        self._announced = context
         self._select_paths()
 
     def _select_paths(self) -> None:
         super()._select_paths()
-        if self._is_survey or self._is_login_outdated():
+        if self._announced.survey or self._is_login_outdated():
             self.fast_path = False
             if self.state is ConnectionState.FAST:
                 self.state = ConnectionState.READY
 
+    @property
+    def max_reply_bytes(self) -> int:
+        return self._announced.reply_bytes_max(self.node.settings.client_output_buffer_limit)
+
+    def _enable_batching(self) -> None:
+        if self.max_reply_bytes == self.node.settings.client_output_buffer_limit:  # which a batch applies to each row
+            super()._enable_batching()
+
+    def pause_writing(self) -> None:
+        if self.transport.get_write_buffer_size() >= self.max_reply_bytes:
+            super().pause_writing()
+
     def _is_login_outdated(self) -> bool:
-        return bool(self._login) and self._login != login_of(self.client)
+        context = self._announced
+        return bool(context.login) and not context.unrestricted and context.login != login_of(self.client)
 
     def _admit(self, resolved: ResolvedCommand) -> RaftKVError | None:
         if self._is_login_outdated():
@@ -100,7 +112,7 @@ class UpstreamReceiver(RelayedConnection):
         return super()._admit(resolved)
 
     def _route_data(self, resolved: ResolvedCommand, commands: list[Argv], at: int, raw: bytes | None) -> int:
-        if not self._is_survey:
+        if not self._announced.survey:
             return super()._route_data(resolved, commands, at, raw)
         self.reader.add(_Survey(resolved.argv, self.client.db, self.defer_reply(resolved, self._with_slots)))
         return 1

@@ -38,7 +38,7 @@ class Upstream(asyncio.Protocol):
         self.is_patient = False
         """Whether the current exchange may wait indefinitely, as a blocking command does."""
         self.bytes_max = 0
-        """The limit for the replies of an exchange."""
+        """The limit for the replies to one client."""
         self.context: Context | None = None
         """The context that the other end has, if known."""
         self.on_stream: Callable[[bytes], None] | None = None
@@ -46,7 +46,7 @@ class Upstream(asyncio.Protocol):
         self._on_closed = on_closed
         self._answered: Answered | None = None
         self._buffer = bytearray()
-        self._at = self._missing = 0
+        self._at = self._missing = self._room = 0
         self._cause = "the connection was lost"
 
     @property
@@ -57,6 +57,7 @@ class Upstream(asyncio.Protocol):
     def send(self, context: Context, data: bytes, count: int, answered: Answered) -> None:
         """Begin an exchange of ``count`` commands. The connection must be open and not busy."""
         self._answered, self._at, self._missing = answered, 0, count
+        self._room = context.reply_bytes_max(self.bytes_max)
         self.write(context, data)
 
     def write(self, context: Context, data: bytes) -> None:
@@ -103,7 +104,7 @@ class Upstream(asyncio.Protocol):
             answered(data, "")
         elif not buffer:
             buffer += data
-        elif len(buffer) > self.bytes_max:
+        elif len(buffer) > self._room:
             self.abort("the replies are above client_output_buffer_limit")
 
     def connection_lost(self, _exc: Exception | None) -> None:

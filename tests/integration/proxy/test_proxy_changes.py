@@ -11,6 +11,7 @@ import redis
 
 from chaos.cluster import wait_until
 from raftkv.admin.resp import encode
+from raftkv.config import Settings
 
 NAMES = [b"name%d" % number for number in range(300)]
 
@@ -225,3 +226,20 @@ def test_a_proxy_without_a_leader_serves_other_shards_but_no_withdrawn_password(
             assert client.call("INCR", there).startswith("CLUSTERDOWN this user has changed")
             assert [client.call(*argv) for argv in (["MULTI"], ["INCR", there], ["EXEC"])][-1].startswith("CLUSTERDOWN")
         assert kept.request("GET", there) == b"2"
+
+
+def test_the_output_limit_applies_to_each_client_of_a_batch(sharded, proxy, other, key):
+    job, default = b"x" * 600_000, Settings().client_output_buffer_limit
+    with ExitStack() as stack:
+        clients = [stack.enter_context(sharded.connect_proxy()) for _ in range(10)]
+        proxy.request("RPUSH", key, *[job] * len(clients))
+        for node in (proxy, other):
+            node.request("CONFIG", "SET", "client_output_buffer_limit", 2**21)
+            stack.callback(node.request, "CONFIG", "SET", "client_output_buffer_limit", default)
+        for client in clients:
+            client.request("LLEN", key)
+        sharded[0].pause(0)  # so that it reads all commands at once
+        for client in clients:
+            client.send(encode(("LPOP", key)))
+        sharded[0].resume(0)
+        assert [client.read() == job for client in clients] == [True] * len(clients)
