@@ -12,6 +12,7 @@ is blocked, a line feed asks to unblock it. RESP ignores a blank line, so one th
 from __future__ import annotations
 
 import struct
+from hashlib import sha256
 from typing import Final
 
 import msgspec
@@ -22,6 +23,8 @@ REQUEST_KEY: Final = "upstream"
 """The member of a tunnel's request that asks for an upstream connection."""
 UNBLOCK: Final = b"\n"
 FRAME_MARK: Final = 0
+SHARED_REPLY_BYTES: Final = 256 * 2**20
+"""The replies to a shared exchange may take this much, even if ``client_output_buffer_limit`` is lower."""
 _HEAD: Final = struct.Struct("!BI")
 
 
@@ -41,6 +44,14 @@ class Context(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the reply to a read also lists the slots that the shard owned at the instant of the read."""
     unrestricted: bool = False
     """Whether the commands are the proxy's own, to which the user's ACL rules do not apply."""
+    shared: bool = False
+    """Whether the commands are those of several clients. The proxy applies the output limit to each of them."""
+    login: bytes = b""
+    """The :func:`login_of` the client, if the proxy's users may be out of date. The shard compares it with its own."""
+
+    def reply_bytes_max(self, limit: int) -> int:
+        """Return the limit for the replies of an exchange, given that for one client."""
+        return max(limit, SHARED_REPLY_BYTES) if self.shared else limit
 
 
 class Sender(msgspec.Struct, frozen=True):
@@ -60,6 +71,12 @@ _DECODER: Final = msgspec.msgpack.Decoder(Context)
 def sender_of(client: Client, consistency: Consistency) -> Sender:
     """Return the client's current state."""
     return Sender(client.user, Context(client.db, client.proto, consistency, client.name, client.address))
+
+
+def login_of(client: Client) -> bytes:
+    """Return a digest of what decides who may log in as the client's user."""
+    user = client.account
+    return sha256(msgspec.msgpack.encode((user.secret, user.nopass, user.passwords))).digest()
 
 
 def encode_frame(context: Context) -> bytes:
