@@ -28,7 +28,7 @@ def is_sharded(endpoint: Endpoint) -> bool:
         if "unknown command" in reply:  # a release without sharding
             return False
         raise ReplyError(reply)
-    return len(reply[reply.index(b"shards") + 1]) > 1
+    return bool(reply[reply.index(b"shards") + 1])  # a restored cluster may list only one
 
 
 def shard_endpoints(endpoint: Endpoint) -> dict[int, Endpoint]:

@@ -8,6 +8,8 @@ import pytest
 
 from chaos.cluster import wait_until
 from chaos.shards import ShardedCluster, slot_of
+from raftkv.admin.endpoint import Endpoint
+from raftkv.admin.shard_hold import is_sharded
 from raftkv.client import RaftKV
 from tests.forks import FORKS
 from tests.ports import free_ports
@@ -188,3 +190,19 @@ def test_a_backup_does_not_need_a_removed_shard_that_still_has_sessions(make_sha
         run("backup", "-p", sharded[0].ports[0], "-o", tmp_path / "backup")
         sharded.heal()
     restore_and_check(tmp_path / "backup", tmp_path / "new", b"first")
+
+
+@pytest.mark.soak
+def test_a_cluster_that_is_restored_with_one_shard_is_still_sharded_for_an_import(make_sharded, tmp_path):
+    old, new = make_sharded(1, spares=1), ShardedCluster(tmp_path / "new", ports=free_ports)
+    assert not is_sharded(Endpoint("127.0.0.1", old[0].ports[0]))
+    old.add(1)
+    old.remove(1)
+    run("backup", "-p", old[0].ports[0], "-o", tmp_path / "backup")
+    new.prepare()
+    restore(tmp_path / "backup", new)
+    try:
+        new.heal()
+        assert is_sharded(Endpoint("127.0.0.1", new[0].ports[0]))
+    finally:
+        new.close()
