@@ -141,7 +141,8 @@ class CatalogControl:
                     )
 
     async def _serve_run(self, order: Run) -> bytes:
-        return encode(await self._replica.commit_group(catalog_group(order)), 2)
+        reply = await self._replica.commit_group(catalog_group(order))
+        return bytes(encode(reply, 2))  # on a follower it is a Raw, which msgspec cannot encode
 
     async def _serve_read_users(self, _request: bool) -> UserTable:
         await self._replica.barrier()
