@@ -1,10 +1,10 @@
 """The cluster topology advertised to clients: the members, and the hash slots that each one serves.
 
-In an unsharded cluster, all slots belong to one Raft group, and any member can serve any key (a follower forwards to the leader). The slot map
-is therefore chosen to suit clients. By default the leader owns every slot and the other members are replicas. Cluster
-clients then connect straight to the leader, and a scan over all masters sees each key once. A node that cannot reach a
-leader advertises itself as the master, and holds requests until there is a leader. The exception is ``redirect =
-moved``, where followers accept no writes.
+In an unsharded cluster, all slots belong to one Raft group, and any member can serve any key (a follower forwards to
+the leader). The slot map is therefore chosen to suit clients. By default the leader owns every slot and the other
+members are replicas. Cluster clients then connect straight to the leader, and a scan over all masters sees each key
+once. A node that cannot reach a leader advertises itself as the master, and holds requests until there is a leader. The
+exception is ``redirect = moved``, where followers accept no writes.
 
 With ``cluster_masters = all``, each voter is a master with an equal, contiguous slot range, and clients spread their
 connections across the voters. The slots of an unreachable member are immediately reassigned to the rest.
