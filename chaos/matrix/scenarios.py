@@ -11,6 +11,7 @@ from chaos.matrix.cells import Scenario
 from chaos.matrix.directories import DirectoryScenario, MoveScenario, SetAsideScenario
 from chaos.matrix.eventual import EventualScenario
 from chaos.matrix.logs import FullDiskScenario, LogScenario
+from chaos.matrix.manifests import ManifestScenario
 from chaos.matrix.nodes import FollowerScenario, SingleNodeScenario
 from chaos.matrix.stores import SnapshotStoreScenario, StateRepairScenario
 
@@ -22,6 +23,7 @@ SCENARIOS: Final[Mapping[str, Callable[[], Scenario]]] = MappingProxyType(
         "state repair": StateRepairScenario,
         "eventual": EventualScenario,
         "archive": ArchiveScenario,
+        "manifest": ManifestScenario,
         "directory": DirectoryScenario,
         "move": MoveScenario,
         "set aside": SetAsideScenario,

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from persistence.directory import write_file
-from persistence.files import OsFiles
+from persistence.files import Files, OsFiles
 from raftkv.errors import InvariantError, RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.machine.shards.directory import Natural, ShardNumber, Slot
@@ -166,12 +166,12 @@ def encode_manifest(manifest: Manifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n"
 
 
-def write_manifest(directory: Path, manifest: Manifest) -> None:
+def write_manifest(directory: Path, manifest: Manifest, files: Files | None = None) -> None:
     """Write the manifest atomically, which completes the backup in ``directory``. Raises RaftKVError."""
-    files = OsFiles()
+    files = files or OsFiles()
     with translate_errors(str(directory)):
         write_file(str(directory), MANIFEST, encode_manifest(manifest), files)
-        files.fsync_dir(str(directory.absolute().parent))
+        files.fsync_dir(str(directory.parent))
 
 
 def read_manifest(path: Path) -> Manifest:

@@ -268,8 +268,8 @@ def test_an_operation_that_a_member_drops_is_found(monkeypatch):
 
 
 def test_a_move_that_loses_deadlines_is_found(monkeypatch):
-    items = transfer._items
-    monkeypatch.setattr(transfer, "_items", lambda table: table.deadlines.clear() or items(table))
+    values = transfer._values
+    monkeypatch.setattr(transfer, "_values", lambda table: table.deadlines.clear() or values(table))
     assert first_failure("sharded")[1].kind in {"a move changed a reply", "a move changed the data"}
 
 

@@ -150,6 +150,7 @@ def test_the_same_seed_gives_the_same_trace_in_any_process(hash_seed):
 
 def test_a_run_leaves_nothing_behind():
     """A search makes thousands of runs in one process."""
+    gc.collect()  # other tests create simulations of their own
     simulate(1, "rejoin")
     simulate(2, "rejoin")
     assert not [simulation for simulation in gc.get_objects() if isinstance(simulation, Simulation)]

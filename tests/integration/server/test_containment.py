@@ -392,9 +392,7 @@ def watching(node, *words):
     return node.connect(("HELLO", 3), ("RAFT.WATCH", "PREFIX", "w", *words))
 
 
-@pytest.mark.parametrize(
-    "target", ["machine.changes:ChangeCollector._record", "server.watch.service:_changes_by_watcher"]
-)
+@pytest.mark.parametrize("target", ["machine.changes:ChangeCollector._record", "server.watch.service:_by_watcher"])
 def test_a_watch_that_misses_a_change_ends_before_the_gap(leader, target):
     watcher = watching(leader)
     with leader.bug("listener", target, "w2"):

@@ -52,7 +52,7 @@ LEAST_ROLE = {
         watch xgroup|help xinfo|consumers xinfo|groups xinfo|help xinfo|stream xlen xpending xrange xread xrevrange
         zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex zrangebyscore zrank
         zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion
-        raft.quarantine|help raft.quarantine|list
+        raft.quarantine|help raft.quarantine|list cluster|myshardid raft.shards|help raft.shards|status raft.slots
         json.arrindex json.arrlen json.debug|help json.debug|memory json.find json.get json.index|help json.index|list
         json.mget json.objkeys json.objlen json.resp json.strlen json.type
     """,
@@ -83,6 +83,7 @@ LEAST_ROLE = {
         raft.promote raft.remove raft.snapshot raft.transfer replconf restore save script|flush slowlog|get slowlog|len
         slowlog|reset swapdb sync
         raft.abort raft.quarantine|clear raft.repair raft.verify
+        raft.backup|hold raft.shards|add raft.shards|cancel raft.shards|move raft.shards|rebalance raft.shards|remove
     """,
 }
 """The least privileged role that may run each command. Roles listed later may run it too."""
