@@ -101,7 +101,7 @@ QUIET_S = 0.05
 
 
 class Generator:
-    """Generates random command sequences. MIGRATE and RAFT.ADD get only the ports of the member ``other``."""
+    """Generates random command sequences. Commands that connect get only the ports of the member ``other``."""
 
     def __init__(self, seed, other):
         self._rng, self._other = Random(seed), other
@@ -109,7 +109,9 @@ class Generator:
             command.full_name for command in COMMANDS if re.search(r"(?i)host|port|addr|url", command.syntax)
         }
         # CLIENT KILL only compares addresses.
-        assert with_address == {"MIGRATE", "RAFT.ADD", "CLIENT KILL"}, "confine the new command before it is fuzzed"
+        assert with_address == {"MIGRATE", "RAFT.ADD", "RAFT.SHARDS ADD", "CLIENT KILL"}, (
+            "confine the new command before it is fuzzed"
+        )
 
     def sequence(self, command):
         rng = self._rng
@@ -134,6 +136,8 @@ class Generator:
             return ["127.0.0.1", self._other.client_port, *words[2:]]
         if name == "RAFT.ADD":
             return [words[0] if words else "k", f"127.0.0.1:{self._other.peer_port}", *words[2:]]
+        if name == "RAFT.SHARDS ADD":
+            return [*[*words, "k", "k"][:2], f"127.0.0.1:{self._other.peer_port}", *words[3:]]
         if name == "RAFT.REMOVE":
             return [word for word in words if word not in PLAUSIBLE["member"]]
         return words

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import socketserver
 import threading
@@ -12,14 +13,22 @@ import pytest
 import typer.main
 from typer.testing import CliRunner
 
-from raftkv.admin import endpoint
+from raftkv.admin import endpoint, shards
 from raftkv.cli.app import app
 
 TLS = {"--tls", "--cacert", "--cert", "--key", "--insecure"}
 SHARED = {"--address", "--host", "-h", "--port", "-p", "--user", "--pass", "-a", "--timeout", *TLS}
 OTHERS = {"server", "dev", "toxiproxy", "chaos run"}
 """Subcommands that listen, or that take a list of nodes, and so lack the shared options."""
-ARGUMENTS = {"cli": "get k", "ctl": "get k", "backup": "-o out", "import": "in.rdb"}
+ARGUMENTS = {
+    "cli": "get k",
+    "ctl": "get k",
+    "backup": "-o out",
+    "import": "in.rdb",
+    "shards add": "{address}",
+    "shards move": "0 1",
+    "shards remove": "1",
+}
 
 
 def walk(command, path=()):
@@ -79,11 +88,18 @@ def test_all_have_the_same_options():
     ],
 )
 def test_a_failure_is_one_line(name, options, explanation, ports, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=count(step=10).__next__, sleep=lambda _s: None))
+    for module, step_s in ((endpoint, 10), (shards, 0.01 if "--timeout" in options else 2)):
+        clock = SimpleNamespace(monotonic=count(step=step_s).__next__, sleep=lambda _s: None)
+        monkeypatch.setattr(module, "time", clock)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "in.rdb").write_bytes(b"REDIS0004\xff")
     required = " ".join("x" for param in COMMANDS[name].params if param.required)
-    words = [*options.format(**ports).split(), *ARGUMENTS.get(name, required).split()]
+    # `shards add` first connects to its argument, which therefore gets the same fault. Its parser refuses a..b,
+    # but a label of 64 characters also fails before any DNS query.
+    address = ("a" * 64 + ":" if "a..b" in options else "127.0.0.1:") + re.search(r"\{\w+\}", options)[0].format(
+        **ports
+    )
+    words = [*options.format(**ports).split(), *ARGUMENTS.get(name, required).format(address=address).split()]
     with pytest.raises(SystemExit) as ended:
         ROOT.main([*name.split(), *words])
     out, err = capsys.readouterr()

@@ -84,6 +84,7 @@ def node():
         recovery=recovery,
         archiver=None,
         eventual=None,
+        shards=SimpleNamespace(enabled=False),
         integrity=SimpleNamespace(verified_age_s=1.0, digest_cpu_s=0.5, unresolved="", repairing=False, bad_values=[]),
         tls=SimpleNamespace(expiry={}, reload_error="", refusals={}),
     )
