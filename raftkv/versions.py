@@ -28,7 +28,9 @@ V8: Final = 8
 """Values on disk: the ``tier`` memory policy, and a state digest that does not read such values. Redis 8's commands."""
 V9: Final = 9
 """History, branches, hooks, schemas, plugins and learned eviction."""
-LATEST: Final = V9
+V10: Final = 10
+"""Incarnation IDs, explicit rights in log entries, one work budget per request, and JavaScript's schema patterns."""
+LATEST: Final = V10
 """The highest version that this build supports."""
 
 

@@ -16,9 +16,10 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 FIRST: Final = "7ed8c9e"
 SECOND: Final = "412f4ba"
 BEFORE_SHARDING: Final = "48e4fec"
-PREVIOUS: Final = "455ef4b"
+BEFORE_TIERING: Final = "455ef4b"
+PREVIOUS: Final = "61f1494d"
 CURRENT: Final = "current"
-SUPPORTS: Final = {FIRST: 1, SECOND: 3, BEFORE_SHARDING: 6, PREVIOUS: 7}
+SUPPORTS: Final = {FIRST: 1, SECOND: 3, BEFORE_SHARDING: 6, BEFORE_TIERING: 7, PREVIOUS: 9}
 """The highest cluster version of each release."""
 USE_RELEASE: Final = """
 import gc, sys

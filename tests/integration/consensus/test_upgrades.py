@@ -16,7 +16,7 @@ from raftkv.errors import RaftKVError
 from raftkv.versions import LATEST
 from tests.forks import FORKS
 from tests.integration.load_checks import both_paces, check_load
-from tests.integration.releases import CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
+from tests.integration.releases import BEFORE_TIERING, CURRENT, FIRST, PREVIOUS, SECOND, SUPPORTS
 from tests.integration.web import serving
 
 EXTEND = "a4e8783852e6b949f9ef3a97212805108459a890"
@@ -87,7 +87,7 @@ def check_refusals(db, remedy):
     assert db.exists("in-multi", "bits", "s") == 0
 
 
-@pytest.mark.parametrize("release", [SECOND, PREVIOUS])
+@pytest.mark.parametrize("release", [SECOND, BEFORE_TIERING, PREVIOUS])
 @both_paces
 def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, load_on, client, release):
     cluster = releases.found(make_cluster(start=False), release)
@@ -97,8 +97,9 @@ def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, l
     assert client(cluster, 1).execute_command("JSON.SET", "document", "$", "1")
     assert version(cluster, 0) == SUPPORTS[release]
     lead(cluster, 1)
-    with pytest.raises(redis.ResponseError, match=r"HSETEX needs cluster version 8.*Upgrade n2"):
-        client(cluster, 0).execute_command("HSETEX", "hash", "FIELDS", 1, "field", "value")
+    if release != PREVIOUS:
+        with pytest.raises(redis.ResponseError, match=r"HSETEX needs cluster version 8.*Upgrade n2"):
+            client(cluster, 0).execute_command("HSETEX", "hash", "FIELDS", 1, "field", "value")
     client(cluster, 0).save()
     releases.restart(cluster, 0, release)
     for place in range(3):
@@ -110,7 +111,7 @@ def test_a_rolling_upgrade_under_load_after_a_rollback(make_cluster, releases, l
 
 @pytest.mark.soak
 def test_a_follower_refuses_what_is_too_new_although_the_leader_knows_it(make_cluster, releases, client):
-    cluster = releases.found(make_cluster(start=False), PREVIOUS)
+    cluster = releases.found(make_cluster(start=False), BEFORE_TIERING)
     releases.restart(cluster, 0, CURRENT)
     releases.restart(cluster, 1, CURRENT)
     lead(cluster, 0)
