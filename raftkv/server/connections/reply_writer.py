@@ -22,7 +22,7 @@ MAX_COALESCED_BYTES: Final = 1 << 16
 class ReplyWriter(asyncio.Protocol):
     """The output half of a connection."""
 
-    __slots__ = ("_coalesced", "client", "node", "state", "transport")
+    __slots__ = ("_coalesced", "client", "is_over_limit", "node", "reply_limit", "state", "transport")
 
     transport: asyncio.Transport
     client: Client
@@ -30,6 +30,10 @@ class ReplyWriter(asyncio.Protocol):
     def __init__(self, node: ConnectionHost) -> None:
         self.node = node
         self.state: ConnectionState = READY
+        self.reply_limit: int | None = None
+        """A limit below ``client_output_buffer_limit``, which a client within this process sets for itself."""
+        self.is_over_limit = False
+        """Whether the connection was closed because its replies were too large."""
         self._coalesced: bytearray | None = None
         """Output being coalesced: slow-path replies, or this loop iteration's push messages and any output
         after them.
@@ -126,7 +130,7 @@ class ReplyWriter(asyncio.Protocol):
     @property
     def max_reply_bytes(self) -> int:
         """The maximum size of the replies to one request, in bytes."""
-        return self.node.settings.client_output_buffer_limit
+        return self.reply_limit or self.node.settings.client_output_buffer_limit
 
     def check_replies(self, result: EncodedReplies) -> bytes:
         """Add the error replies in ``result`` to the statistics, and return the encoded replies.
@@ -148,6 +152,11 @@ class ReplyWriter(asyncio.Protocol):
         self._disconnect_over_limit(self.transport.get_write_buffer_size())
 
     def _disconnect_over_limit(self, size: int) -> None:
+        self.is_over_limit = True
+        if self.reply_limit:  # no setting is exceeded, and the client reports the error
+            self._mark_closed()
+            self.transport.abort()
+            return
         self._disconnect(
             "client disconnected: its unread replies are above client_output_buffer_limit", size, self.max_reply_bytes
         )
