@@ -156,8 +156,8 @@ def find_hook(ctx: Context, kind: str, name: bytes) -> Hook | None:
     return None if table is None else table.hooks.get((ctx.db_index, kind, name))
 
 
-def put_hook(ctx: Context, hook: Hook) -> None:
-    """Add a hook to the selected database, in place of any with its kind and name. Raises CommandError."""
+def check_limits(ctx: Context, hook: Hook) -> None:
+    """Raise CommandError if the selected database cannot take a hook of this kind, name and pattern."""
     others = [other for other in list_hooks(ctx, hook.kind) if other.name != hook.name]
     if not 0 < len(hook.name) <= NAME_BYTES_MAX:
         raise CommandError(f"the name of a {hook.kind} must have 1 to {NAME_BYTES_MAX} bytes")
@@ -165,6 +165,11 @@ def put_hook(ctx: Context, hook: Hook) -> None:
         raise CommandError(f"the pattern of a {hook.kind} can have at most {PATTERN_BYTES_MAX} bytes")
     if len(others) >= HOOKS_MAX:
         raise CommandError(f"a database can have at most {HOOKS_MAX} {hook.kind}s; use patterns that cover more keys")
+
+
+def put_hook(ctx: Context, hook: Hook) -> None:
+    """Add a hook to the selected database, in place of any with its kind and name. Raises CommandError."""
+    check_limits(ctx, hook)
     if hook.kind != LUA:
         validator_of(hook)
     table = HookTable.attach(ctx.keyspace)
