@@ -174,6 +174,7 @@ class Replicas:
                 check_equal("the follower replies differently", reply, _encoded(group, result, proto))
         self._tier.forget_reads(expected=_prefetched(self.tiered, entry))
         self.tiered.tier_turn_bytes = 0 if index % 4 == 1 else 1 << 30  # spilling at once hides what was not prefetched
+        self.tiered.keyspace.loads.allowance = self.tiered.tier_turn_bytes
         self.tiered.observe(self._notifier, wanted=index % 3 == 0)
         check_equal("a tiered replica replies differently", expected, _apply_as_leader(self.tiered, step, entry, proto))
         self.keys_missed = self._tier.keys_read()

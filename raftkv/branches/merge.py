@@ -15,14 +15,17 @@ from raftkv.branches.changes import DELETED, WORK_MAX, Comparison
 from raftkv.branches.table import Branch
 from raftkv.commands.args import printable_arg
 from raftkv.commands.registry import Context
-from raftkv.commands.write_sets import KeyWrite, write_all
+from raftkv.commands.write_sets import KeyWrite, write_all, write_steps
 from raftkv.errors import CommandError
 from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import V10
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes that one merge writes and replaces. It affects how the log replays."""
+PARTIAL_STEPS_MAX: Final = 50_000_000
+"""The work that a partial merge may cause from cluster version 10: half of what a command's hooks may spend."""
 _CONFLICTS_NAMED: Final = 10
 
 
@@ -53,7 +56,7 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     Raises CommandError, with nothing changed.
     """
     header, base = branch
-    plan = Plan() if base.count > WORK_MAX and not partial else _plan(ctx, branch, strategy)
+    plan = Plan() if base.count > WORK_MAX and not partial else _plan(ctx, branch, strategy, partial=partial)
     if len(plan.keys) < base.count and not partial:
         raise CommandError(
             f"{header} has too many changes for one atomic merge: it wrote {base.count} keys, and the limit is "
@@ -69,10 +72,11 @@ def merge(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: b
     return plan
 
 
-def _plan(ctx: Context, branch: Branch, strategy: Strategy | None) -> Plan:
+def _plan(ctx: Context, branch: Branch, strategy: Strategy | None, *, partial: bool) -> Plan:
     """Plan the merge of as many keys as the limits allow. The first key is always included, however large it is."""
     sides, plan = Comparison(ctx.keyspace, branch.header), Plan()
-    work = size = 0
+    work = size = steps = 0
+    is_paced = partial and ctx.version >= V10
     for key, kept in (row for _, rows in branch.base.by_slot() for row in rows):
         work += sides.work(key)
         if work > WORK_MAX and plan.keys:
@@ -82,7 +86,11 @@ def _plan(ctx: Context, branch: Branch, strategy: Strategy | None) -> Plan:
             size += total_bytes(key, sides.branch.raw(key)) + total_bytes(key, sides.parent.raw(key))
             if size > BYTES_MAX and plan.keys:
                 break
-            plan.writes.append(KeyWrite(key) if change.kind == DELETED else _copy_of(sides.branch, key))
+            write = KeyWrite(key) if change.kind == DELETED else _copy_of(sides.branch, key)
+            steps += write_steps(ctx, branch.header.parent, write) if is_paced else 0
+            if steps > PARTIAL_STEPS_MAX and plan.keys:
+                break
+            plan.writes.append(write)
             plan.kinds[change.kind] += 1
         if change is not None and change.is_conflict:
             plan.conflicts.append(key)

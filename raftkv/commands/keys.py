@@ -191,6 +191,7 @@ def _transfer(ctx: Context, key: bytes, target: Database, new_key: bytes) -> Non
         Compactor(ctx.keyspace, source).rename(key, value, new_key if target is source else None)
     source.delete(key)
     target.set(new_key, value)
+    ctx.keyspace.loads.moved(source, key, target, new_key)
     if at_ms is not None:
         target.set_expiry(new_key, at_ms)
 

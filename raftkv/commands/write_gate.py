@@ -26,6 +26,10 @@ class WriteGate(Protocol):
         """Raise CommandError if the running command, which declares ``checks_writes``, may not make ``writes``."""
         ...
 
+    def steps_of(self, ctx: Context, db_index: int, write: KeyWrite) -> int:
+        """Return the steps to reserve for checking ``write`` and reacting to it."""
+        ...
+
     def check_transaction(self, ctx: Context, commands: Sequence[Argv]) -> None:
         """Raise CommandError if a command of a transaction would be refused, so that none of them should run."""
         ...

@@ -10,9 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.registry import Context
+from raftkv.store.keyspace import Database
 from raftkv.store.sizes import total_bytes
 from raftkv.store.value_types.registry import value_type_of
+from raftkv.versions import V10
 
 
 class KeyWrite(NamedTuple):
@@ -23,6 +26,17 @@ class KeyWrite(NamedTuple):
     """A value that nothing else refers to, or None to delete the key."""
     expire_at_ms: int | None = None
     """A deadline in the future, or None for no TTL."""
+
+
+def write_steps(ctx: Context, db_index: int, write: KeyWrite) -> int:
+    """Return the work that a write causes in indexes, schemas and hooks, for a command that sizes its own batches."""
+    gate = ctx.keyspace.write_gate
+    steps = _index_steps(ctx.keyspace.databases[db_index], write)
+    return steps if gate is None else steps + int(gate.steps_of(ctx, db_index, write))
+
+
+def _index_steps(db: Database, write: KeyWrite) -> int:
+    return IndexCost(db, [write.key]).steps(lambda _key: write.value) if has_search_indexes(db) else 0
 
 
 def check_writes(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
@@ -39,6 +53,8 @@ def write_all(ctx: Context, db_index: int, writes: Sequence[KeyWrite]) -> None:
     check_writes(ctx, db_index, writes)
     keyspace = ctx.keyspace
     db = keyspace.databases[db_index]
+    if ctx.in_script and ctx.version >= V10:
+        ctx.examined += sum([_index_steps(db, write) for write in writes])
     for key, value, expire_at_ms in writes:
         ctx.added_bytes += total_bytes(key, value) - total_bytes(key, db.raw(key))
         if value is None:

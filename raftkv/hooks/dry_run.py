@@ -5,7 +5,8 @@ So a check sees the result of APPEND, RENAME or RESTORE without knowing these co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 
 from raftkv.commands.registry import Argv, Command, Context, lookup
@@ -14,13 +15,14 @@ from raftkv.commands.write_sets import KeyWrite
 from raftkv.hooks.arguments import key_modes
 from raftkv.hooks.hook import HookIndex
 from raftkv.hooks.limits import Budget
+from raftkv.store.cold import is_cold
 from raftkv.store.key_filter import Claim, KeyCallback, KeyFilter
 from raftkv.store.keyspace import DATABASES, Keyspace
 from raftkv.store.scratch import SparseDatabase, scratch_keyspace
 from raftkv.store.sizes import freeing_work
 from raftkv.store.value_types.registry import known_type_of, value_type_of
 
-_KEYSPACE_STEPS: Final = 8000
+KEYSPACE_STEPS: Final = 8000
 _KEY_STEPS: Final = 300
 _COPY_STEPS: Final = 1600
 """The steps to copy and then change a value, for each unit of :func:`freeing_work` (32 elements)."""
@@ -52,7 +54,7 @@ class Copies:
     """A scratch keyspace that holds some keys of the real one, and a context for running commands in it."""
 
     def __init__(self, ctx: Context, checks: HookIndex, budget: Budget) -> None:
-        budget.admit(_KEYSPACE_STEPS)
+        budget.admit(KEYSPACE_STEPS)
         self._source, self._budget = ctx.keyspace, budget
         self._added: set[KeyRef] = set()
         self.ctx = ctx.fork(_empty_like(ctx.keyspace, ctx.db_index))
@@ -61,6 +63,12 @@ class Copies:
         """That of the last command."""
         self._checks, self._changed = checks, changed
         self._report: KeyCallback = lambda database, key: changed.setdefault((database, key))
+
+    def close(self) -> None:
+        """Free the copies now, because a keyspace has reference cycles and would wait for the garbage collector."""
+        for database in self.ctx.keyspace.databases:
+            if type(database) is SparseDatabase:
+                database.drop_values()
 
     def add(self, keys: Sequence[tuple[KeyRef, str]]) -> None:
         """Copy the keys that have not been added yet. Only the values of RW keys are cloned. Raises CommandError."""
@@ -81,8 +89,8 @@ class Copies:
                 continue
             if key_ref in edited:
                 self._budget.admit(_COPY_STEPS * freeing_work(source.stored(key)))
-            value = source.raw(key)
-            target.set(key, value_type_of(value).clone(value) if key_ref in edited else value)
+            value = source.stored(key)  # a stub is as good as a copy, and is loaded only if a command needs it
+            target.set(key, value_type_of(value).clone(value) if key_ref in edited and not is_cold(value) else value)
             if (at_ms := source.expire_at(key)) is not None:
                 target.set_expiry(key, at_ms)
 
@@ -92,15 +100,17 @@ class Copies:
         lookup(argv).function(self.ctx, argv)
 
 
-def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budget: Budget) -> Outcome | None:
-    """Return the outcome of a command, or None if it cannot change a key that has checks. Raises its CommandError."""
+@contextmanager
+def dry_run(ctx: Context, command: Command, argv: Argv, checks: HookIndex, budget: Budget) -> Iterator[Outcome | None]:
+    """Yield the outcome of a command, or None if it cannot change a key that has checks. Raises its CommandError."""
     keys = footprint(ctx, command, argv)
     if not any(mode != "RO" and checks.find(*key_ref) for key_ref, mode in keys):
-        return None
-    copies = Copies(ctx, checks, budget)
-    copies.add(keys)
-    copies.run(argv)
-    return copies.outcome
+        yield None
+        return
+    with closing(Copies(ctx, checks, budget)) as copies:
+        copies.add(keys)
+        copies.run(argv)
+        yield copies.outcome
 
 
 def outcome_of(ctx: Context, database: int, writes: Sequence[KeyWrite], checks: HookIndex) -> Outcome:
@@ -119,4 +129,5 @@ def outcome_of(ctx: Context, database: int, writes: Sequence[KeyWrite], checks: 
 def _empty_like(keyspace: Keyspace, database: int) -> Keyspace:
     scratch = scratch_keyspace(database, keyspace.now_ms)
     scratch.snapshot_version, scratch.slot_states = keyspace.snapshot_version, keyspace.slot_states
+    scratch.loads.allowance = keyspace.loads.allowance
     return scratch

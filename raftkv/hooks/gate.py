@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -27,10 +28,10 @@ from raftkv.commands.write_sets import KeyWrite
 from raftkv.errors import CommandError
 from raftkv.hooks.arguments import as_executed, key_modes, key_spans
 from raftkv.hooks.checks import violation, why_unchecked
-from raftkv.hooks.dry_run import Outcome, dry_run, outcome_of
+from raftkv.hooks.dry_run import KEYSPACE_STEPS, Copies, Outcome, dry_run, outcome_of
 from raftkv.hooks.failures import FailureLog
 from raftkv.hooks.hook import AFTER, BEFORE, CHECK, LUA, Hook, HookIndex, RejectedError
-from raftkv.hooks.limits import CHAIN_STEPS_MAX, DEPTH_MAX, Budget
+from raftkv.hooks.limits import CALL_STEPS_MAX, CHAIN_STEPS_MAX, DEPTH_MAX, Budget
 from raftkv.hooks.lua import LuaCalls, ReadCallback
 from raftkv.hooks.transactions import Trial
 from raftkv.protocol.replies import Reply
@@ -112,7 +113,7 @@ class HookGate:
             if is_undo:
                 self._report_violation(ctx, command, argv)
             else:
-                self._check(ctx, dry_run(ctx, command, argv, self._checks, self._budget))
+                self._check_command(ctx, command, argv)
         expired = _expired_keys(ctx, command, argv) if ctx.db_index in self._after.prefixes else ()
         changed: dict[KeyRef, None] = {}
         self._changed = changed
@@ -139,7 +140,10 @@ class HookGate:
         if not any(word.startswith(self._refusable) for argv in commands for word in argv[1:]):
             return
         self._budget.spent = 0
-        trial = Trial(ctx, commands, self._checks, self._budget)
+        with closing(Copies(ctx, self._checks, self._budget)) as copies:
+            self._run_trial(Trial(ctx, commands, self._checks, copies))
+
+    def _run_trial(self, trial: Trial) -> None:
         inner = trial.copies.ctx
         for at, (inner.db_index, command, sent, _) in enumerate(trial.steps):
             try:
@@ -180,10 +184,26 @@ class HookGate:
         if db_index in self._checks.prefixes:
             self._check(ctx, outcome_of(ctx, db_index, writes, self._checks))
 
+    def steps_of(self, ctx: Context, db_index: int, write: KeyWrite) -> int:
+        steps = CALL_STEPS_MAX * len(self._after.find(db_index, write.key))
+        if self._checks.find(db_index, write.key):
+            budget, self._budget = self._budget, Budget()
+            try:
+                with suppress(CommandError):  # the write itself will report it
+                    self.check_writes(ctx, db_index, [write])
+                steps += KEYSPACE_STEPS + 2 * self._budget.spent  # this run of the checks, and the real one
+            finally:
+                self._budget = budget
+        return steps
+
+    def _check_command(self, ctx: Context, command: Command, argv: Argv) -> None:
+        with dry_run(ctx, command, argv, self._checks, self._budget) as outcome:
+            self._check(ctx, outcome)
+
     def _report_violation(self, ctx: Context, command: Command, argv: Argv) -> None:
         """Check a command that puts an undelivered element back. Refusing it would lose the element."""
         try:
-            self._check(ctx, dry_run(ctx, command, argv, self._checks, self._budget))
+            self._check_command(ctx, command, argv)
         except RejectedError as error:
             kept = CommandError(f"an undelivered element was put back although {error.message}")
             self._failures.add(ctx, ctx.db_index, error.hook, error.key, argv, kept)

@@ -17,7 +17,6 @@ from raftkv.commands.traits import KeyRef
 from raftkv.errors import CommandError
 from raftkv.hooks.dry_run import Copies, footprint
 from raftkv.hooks.hook import HookIndex
-from raftkv.hooks.limits import Budget
 from raftkv.store.keyspace import DATABASES
 
 
@@ -52,7 +51,7 @@ def _steps(ctx: Context, commands: Sequence[Argv]) -> Iterator[Step]:
 class Trial:
     """The writes of a transaction, and copies of the keys on which the verdicts of checks depend."""
 
-    def __init__(self, ctx: Context, commands: Sequence[Argv], checks: HookIndex, budget: Budget) -> None:
+    def __init__(self, ctx: Context, commands: Sequence[Argv], checks: HookIndex, copies: Copies) -> None:
         self.steps = [*_steps(ctx, commands)]
         self.is_undecided = False
         """Whether a BEFORE hook has needed data that the trial lacks, so that its result means nothing."""
@@ -63,7 +62,7 @@ class Trial:
                 self._needed.add(at)
                 used.update(key_ref for key_ref, _ in step.keys)
         self._unknown: set[KeyRef] = set()
-        self.copies = Copies(ctx, checks, budget)
+        self.copies = copies
         self.copies.add([found for at in sorted(self._needed) for found in self.steps[at].keys])
 
     def run(self, at: int, argv: Argv) -> bool:

@@ -22,6 +22,7 @@ from raftkv.fast import ColdValue, parse
 from raftkv.machine.batch import FORWARDED, ORDER, PLAIN, TXN, WAITING, Group, commands_in, groups, groups_in
 from raftkv.machine.components import ReadsKeys
 from raftkv.machine.idempotency import RECEIPTS
+from raftkv.store.cold_memory import loaded_bytes
 from raftkv.store.keyspace import DATABASES
 
 if TYPE_CHECKING:
@@ -69,6 +70,12 @@ class ColdKeys:
     def stubs(self) -> list[ColdValue]:
         """Return the stubs, in the order in which they were found within each database."""
         return [stub for found in self._by_database.values() for stub in found.values()]
+
+    def exceeded_limit(self) -> int:
+        """Return the limit on what one command may load if these values exceed it, or else 0."""
+        stubs = self.stubs()
+        limit: int = stubs[0].store.request_bytes_max if stubs else 0
+        return limit if sum(map(loaded_bytes, stubs)) > limit else 0
 
     def install(self, records: Mapping[ColdValue, bytes]) -> None:
         """Replace the stubs that are still in place, and whose records are given, by their values."""

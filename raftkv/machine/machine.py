@@ -219,7 +219,8 @@ class StateMachine:
             stepper = runner.stepper = self._stepper(entry, aborted, on_step)
         self._ordinal = -1
         if self.spills and self.tier is not None:
-            keyspace.loaded_bytes, runner.after_command = 0, self._limit_loads
+            keyspace.loads.reset()
+            runner.after_command = self._limit_loads
         try:
             results = self._apply_entry(entry, found)
         except ColdReadError:
@@ -235,8 +236,8 @@ class StateMachine:
 
     def _limit_loads(self) -> None:
         """Keep an entry that touches many cold values from having them all in memory at once."""
-        if self.tier is not None and self.keyspace.loaded_bytes > self.tier_turn_bytes:
-            self.keyspace.loaded_bytes = 0
+        if self.tier is not None and self.keyspace.loads.total_bytes > self.tier_turn_bytes:
+            self.keyspace.loads.reset()
             self.tier.after_entry(self)
 
     @property
@@ -501,6 +502,8 @@ class StateMachine:
         keyspace.now_ms = now_ms if now_ms > self.stamp_ms else self.stamp_ms  # noqa: FURB136 -- cheaper than max()
         keyspace.observed_expiry_ms = 0
         keyspace.local = True
+        if keyspace.loads.total_bytes:
+            keyspace.loads.reset()
         context = Context(keyspace, 0, self.index, rng, None if self.runner.refusal is None else self.runner)
         context.on_denied, context.monitor, context.on_caught_error = self.refused, self.monitor, self.on_caught_error
         return context

@@ -10,6 +10,7 @@ The store is disposable. The log and the snapshots are the only durable state, a
 from __future__ import annotations
 
 import errno
+import sys
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -114,6 +115,10 @@ class ColdStore(ColdTotals):
         self.on_failure = on_failure
         self.read_ahead: Callable[[Sequence[int]], object] | None = None
         """If set, as in a forked child, :func:`in_batches` calls it with the records that will be read soon."""
+        self.request_bytes_max = sys.maxsize
+        """The most memory that the cold values of one command may take at once."""
+        self.wait: Callable[[], object] | None = None
+        """Called when a command needs room and the engine is behind. If None, the values stay in memory."""
         self.reads = self.writes = 0
         """The number of records read and written."""
         self.loads_begun = self.loads_ended = 0

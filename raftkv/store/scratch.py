@@ -18,6 +18,10 @@ class SparseDatabase(Database):
         self._buckets = cast("list[dict[bytes, Any]]", defaultdict(dict))
         self._dirty = bytearray(SLOTS)
 
+    def drop_values(self) -> None:
+        """Free the values of a database that is no longer used."""
+        self._buckets.clear()
+
 
 def scratch_keyspace(db_index: int, now_ms: int) -> Keyspace:
     """Return an empty keyspace whose clock shows ``now_ms``.

@@ -6,6 +6,7 @@ with a seed that finds its bug.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -68,7 +69,7 @@ def forgets_the_written_keys_in_snapshots(records, branches):
 
 # ------------------------------------------------------------------ hooks and schemas
 def checks_no_command_of_a_script(dry_run, ctx, *args):
-    return None if ctx.in_script else dry_run(ctx, *args)
+    return nullcontext() if ctx.in_script else dry_run(ctx, *args)
 
 
 def checks_no_merge_or_revert(*_):

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from raftkv.commands.args import parse_int
 from raftkv.commands.costs import DEFAULT_COST, JSON_WORK_STEPS, PUBLISH_STEPS, no_cost, size_of
+from raftkv.commands.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.json.compat import documents_allowed
 from raftkv.commands.registry import TABLE, Argv, Command, Context
-from raftkv.commands.scripts.index_costs import IndexCost, has_search_indexes
 from raftkv.commands.scripts.script_slot import ScriptSlot, without_redirect
 from raftkv.commands.traits import Cost, ExecutedCommand
 from raftkv.commands.write_gate import WriteGate
@@ -213,7 +213,7 @@ class ScriptRuntime:
             try:
                 return self._execute(function, argv, cost, writes=True)
             finally:
-                self.engine.charge(indexing.steps())
+                self.engine.charge(indexing.steps(ctx.db.raw))
         return self._execute(function, argv, cost, writes=writes)
 
     def _execute(

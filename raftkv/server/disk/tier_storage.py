@@ -25,6 +25,8 @@ EXIT_UNSUPPORTED: Final = 2
 STALL_RETRY_S: Final = 0.005
 ENGINE_SHARE: Final = 8
 """The engine's write buffers take at most this fraction of ``maxmemory``."""
+REQUEST_SHARE: Final = 8
+"""One command may hold this fraction of the machine's memory in cold values. Its result or reply takes as much again."""
 REBUILD_SHARE: Final = 8
 """A state that is being rebuilt beside the live one keeps this fraction of ``maxmemory`` in memory."""
 
@@ -69,6 +71,7 @@ class TierStorage:
                 self.wait_closed()
                 engine = RocksEngine(self.settings.tier_path, self.settings.tier_compression, limit // ENGINE_SHARE)
                 store = ColdStore(engine, exit_for_damaged_tier)
+                store.request_bytes_max, store.wait = self.available // REQUEST_SHARE, _StallWait()
                 self._stop_sharing = share_with_children(store, engine)
                 self.engine, self.store = engine, store
                 self.on_opened()

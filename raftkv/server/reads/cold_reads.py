@@ -181,6 +181,8 @@ class ColdReads:
         missing = [stub for stub in keys.stubs() if stub not in wait.records]
         if not missing or wait.rounds == ROUNDS_MAX:
             return False
+        if keys.exceeded_limit():
+            return False  # the commands load the values one by one, and are refused if they keep too many
         wait.rounds += 1
         self._fetch(wait, missing, 1)
         if wait.request.client is not None:

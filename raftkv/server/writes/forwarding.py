@@ -42,6 +42,7 @@ from raftkv.server.writes.forward_protocol import (
 from raftkv.server.writes.forward_receiver import ForwardReceiver, is_remote
 from raftkv.server.writes.forward_session import ForwardSession, no_leader_in_time
 from raftkv.server.writes.proposer import ENTRY_COMMANDS_MAX, Proposer, too_large
+from raftkv.server.writes.screening import screen_cold_values
 from raftkv.util.clock import Clock
 from raftkv.versions import V4
 
@@ -121,6 +122,13 @@ class Forwarder(Component):
     # ------------------------------------------------------------ queueing
     def submit(self, request: PendingRequest) -> None:
         """Send a write to the leader, whichever node that is."""
+        if self._machine.spills:
+            for kept in screen_cold_values(request, self._machine):
+                self._route(kept)
+        else:
+            self._route(request)
+
+    def _route(self, request: PendingRequest) -> None:
         if not (self._outbox or self._returned):
             if self._raft.is_leader and not (self._held or self._session.pending):
                 self._proposer.add(request)

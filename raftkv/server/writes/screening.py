@@ -1,6 +1,6 @@
-"""Refuses commands that are too new for the current cluster version, before they reach the Raft log.
+"""Refuses commands that are too new for the cluster version, or need too many cold values, before they reach the log.
 
-A transaction with such a command is refused as a whole. In a pipeline only the commands that are too new get the error;
+A transaction with such a command is refused as a whole. In a pipeline only those commands get the error;
 the others run. Other requests are not affected.
 """
 
@@ -8,15 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from raftkv.commands.registry import TABLE, Command
+from raftkv.access.scripts import unwrap_script
+from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import scan, split_replies
-from raftkv.machine.batch import MODES, WAITING, Group, commands_in
+from raftkv.machine.batch import MODES, PLAIN, TXN, WAITING, Group, commands_in
 from raftkv.machine.blocked_clients import ASK
+from raftkv.machine.cold_keys import ColdKeys
+from raftkv.machine.machine import StateMachine
 from raftkv.machine.required_versions import VersionRequirement, command_requirement, group_requirement
 from raftkv.protocol.encoder import encode, encode_commands
 from raftkv.protocol.replies import Reply
 from raftkv.server.client_state import PendingRequest
+from raftkv.store.database.loads import too_much_cold_data
 from raftkv.versions import LATEST
 
 
@@ -48,6 +52,46 @@ def _screen_one(
         return None
     needs = map(command_requirement, request.commands)
     refused = {index: refusal(need) for index, need in enumerate(needs) if need.version > version}
+    return _without(request, refused)
+
+
+def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[PendingRequest]:
+    """Return what may enter the log of ``request``, and refuse the commands whose cold values would not fit in memory.
+
+    Apply cannot refuse them, because each replica has other cold values.
+    """
+    group = request.group
+    if group is not None and (group.kind not in {PLAIN, TXN} or group.run is not None):
+        return [request]  # a session's request may be the retry of one that was applied
+    if not _exceeded_limit(machine, request.database, request.raw or encode_commands(request.commands)):
+        return [request]
+    kept = []
+    for part in request.split():
+        refused: dict[int, RaftKVError] = {
+            at: too_much_cold_data(limit)
+            for at, argv in enumerate(part.commands if group is None else commands_in(group))
+            if (limit := _exceeded_limit(machine, part.database, encode_commands([argv])))
+            and not _is_script(argv)  # a script loads its keys one after another
+        }
+        if refused and group is not None:
+            part.fail(refused[min(refused)])
+        elif (rest := _without(part, refused)) is not None:
+            kept.append(rest)
+    return kept
+
+
+def _is_script(argv: Argv) -> bool:
+    return TABLE[unwrap_script(argv)[0].upper()].group == "scripting"
+
+
+def _exceeded_limit(machine: StateMachine, database: int, commands: bytes) -> int:
+    keys = ColdKeys(machine)
+    keys.add_commands(database, commands)
+    return keys.exceeded_limit()
+
+
+def _without(request: PendingRequest, refused: dict[int, RaftKVError]) -> PendingRequest | None:
+    """Return the rest of a pipeline whose commands at the given positions get errors, or None if nothing is left."""
     if not refused:
         return request
     if len(refused) < request.count:
@@ -93,7 +137,7 @@ def _refuse_group(request: PendingRequest, group: Group, error: RaftKVError) -> 
 
 
 class _Remainder(PendingRequest):
-    """What remains of a pipeline after removing the commands that are too new for the cluster version.
+    """What remains of a pipeline after removing the refused commands.
 
     The replies to the remaining commands are merged with the errors for the removed ones.
     """

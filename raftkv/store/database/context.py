@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from raftkv.store.database.loads import ColdLoads
 from raftkv.store.value_types.base import ValueType
 
 
@@ -13,7 +14,7 @@ class KeyspaceContext:
     __slots__ = (
         "cause",
         "frozen_slots",
-        "loaded_bytes",
+        "loads",
         "local",
         "now_ms",
         "observed_expiry_ms",
@@ -34,8 +35,7 @@ class KeyspaceContext:
         """
         self.removes_fields = False
         """Whether the change that listeners are being told of is the removal of expired hash fields."""
-        self.loaded_bytes = 0
-        """The size of the cold values that lookups have loaded since this field was last reset to 0."""
+        self.loads = ColdLoads()
         self.local = False
         """Whether the current commands run on this node only, outside the log, and so may reveal node-local state."""
         self.sharing_databases = 0

@@ -38,7 +38,7 @@ class TieredTables(SharingTables):
         """Move the values of ``keys`` to ``store``, skipping those that cannot move, and return how many moved. Raises
         the engine's OSError, with nothing changed.
 
-        Call this only between commands, because a running command may hold one of the values and change it in place.
+        No running command may hold one of the values, because it could still change it in place.
         """
         ledger, stubs, values = self.ledger, [], []
         for key in keys:
@@ -85,8 +85,8 @@ class TieredTables(SharingTables):
             _count_loaded(holders[0], key, stub, value)
 
     def _load(self, key: bytes, stub: ColdValue) -> Any:
+        self._keyspace.loads.charge(self, key, stub, may_refuse=self._keyspace.local)
         (value,) = stub.store.load((stub,))
-        self._keyspace.loaded_bytes += stub.size
         self.install(key, stub, value)
         return value
 

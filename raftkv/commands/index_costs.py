@@ -1,13 +1,13 @@
-"""What a script pays for the updates of search indexes that its writes cause.
+"""What a script or a merge pays for the updates of search indexes that its writes cause.
 
 The actual work depends on a node's index builds and cold values, so the cost is derived from the documents instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import zip_longest
-from typing import Final
+from typing import Any, Final
 
 from raftkv.store.keyspace import Database
 
@@ -23,11 +23,10 @@ def has_search_indexes(db: Database) -> bool:
 
 
 class IndexCost:
-    """Create an instance before a write to ``keys``, and call :meth:`steps` after it. Both load cold documents."""
+    """Create an instance before a write to ``keys``, which loads cold documents, and give :meth:`steps` the new values."""
 
     def __init__(self, db: Database, keys: Iterable[bytes]) -> None:
         assert db.collections is not None
-        self._db = db
         self._before = [
             (index, key, index.read(db.raw(key)))
             for key in dict.fromkeys(keys)
@@ -35,11 +34,11 @@ class IndexCost:
             if key.startswith(index.prefixes)
         ]
 
-    def steps(self) -> int:
+    def steps(self, value_at: Callable[[bytes], Any]) -> int:
         """Return the cost of reading all indexed fields, and of replacing those that have changed."""
         steps = 0
         for index, key, before in self._before:
-            after = index.read(self._db.raw(key))
+            after = index.read(value_at(key))
             steps += _DOCUMENT_STEPS + (before.size + after.size) // _READ_BYTES_PER_STEP
             pairs = zip_longest(before.values, after.values, fillvalue=())
             for field, (old, new) in zip(index.fields.values(), pairs, strict=False):

@@ -1,0 +1,83 @@
+"""A request that visits many cold values holds only a few at a time, and loses no change to them."""
+
+from __future__ import annotations
+
+import pytest
+
+from chaos.tier import MemoryEngine
+from raftkv.errors import CommandError
+from raftkv.machine.batch import TXN
+from raftkv.store.cold import ColdStore, is_cold
+from raftkv.store.database.loads import LOADS_PER_KEY_MAX
+from tests.unit.history.command_node import error_of
+from tests.unit.hooks.hook_node import Node
+
+KEYS = [b"k%d" % number for number in range(60)]
+VALUE = b"x" * 1000
+HASHES = [["HSET", key, "f", VALUE] for key in KEYS]
+SETS = [["SADD", key, VALUE] for key in KEYS]
+
+
+def spilled(*commands, **bodies):
+    node, store = Node(*commands, **bodies), ColdStore(MemoryEngine())
+    assert node.machine.keyspace.databases[0].spill(store, KEYS) == len(KEYS)
+    node.machine.keyspace.loads.allowance = 5000
+    return node, store
+
+
+def hot_keys(node):
+    database = node.machine.keyspace.databases[0]
+    return sum(not is_cold(database.stored(key)) for key in database.keys())  # noqa: SIM118 -- not a dict
+
+
+def for_each_key(call):
+    return f"for i = 0, {len(KEYS) - 1} do redis.call({call}) end"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["EVAL", for_each_key("'HLEN', 'k' .. i"), 0],
+        ["EVAL", for_each_key("'HSET', 'k' .. i, 'g', i"), 0],
+        ["EVAL", for_each_key("'RENAME', 'k' .. i, 'new' .. i"), 0],
+        "SORT ids BY k*->absent STORE sorted",
+        "SET trigger 1",
+    ],
+)
+def test_one_command_keeps_few_of_the_values_that_it_loads(command):
+    setup = [*HASHES, ["RPUSH", "ids", *range(len(KEYS))], "HOOK.ADD h trigger AFTER visit"]
+    visit = for_each_key("'HINCRBY', 'k' .. i, 'n', 1")
+    (node, store), resident = spilled(*setup, visit=visit), Node(*setup, visit=visit)
+    reply = node.write(command)
+    assert not isinstance(reply, CommandError)
+    assert reply == resident.write(command)
+    assert store.reads == len(KEYS)
+    assert hot_keys(node) < 10
+    assert node.machine.digest() == resident.machine.digest()
+
+
+def test_values_that_a_command_still_holds_are_not_spilled():
+    setup = [command for key in KEYS for command in (["XADD", key, 1, "f", VALUE], ["XGROUP", "CREATE", key, "g", 0])]
+    node, _ = spilled(*setup)
+    node.write(["XREADGROUP", "GROUP", "g", "c", "STREAMS", *KEYS, *[">"] * len(KEYS)])
+    assert [node.read(["XPENDING", key, "g"])[0] for key in KEYS] == [1] * len(KEYS)
+
+
+def test_a_loop_does_not_read_the_disk_without_end():
+    node, store = spilled(*HASHES)
+    node.write(["EVAL", "for round = 1, 50 do " + for_each_key("'HLEN', 'k' .. i") + " end", 0])
+    assert len(KEYS) < store.reads <= LOADS_PER_KEY_MAX * len(KEYS)
+
+
+def test_the_trial_of_a_transaction_reads_no_value_that_it_deletes():
+    node, store = spilled(*HASHES, "SCHEMA.SET s k* {}")
+    assert node.apply(*[["DEL", key] for key in KEYS], kind=TXN) == [1] * len(KEYS)
+    assert (store.reads, store.count) == (0, 0)
+
+
+def test_only_a_read_outside_the_log_is_refused_for_holding_too_much():
+    node, store = spilled(*SETS)
+    store.request_bytes_max = 20_000
+    assert error_of(node.read(["SINTER", *KEYS])).startswith("OOM this command needs more than 20000 bytes")
+    assert node.read(["EVAL_RO", for_each_key("'SCARD', 'k' .. i") + " return 1", 0]) == 1
+    assert node.write(["SINTERSTORE", "out", *KEYS]) == 1
