@@ -5,7 +5,9 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import re
+import string
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
@@ -15,8 +17,9 @@ from prompt_toolkit.document import Document
 from prompt_toolkit.formatted_text import to_formatted_text
 from prompt_toolkit.layout.processors import Processor, Transformation, TransformationInput
 
-from raftkv.admin.resp import split_line
 from raftkv.commands import registry
+from raftkv.errors import ProtocolError
+from raftkv.protocol.inline import split_inline
 
 if TYPE_CHECKING:
     from raftkv.commands.registry import Command
@@ -83,12 +86,13 @@ def remaining(command: Command, given: list[str]) -> str:
 
 def split_partial(text: str) -> list[str]:
     """Split the text typed so far into words, tolerating an unclosed quote."""
-    for closing in ("", '"', "'"):
-        try:
-            return [word.decode("utf-8", "replace") for word in split_line(text + closing)]
-        except ValueError:
-            continue
-    return text.split()
+    line = text.encode("utf-8", "surrogateescape")
+    words = line.split()
+    for closing in (b"", b'"', b"'"):
+        with suppress(ProtocolError):
+            words = split_inline(line + closing)
+            break
+    return [word.decode("utf-8", "replace") for word in words]
 
 
 def hint_for(text: str) -> str:
@@ -111,7 +115,7 @@ class CommandCompleter(Completer):
     def get_completions(self, document: Document, complete_event: CompleteEvent) -> Iterable[Completion]:  # noqa: ARG002 -- prompt_toolkit's signature
         text = document.text_before_cursor
         words = split_partial(text)
-        current = "" if not text or text[-1].isspace() else words.pop()
+        current = "" if not text or text[-1] in string.whitespace else words.pop()
         for name, meaning in self._choices(words):
             if name.startswith(current.upper()) and name != current.upper():
                 shown = name.lower() if current.islower() else name

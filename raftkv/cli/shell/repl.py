@@ -12,16 +12,23 @@ from typing import BinaryIO, Final
 
 from raftkv.admin.connection import Connection
 from raftkv.admin.endpoint import ConnectError, Endpoint
-from raftkv.admin.resp import encode, split_line
+from raftkv.admin.resp import encode
 from raftkv.cli.shell.chaining import ARGUMENTS, is_single_command, split
 from raftkv.cli.shell.render import Format, is_text, render
-from raftkv.errors import ProtocolError
+from raftkv.errors import ProtocolError, RaftKVError
+from raftkv.protocol.inline import split_inline
 from raftkv.protocol.typed import ErrorText, Push, Value
 
 _SECRET_LINE: Final = re.compile(
-    r"\s*(auth\b|hello\b.*\bauth\b|config\s+set\b.*(pass|secret)|acl\s+setuser\b)", re.IGNORECASE
+    rb"(\W*|\W*(\d+|raft\.\w+|acl dryrun|command|redis-cli|raftkv) (.* )?)"
+    rb"(auth\b|(hello|migrate) .*\bauth|config set .*(pass|secret|auth)|acl setuser\b|(useradd|passwd) )",
+    re.IGNORECASE | re.DOTALL,
 )
-"""Matches lines that may contain a password and are therefore kept out of the history."""
+"""Matches commands that may contain a password, also inside a command that wraps another or after a mistaken prefix."""
+_SUBSCRIBES: Final = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"SSUBSCRIBE"})
+_UNSUBSCRIBES: Final = frozenset({b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"SUNSUBSCRIBE"})
+_STREAMS: Final = _SUBSCRIBES | {b"MONITOR", b"RAFT.WATCH"}
+"""Commands after which the server keeps sending."""
 _MOVED: Final = re.compile(r"MOVED (\d+) (\S*):(\d{1,5})")
 REDIRECTS_MAX: Final = 16
 
@@ -75,15 +82,17 @@ class Shell:
         self.in_transaction = self._is_watching = False
 
     def execute(self, words: list[bytes]) -> bool:
-        """Send one command and print its reply. Return False after an error reply or a lost connection."""
+        """Send one command and print its reply. Return False after an error reply or a lost connection.
+
+        A command such as SUBSCRIBE prints messages until the connection is lost or KeyboardInterrupt is raised.
+        """
         try:
             reply = self._follow_redirects(words)
         except ConnectError as error:
             self._report_error(str(error))
             return False
         except (OSError, ProtocolError) as error:
-            self.close()
-            self._report_error(f"{self.options.endpoint.address}: {getattr(error, 'strerror', None) or error}")
+            self._report_lost(error)
             return False
         except KeyboardInterrupt:  # the reply may still arrive, so the connection cannot be reused
             self.close()
@@ -98,8 +107,43 @@ class Shell:
             if words[0].upper() == b"EXEC" and self.in_transaction:
                 self._track_state(words)  # a failed EXEC ends the transaction too
             return False
+        if words[0].upper() in _STREAMS and not self.in_transaction:
+            self._print_stream(words)
+            return False
         self._track_state(words)
         return True
+
+    def _print_stream(self, words: list[bytes]) -> None:
+        connection = self.connect()
+        if self.options.style == "pretty":
+            print("Reading messages; press Ctrl-C to stop", file=sys.stderr, flush=True)
+        while True:
+            try:
+                message = connection.read()
+            except (OSError, ProtocolError) as error:
+                self._report_lost(error)
+                return
+            self._show(message, words)
+
+    def leave_stream(self) -> None:
+        """Replace a connection that is subscribed or monitoring, keeping its user, database and settings."""
+        try:
+            if (refusal := self._reconnect([])) is not None:
+                self._report_error(refusal)
+        except (OSError, RaftKVError) as error:
+            self._report_lost(error)
+
+    def _reconnect(self, queued: list[list[bytes]]) -> ErrorText | None:
+        """Close the connection, and repeat its settings and then ``queued`` on a new one. Return the first error."""
+        if (login := self._settings.pop(b"AUTH", None)) is not None:  # it must precede the handshake's SELECT
+            user, password = map(os.fsdecode, [b"", *login[1:]][-2:])
+            self.options.endpoint = replace(self.options.endpoint, user=user, password=password)
+        self.close()
+        for command in [*self._settings.values(), *queued]:
+            if isinstance(reply := self._call(command), ErrorText):
+                self.close()
+                return reply
+        return None
 
     def _follow_redirects(self, words: list[bytes]) -> Value:
         """Return the reply to a command, from whichever node MOVED leads to. The shell then stays with that node.
@@ -114,26 +158,29 @@ class Shell:
             if not isinstance(reply, ErrorText) or (moved := _MOVED.fullmatch(reply)) is None:
                 break
             endpoint = self.options.endpoint
-            if (login := self._settings.pop(b"AUTH", None)) is not None:  # it must precede the handshake's SELECT
-                user, password = map(os.fsdecode, [b"", *login[1:]][-2:])
-                endpoint = replace(endpoint, user=user, password=password)
             self.options.endpoint = replace(endpoint, host=moved[2] or endpoint.host, port=int(moved[3]))
             if self.options.style != "raw":
                 print(f"-> slot {moved[1]} is at {self.options.endpoint.address}", file=sys.stderr, flush=True)
-            self.close()
-            for command in [*self._settings.values(), *queued]:
-                if isinstance(reply := self._call(command), ErrorText):
-                    self.close()
-                    return reply
+            if (refusal := self._reconnect(queued)) is not None:
+                return refusal
             reply = self._call(words)
         return reply
 
     def _call(self, words: list[bytes]) -> Value:
         connection = self.connect()
         connection.send(encode(words))
-        while isinstance(reply := connection.read(), Push):
+        name = words[0].upper()
+        # These commands are confirmed once per channel, in RESP3 by push messages, and have no other reply.
+        left = max(len(words) - 1, 1) if name in _SUBSCRIBES | _UNSUBSCRIBES else 0
+        while True:
+            reply = connection.read()
+            if left and isinstance(reply, list) and reply[:1] == [name.lower()]:
+                left -= 1
+                if not left:
+                    return reply
+            elif not isinstance(reply, Push):
+                return reply
             self._show(reply, words)
-        return reply
 
     def execute_arguments(self, words: list[str], *, several: bool) -> None:
         """Run the command-line arguments: ``help``, one command, or several commands up to the first failure.
@@ -164,9 +211,9 @@ class Shell:
             if not line.strip() or line.lstrip().startswith("#"):
                 continue
             try:
-                words = split_line(line)
-            except ValueError as error:
-                self._report_error(f"line {number}: {error}")
+                words = split_inline(line.encode("utf-8", "surrogateescape"))
+            except ProtocolError as error:
+                self._report_error(f"line {number}: {error.message}")
                 continue
             self.execute(words)
 
@@ -194,6 +241,10 @@ class Shell:
         self._output.write(render(reply, options.style, text=is_text(words), color=options.color))
         self._output.flush()
 
+    def _report_lost(self, error: Exception) -> None:
+        self.close()
+        self._report_error(f"{self.options.endpoint.address}: {getattr(error, 'strerror', None) or error}")
+
     def _report_error(self, message: str) -> None:
         self.failures += 1
         print(f"raftkv cli: {message}", file=sys.stderr, flush=True)
@@ -207,7 +258,15 @@ def history_file() -> Path:
 
 def belongs_in_history(line: str) -> bool:
     """Return whether a line is free of passwords and may be saved in the history."""
-    return _SECRET_LINE.match(line) is None
+    for typed in (line, *line.splitlines()):  # pasted text may hold several commands
+        raw = " ".join(typed.split()).encode("utf-8", "surrogateescape")
+        try:
+            words = split_inline(raw)
+        except ProtocolError:
+            words = raw.translate(None, b"\"'").split()
+        if _SECRET_LINE.match(b" ".join(words)):
+            return False
+    return True
 
 
 def run_prompt(shell: Shell) -> int:
@@ -242,13 +301,13 @@ def run_prompt(shell: Shell) -> int:
     while True:
         try:
             line = session.prompt(_prompt_text(shell))
-            words = split_line(line)
+            words = split_inline(line.encode("utf-8", "surrogateescape"))
         except KeyboardInterrupt:
             continue
         except EOFError:
             return 0
-        except ValueError as error:
-            print(f"raftkv cli: {error}", file=sys.stderr)
+        except ProtocolError as error:
+            print(f"raftkv cli: {error.message}", file=sys.stderr)
             continue
         if not words:
             continue
@@ -260,7 +319,10 @@ def run_prompt(shell: Shell) -> int:
             case b"help":
                 print(describe([word.decode("utf-8", "replace") for word in words[1:]]))
             case _:
-                shell.execute(words)
+                try:
+                    shell.execute(words)
+                except KeyboardInterrupt:
+                    shell.leave_stream()
 
 
 def _prompt_text(shell: Shell) -> str:

@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.admin.resp import encode, split_line
+from raftkv.admin.resp import encode
 from raftkv.errors import ProtocolError
+from raftkv.protocol.inline import split_inline
 from raftkv.protocol.quoting import quote
 from raftkv.protocol.typed import (
     DEPTH_MAX,
@@ -107,15 +108,15 @@ def test_a_command_is_an_array_of_bulk_strings():
     ],
 )
 def test_a_line_is_split_as_redis_cli_splits_it(line: str, words: list[bytes]):
-    assert split_line(line) == words
+    assert split_inline(line.encode()) == words
 
 
 @pytest.mark.parametrize("line", ['set "a', "set 'a", 'set "a"b'])
 def test_quotes_must_match(line: str):
-    with pytest.raises(ValueError, match=r"quote|closed"):
-        split_line(line)
+    with pytest.raises(ProtocolError, match="unbalanced quotes"):
+        split_inline(line.encode())
 
 
 @given(st.lists(st.binary()))
 def test_quoted_words_are_read_back(words: list[bytes]):
-    assert split_line(" ".join(map(quote, words))) == words
+    assert split_inline(" ".join(map(quote, words)).encode()) == words

@@ -53,6 +53,12 @@ class Handler(socketserver.BaseRequestHandler):
                 return b"+OK\r\n" if words[-1] == b"secret" else b"-WRONGPASS no\r\n"
             case b"RAFT.STATUS":
                 return b"*4\r\n$4\r\nrole\r\n$6\r\nleader\r\n$4\r\nterm\r\n:3\r\n"
+            case b"SUBSCRIBE":
+                return b">3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n>3\r\n$7\r\nmessage\r\n$1\r\na\r\n$4\r\nlast\r\n"
+            case b"UNSUBSCRIBE":
+                return b"*3\r\n$11\r\nunsubscribe\r\n$1\r\na\r\n:0\r\n" * len(words[1:])
+            case b"MONITOR":
+                return b"+OK\r\n+last\r\n"
             case b"ECHO":
                 return b"$%d\r\n%b\r\n" % (len(words[1]), words[1])
         return b"+OK\r\n"
@@ -90,7 +96,7 @@ def test_replies_are_shown_and_errors_counted(port: int, capsys: pytest.CaptureF
     shell.close()
     assert out.getvalue() == b"one\nERR told so\nt w o\n"
     assert shell.failures == 2
-    assert 'line 5: a " is not closed' in capsys.readouterr().err
+    assert "line 5: Protocol error: unbalanced quotes" in capsys.readouterr().err
 
 
 def test_a_lost_connection_is_reported_and_the_next_command_reconnects(port: int, capsys: pytest.CaptureFixture[str]):
@@ -127,6 +133,56 @@ def test_secrets_stay_out_of_the_history(monkeypatch: pytest.MonkeyPatch, tmp_pa
     assert belongs_in_history("set auth x")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     assert history_file() == tmp_path / "raftkv" / "history"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        '"AUTH" pw',
+        r'"\x41UTH" pw',
+        "'acl' 'setuser' bob '>pw",
+        "MIGRATE host 1 k 0 100 AUTH2 bob pw",
+        "config set masterauth pw",
+        "ACL DRYRUN bob AUTH pw",
+        "RAFT.ONCE token ACL SETUSER bob >pw",
+        "ping\nauth pw",
+    ],
+)
+def test_quoted_and_wrapped_secrets_stay_out_of_the_history(line: str):
+    assert not belongs_in_history(line)
+
+
+@pytest.mark.parametrize("space", ["\u3000", "\xa0", "\x1f", "\x85"])
+def test_only_ascii_whitespace_separates_arguments(port: int, space: str):
+    shell, out = shell_on(port)
+    shell.execute_lines([f"echo a{space}b{space}\n"])
+    shell.close()
+    assert out.getvalue().decode() == f"a{space}b{space}\n"
+
+
+@pytest.mark.parametrize(("line", "shown"), [("monitor", b"OK\n"), ("subscribe a", b"subscribe\na\n1\nmessage\na\n")])
+def test_a_stream_is_printed_until_it_is_interrupted(port: int, line: str, shown: bytes):
+    class Terminal(io.BytesIO):
+        def flush(self) -> None:
+            if self.getvalue().endswith(b"last\n"):
+                raise KeyboardInterrupt
+
+    out = Terminal()
+    shell = Shell(Options(Endpoint("127.0.0.1", port)), out)
+    with pytest.raises(KeyboardInterrupt):
+        shell.execute_lines(["auth secret", line, "echo skipped"])
+    shell.leave_stream()
+    shell.execute_lines(["echo next"])
+    shell.close()
+    assert out.getvalue() == b"OK\n" + shown + b"last\nnext\n"
+    assert shell.options.endpoint.password == "secret"
+
+
+def test_confirmations_are_not_taken_for_later_replies(port: int):
+    shell, out = shell_on(port)
+    shell.execute_lines(["unsubscribe a a", "echo next"])
+    shell.close()
+    assert out.getvalue() == b"unsubscribe\na\n0\n" * 2 + b"next\n"
 
 
 def pump_bytes(port: int, data: bytes, tmp_path: Path):
