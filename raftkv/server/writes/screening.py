@@ -12,7 +12,7 @@ from raftkv.access.scripts import unwrap_script
 from raftkv.commands.registry import TABLE, Argv, Command
 from raftkv.errors import BusyError, RaftKVError, UnknownOutcomeError
 from raftkv.fast import scan, split_replies
-from raftkv.machine.batch import MODES, PLAIN, TXN, WAITING, Group, commands_in
+from raftkv.machine.batch import MODES, PLAIN, RUN, TXN, WAITING, Group, commands_in, groups
 from raftkv.machine.blocked_clients import ASK
 from raftkv.machine.cold_keys import ColdKeys
 from raftkv.machine.machine import StateMachine
@@ -61,23 +61,30 @@ def screen_cold_values(request: PendingRequest, machine: StateMachine) -> list[P
     Apply cannot refuse them, because each replica has other cold values.
     """
     group = request.group
-    if group is not None and (group.kind not in {PLAIN, TXN} or group.run is not None):
-        return [request]  # a session's request may be the retry of one that was applied
-    if not _exceeded_limit(machine, request.database, request.raw or encode_commands(request.commands)):
+    if group is not None and group.kind not in {PLAIN, TXN, RUN}:
         return [request]
-    kept = []
-    for part in request.split():
-        refused: dict[int, RaftKVError] = {
-            at: too_much_cold_data(limit)
-            for at, argv in enumerate(part.commands if group is None else commands_in(group))
-            if (limit := _exceeded_limit(machine, part.database, encode_commands([argv])))
-            and not _is_script(argv)  # a script loads its keys one after another
-        }
-        if refused and group is not None:
-            part.fail(refused[min(refused)])
-        elif (rest := _without(part, refused)) is not None:
-            kept.append(rest)
-    return kept
+    raw = request.raw or encode_commands(request.commands)
+    if group is not None and group.kind == RUN:
+        raw = b"".join([inner.data for inner in groups(raw, 0)])
+    if not _exceeded_limit(machine, request.database, raw):
+        return [request]
+    return [kept for part in request.split() if (kept := _screen_cold_one(part, machine)) is not None]
+
+
+def _screen_cold_one(request: PendingRequest, machine: StateMachine) -> PendingRequest | None:
+    group = request.group
+    refused: dict[int, RaftKVError] = {
+        at: too_much_cold_data(limit)
+        for at, argv in enumerate(request.commands if group is None else commands_in(group))
+        if (limit := _exceeded_limit(machine, request.database, encode_commands([argv])))
+        and not _is_script(argv)  # a script loads its keys one after another
+    }
+    if group is None or not refused:
+        return _without(request, refused)
+    error = refused[min(refused)]
+    # An earlier attempt of a session's request may have been applied. Only TRYAGAIN leaves that open.
+    request.fail(error if group.run is None else BusyError(error.message))
+    return None
 
 
 def _is_script(argv: Argv) -> bool:

@@ -20,7 +20,7 @@ from raftkv.fast import ColdValue
 from raftkv.store.cold import ColdStore
 from raftkv.store.cold_memory import loaded_bytes
 
-ALLOWANCE_BYTES: Final = 8 * 1024 * 1024
+ALLOWANCE_BYTES: Final = 2 * 1024 * 1024
 LOADS_PER_KEY_MAX: Final = 8
 """A value that one request has loaded this often stays in memory, so that a loop cannot read the disk without end."""
 
