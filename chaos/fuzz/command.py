@@ -27,6 +27,7 @@ def fuzz(
             "mixed: those three in turn; sharded: two shards with moving slots; "
             "tiered: every value spilled after every command; "
             "extensions: what history, branches, hooks and schemas promise; "
+            "resources: the memory and CPU time of a real node with tiering, for --seeds only; "
             "process: against a process without the C extension; release: against --release.",
         ),
     ] = "mixed",
@@ -55,15 +56,15 @@ def fuzz(
 
     Exit code 1 when a case fails. Each distinct failure is shrunk and printed with the command that replays it.
     """
-    from chaos.fuzz import modes, search
+    from chaos.fuzz import modes, resources, search
     from chaos.sim.explore import plan
 
     plan.check_range("--jobs", jobs, 1, plan.JOBS_MAX)
     plan.check_range("--shrink", shrink, 0, plan.SHRINK_RUNS_MAX)
     plan.check_range("--length", length, 1, 100_000)
     plan.check_range("--commands", commands, 1, 10**9)
-    if mode not in {modes.MIXED, *modes.MODES}:
-        raise ConfigError(f"--mode is {mode!r}; allowed: {', '.join((modes.MIXED, *modes.MODES))}")
+    if mode not in {modes.MIXED, *modes.MODES, resources.MODE}:
+        raise ConfigError(f"--mode is {mode!r}; allowed: {', '.join((modes.MIXED, *modes.MODES, resources.MODE))}")
     if (mode == "release") != (release is not None):
         raise ConfigError("--mode release and --release must be given together")
     if release is not None and not (release / "raftkv" / "machine").is_dir():
@@ -73,6 +74,8 @@ def fuzz(
     if python is not None and shutil.which(python) is None:
         raise ConfigError(f"--python is {python}, which is not a program; name the bin/python of a virtual environment")
     chosen = plan.parse_seeds(seeds)
+    if mode == resources.MODE:
+        raise typer.Exit(1 if resources.search(chosen) else 0)
     if commands is not None:
         chosen = range(chosen.start, chosen.start - (-commands // length))
     cases = [modes.Case.of(mode, seed, length, release, python) for seed in chosen]

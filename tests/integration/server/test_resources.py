@@ -1,0 +1,84 @@
+"""A node with the RAM that the capacity page asks for survives any combination of features over tiered data."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import redis
+
+from benchmarks.cgroup import MemoryGroup
+from chaos.fuzz import resources
+from chaos.fuzz.checks import CheckError
+from raftkv.client import RaftKV
+from raftkv.errors import RaftKVError
+from tests.repetition import scaled
+
+BUGS = {
+    "loaded values stay in memory": ("raftkv.store.database.loads", "ALLOWANCE_BYTES", "1 << 60", ["script appends"]),
+    "any command enters the log": (
+        "raftkv.server.writes.forwarding",
+        "screen_cold_values",
+        "lambda request, _: [request]",
+        ["wide write"],
+    ),
+    "a trial copies cold values": (
+        "raftkv.hooks.dry_run",
+        "Copies.add",
+        "lambda self, keys, kept=[]: kept.extend(self._source[db].raw(key) for (db, key), _ in keys)",
+        ["schema", "transaction expires"],
+    ),
+}
+
+
+@pytest.fixture
+def node(make_cluster):
+    cluster = make_cluster(nodes=1, start=False, **resources.SETTINGS)
+    cluster.patches[0] = resources.AS_IF_CAPPED
+    return cluster
+
+
+def test_requests_and_background_jobs_stay_within_the_memory(node):
+    requests = "schema, script appends, sort, wide read, index, logged search, drop jobs, history, transaction deletes"
+    resources.run(node, requests.split(", "))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_oracles_detect_an_injected_bug(node, bug):
+    module, name, value, requests = BUGS[bug]
+    node.patches[0] += f"\nimport {module} as patched\nassert patched.{name}\npatched.{name} = {value}"
+    with pytest.raises(CheckError, match="too much memory"):
+        resources.run(node, requests)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a control group")
+@pytest.mark.parametrize("seed", range(1, 1 + scaled(4)))
+def test_random_combinations_under_a_memory_cap(node, monkeypatch, seed):
+    node.patches[0] = "pass"  # a patched node is a child of this process, and so inherits its group
+    with MemoryGroup("fuzz") as group:
+        group.limit(resources.RAM)
+        monkeypatch.setattr(node, "start", group.entered()(node.start))
+        try:
+            resources.run(node, resources.requests_of(seed))
+        finally:
+            node.close()
+
+
+def test_a_write_that_needs_too_many_cold_values_is_refused_alone(node):
+    node.start(0)
+    node.wait_ready()
+    keys = [f"k{number}" for number in range(600)]
+    with redis.Redis(port=node.ports[0]) as db, RaftKV(node.addresses, deadline_s=2) as session:
+        for key in keys:
+            db.set(key, bytes(100_000))
+        pipeline = db.pipeline(transaction=False).incr("n").bitop("OR", "out", *keys).incr("n")
+        first, refused, second = pipeline.execute(raise_on_error=False)
+        assert (first, type(refused), second) == (1, redis.OutOfMemoryError, 2)
+        with pytest.raises(redis.OutOfMemoryError, match="fewer keys"):
+            db.pipeline().incr("n").bitop("OR", "out", *keys).execute()
+        with pytest.raises(RaftKVError, match="fewer keys"):
+            session.bitop("OR", "out", *keys)
+        assert (session.incr("n"), db.exists("out")) == (3, 0)
+        assert db.eval("for _, key in ipairs(KEYS) do redis.call('APPEND', key, 'x') end return 1", 600, *keys) == 1
