@@ -18,12 +18,12 @@ PYTHON: Final = (sys.executable, "-P")
 RAFTKV: Final = (*PYTHON, "-m", "raftkv")
 
 
-def search_path(source: Path | None = None) -> dict[str, str]:
+def search_path(*first: Path | None) -> dict[str, str]:
     """Return the environment variable that gives a child this process's module search path.
 
-    ``source`` is the source tree of another raftkv version for the child to run instead.
+    The directories ``first`` come before it, such as the source tree of another raftkv version for the child to run.
     """
-    entries = [str(source), *sys.path] if source else sys.path
+    entries = [*(str(path) for path in first if path), *sys.path]
     resolved = []
     for entry in entries:
         with suppress(FileNotFoundError):  # a relative entry leads nowhere once the working directory is deleted

@@ -8,8 +8,10 @@ import os
 import shutil
 import socket
 import subprocess
+import sysconfig
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from typing import Any, Final
 
 from raftkv.admin.children import PYTHON, search_path
@@ -18,6 +20,8 @@ from raftkv.local.plan import Plan
 
 MESSAGE_BYTES_MAX: Final = 1 << 16
 LOG_TAIL_BYTES: Final = 4096
+_OWN_MODULES: Final = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[2])
+"""The node searches these first, because the application may have a ``persistence.py`` or ``secrets.py`` of its own."""
 
 
 class Launcher:
@@ -40,7 +44,7 @@ class Launcher:
                     stdin=theirs.fileno(),
                     stdout=self._log,
                     stderr=self._log,
-                    env=os.environ | search_path(),
+                    env=os.environ | search_path(*_OWN_MODULES),
                     start_new_session=True,  # Ctrl-C reaches only the owner, which may carry on
                 )
             self._descriptors = stack.pop_all()

@@ -281,3 +281,12 @@ def test_the_example(leftovers, capsys):
         "run 2 on this data directory, with asyncio",
     ]
     assert leftovers() == []
+
+
+def test_the_node_ignores_modules_of_the_application(tmp_path, monkeypatch):
+    for name in ("persistence", "secrets"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
+    start = raftkv.embedded
+    monkeypatch.syspath_prepend(tmp_path)
+    with start() as db:
+        assert db.ping()
