@@ -13,7 +13,7 @@ import struct
 import zlib
 from collections.abc import AsyncGenerator, Awaitable
 from contextlib import aclosing, closing, suppress
-from typing import Final
+from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from grpclib.const import Status
@@ -23,10 +23,14 @@ from h2.errors import ErrorCodes
 from h2.exceptions import H2Error
 
 from raftkv.server import http_api
-from raftkv.server.grpc.methods import METHODS, Method
+from raftkv.server.grpc import health
+from raftkv.server.grpc.field_limit import check_field_count
+from raftkv.server.grpc.methods import METHODS
 from raftkv.server.grpc.statuses import status_of
 from raftkv.server.http_api import LocalConnection, ProblemError
 from raftkv.server.proxy import ProxyHost
+
+M = TypeVar("M", bound=Message)
 
 CLIENT_NAME: Final = "grpc"
 CHUNK_BYTES: Final = 64 * 1024
@@ -53,12 +57,20 @@ class Call:
         self._stream = stream
         self._headers = headers
         self._transport = transport
-        self.method = METHODS.get(dict(headers).get(":path", ""))
+        self._path = dict(headers).get(":path", "")
+        self.method = METHODS.get(self._path)
         self.status = Status.CANCELLED
         """How the call ended."""
         self._may_have_written = False
         self._has_sent_headers = False
         self._is_mid_message = False
+
+    @property
+    def name(self) -> str:
+        """The method's name in metrics."""
+        if self.method is None:
+            return "Health" if self._path == health.PATH else "unknown"
+        return self.method.name
 
     async def serve(self, node: ProxyHost | None) -> None:
         """Run the call to its end. ``node`` is None during recovery and shutdown."""
@@ -78,7 +90,7 @@ class Call:
     def _is_grpc(self) -> bool:
         """A web page cannot send this content type to another origin without a preflight, which fails here."""
         headers = dict(self._headers)
-        return headers[":method"] == "POST" and headers.get("content-type") in _CONTENT_TYPES
+        return headers.get(":method") == "POST" and headers.get("content-type") in _CONTENT_TYPES
 
     async def _outcome(self, node: ProxyHost | None) -> ProblemError | None:
         try:
@@ -95,6 +107,9 @@ class Call:
         return None
 
     async def _run(self, node: ProxyHost | None) -> None:
+        if self._path == health.PATH:
+            await self._send(health.check(node, await self._receive(health.Request, health.REQUEST_BYTES_MAX)))
+            return
         if self.method is None:
             raise ProblemError("NOROUTE", f"the methods are {', '.join(METHODS)}")
         if node is None:
@@ -106,7 +121,7 @@ class Call:
             header = self._header("authorization")
             credentials = None if header is None else http_api.parse_authorization(header.encode("latin-1"))
             await http_api.log_in(connection, credentials)
-            request = await self._receive(self.method, node.settings.api_max_body_bytes)
+            request = await self._receive(self.method.request_type, node.settings.api_max_body_bytes)
             self._may_have_written = self.method.may_write
             result = self.method.function(connection, request)
             if not isinstance(result, AsyncGenerator):
@@ -119,7 +134,7 @@ class Call:
 
     # ------------------------------------------------------------ the request
     def _header(self, name: str) -> str | None:
-        found = [value for key, value in self._headers if key == name]
+        found = [value.strip(" \t") for key, value in self._headers if key == name]
         if len(found) > 1:
             raise ProblemError("INVALID", f"{name} is given twice")
         return found[0] if found else None
@@ -131,7 +146,7 @@ class Call:
         except (ValueError, OverflowError):
             raise ProblemError("INVALID", "grpc-timeout is not a number with a unit") from None
 
-    async def _receive(self, method: Method, limit: int) -> Message:
+    async def _receive(self, request_type: type[M], limit: int) -> M:
         try:
             async with asyncio.timeout(http_api.BODY_TIMEOUT_S):
                 is_compressed, size = _PREFIX.unpack(await self._read(_PREFIX.size))
@@ -140,9 +155,11 @@ class Call:
         except TimeoutError:
             raise ProblemError("SLOW", f"the message did not arrive within {http_api.BODY_TIMEOUT_S:g} s") from None
         try:
-            return method.request_type.FromString(self._decompress(data, limit) if is_compressed else data)
+            data = self._decompress(data, limit) if is_compressed else data
+            check_field_count(data, request_type.DESCRIPTOR)
+            return request_type.FromString(data)
         except DecodeError:
-            raise ProblemError("INVALID", f"the message is not a valid {method.request_type.__name__}") from None
+            raise ProblemError("INVALID", f"the message is not a valid {request_type.__name__}") from None
 
     async def _read(self, size: int) -> bytes:
         with suppress(AssertionError):  # how grpclib reports a stream that ends early

@@ -28,7 +28,10 @@ WINDOW_BYTES: Final = 1024 * 1024
 _CONFIG: Final = Configuration(
     http2_connection_window_size=WINDOW_BYTES, http2_stream_window_size=WINDOW_BYTES
 ).__for_server__()
-_H2_CONFIG: Final = H2Configuration(client_side=False, header_encoding="latin-1")
+_H2_CONFIG: Final = H2Configuration(client_side=False, header_encoding="latin-1", validate_inbound_headers=False)
+"""h2 would end all calls of a connection over one header that gRPC libraries allow, such as a value with a trailing
+space. Each call checks the headers that it uses, and passes none on.
+"""
 
 
 def _without_tls() -> bytes:
@@ -100,7 +103,7 @@ class _Calls(AbstractHandler):
         del self.tasks[stream]
         release()
         self.last_active = self._loop.time()
-        self._server.metrics.grpc_calls["unknown" if call.method is None else call.method.name, call.status.name] += 1
+        self._server.metrics.grpc_calls[call.name, call.status.name] += 1
         if not task.cancelled() and (error := task.exception()) is not None:
             internal_errors.report("http", error, method="gRPC")
             self.transport.abort()

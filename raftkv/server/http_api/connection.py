@@ -53,7 +53,8 @@ class NodeConnection(ABC):
         """Return whether either side has closed the connection."""
 
     @abstractmethod
-    def _send(self, data: bytes) -> None: ...
+    def _send(self, data: bytes, _reply_limit: int | None, /) -> None:
+        """Send commands whose replies are of no use above the given size."""
 
     @abstractmethod
     async def _receive(self) -> bytes:
@@ -63,7 +64,7 @@ class NodeConnection(ABC):
         """Run commands and return the last reply, or raise the first error reply."""
         replies = checked(await self._exchange(commands, writes=writes))
         if len(replies) < len(commands):
-            raise _interrupted(writes=writes)
+            raise self._interrupted(writes=writes)
         return replies[-1]
 
     async def pipeline(self, *commands: Argv, writes: bool = False, raw: ReplyBytes | None = None) -> list[Any]:
@@ -72,7 +73,7 @@ class NodeConnection(ABC):
         """
         replies = await self._exchange(commands, writes=writes, raw=raw)
         if len(replies) < len(commands):
-            raise _interrupted(writes=writes)
+            raise self._interrupted(writes=writes)
         return replies
 
     async def next_push(self) -> Push:
@@ -83,7 +84,7 @@ class NodeConnection(ABC):
         async with self._turn:
             while not self._pushes:
                 if not (data := await self._receive()):
-                    raise _interrupted(writes=False)
+                    raise self._interrupted(writes=False)
                 self._parse(data)
             return self._pushes.popleft()
 
@@ -110,7 +111,7 @@ class NodeConnection(ABC):
                 raise ProblemError("CLOSED", "the node closed this request before running it")
             replies: list[Any] = []
             try:
-                self._send(encode_commands(commands))
+                self._send(encode_commands(commands), None if raw is None else raw.limit)
                 async with asyncio.timeout(self.timeout_s):
                     while len(replies) < len(commands) and (data := await self._receive()):
                         if raw is not None:
@@ -128,6 +129,13 @@ class NodeConnection(ABC):
                     self.close()
             return replies
 
+    def _interrupted(self, *, writes: bool) -> ProblemError:
+        return ProblemError(
+            "UNKNOWN" if writes else "CLOSED",
+            "the node closed this request while running it: the node is stopping, the user was removed, the client was "
+            "killed, the reply is above client_output_buffer_limit, or there was an internal error",
+        )
+
     def _parse(self, data: bytes) -> list[Any]:
         """Return the replies that ``data`` completes, and keep its push messages."""
         replies: list[Any] = []
@@ -143,12 +151,12 @@ class ReplyBytes:
 
     def __init__(self, limit: int) -> None:
         self.data = bytearray()
-        self._limit = limit
+        self.limit = limit
 
     def add(self, data: bytes, *, writes: bool) -> None:
         """Append bytes. Raises ProblemError at the limit."""
-        if len(self.data) + len(data) > self._limit:
-            raise too_large(f"the replies are above {self._limit} bytes", writes=writes)
+        if len(self.data) + len(data) > self.limit:
+            raise too_large(f"the replies are above {self.limit} bytes", writes=writes)
         self.data += data
 
 
@@ -166,14 +174,6 @@ def too_large(cause: str, *, writes: bool) -> ProblemError:
     return ProblemError("TOOLARGE", f"{cause}; {remedy}", definite=not writes)
 
 
-def _interrupted(*, writes: bool) -> ProblemError:
-    return ProblemError(
-        "UNKNOWN" if writes else "CLOSED",
-        "the node closed this request while running it: the node is stopping, the user was removed, the client was killed, "
-        "the reply is above client_output_buffer_limit, or there was an internal error",
-    )
-
-
 class RemoteConnection(NodeConnection):
     """A connection to another member, through a tunnel."""
 
@@ -187,7 +187,7 @@ class RemoteConnection(NodeConnection):
     def is_closing(self) -> bool:
         return self._writer.is_closing() or self._reader.at_eof()
 
-    def _send(self, data: bytes) -> None:
+    def _send(self, data: bytes, _reply_limit: int | None, /) -> None:
         self._writer.write(data)
 
     async def _receive(self) -> bytes:
@@ -219,8 +219,15 @@ class LocalConnection(NodeConnection, asyncio.Transport):
         self.client = self._connection.client
         self.client.name = CLIENT_NAME
 
-    def _send(self, data: bytes) -> None:
+    def _send(self, data: bytes, reply_limit: int | None, /) -> None:
+        is_lower = reply_limit is not None and reply_limit < self.node.settings.client_output_buffer_limit
+        self._connection.reply_limit = reply_limit if is_lower else None
         self._connection.data_received(data)
+
+    def _interrupted(self, *, writes: bool) -> ProblemError:
+        if self._connection.is_over_limit:
+            return too_large(f"the replies are above {self._connection.max_reply_bytes} bytes", writes=writes)
+        return super()._interrupted(writes=writes)
 
     async def _receive(self) -> bytes:
         """Return a bounded part, as a socket would: parsing many messages at once takes quadratic time."""
@@ -237,6 +244,8 @@ class LocalConnection(NodeConnection, asyncio.Transport):
             self._unread += data
             self.index = self.node.machine.index
             self._readable.set()
+            if (limit := self._connection.reply_limit) and len(self._unread) > limit:
+                self._connection.pause_writing()
 
     def close(self) -> None:
         if not self.is_closing():

@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http import HttpProcessingError
 
+from raftkv.server.http_api.array_limits import check_array_limits
 from raftkv.server.http_api.problems import ProblemError
 from raftkv.server.http_api.routing import KEY, ROUTES
 from raftkv.server.http_api.schemas import IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_PATTERN, Strict
@@ -117,6 +118,7 @@ async def read_body(request: web.BaseRequest, shape: type | None, limit: int) ->
         return None
     text = _decoded(data, (request.charset or "utf-8").lower())
     try:
+        check_array_limits(text, shape)
         return msgspec.json.decode(text or "{}", type=shape)
     except msgspec.ValidationError as error:
         raise ProblemError("INVALID", f"body: {error}") from None

@@ -14,6 +14,7 @@ from h2.errors import ErrorCodes
 from h2.events import ConnectionTerminated, ResponseReceived, StreamReset, TrailersReceived
 
 from raftkv.grpc import kv_pb2 as kv
+from raftkv.server.grpc import health
 from tests.forks import AFTER_IMPORTS
 from tests.integration.grpc_api.calls import TIMEOUT_S, batch, failure, grpc, with_grpc
 from tests.integration.web import ask
@@ -146,3 +147,17 @@ def test_stalled_calls_and_idle_connections_give_up_their_place(make_cluster):
         assert first.wait(ConnectionTerminated).error_code == ErrorCodes.NO_ERROR
     with wire_to(address) as third:
         assert third.call("Set", framed(SET))["grpc-status"] == "0"
+
+
+def test_unusual_metadata_does_not_end_the_connection(wire):
+    wire.h2.config.normalize_outbound_headers = False
+    assert wire.call("Set", framed(SET), {"x-note": " padded ", "grpc-timeout": "9S "})["grpc-status"] == "0"
+
+
+def test_the_health_check_needs_no_credentials(address):
+    with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+        check = channel.unary_unary("/grpc.health.v1.Health/Check")
+        for request in (b"", b"\n\x0craftkv.v1.KV"):
+            assert check(request, timeout=TIMEOUT_S, metadata=[("authorization", "Bearer no:body")]) == b"\x08\x01"
+        assert check.future(b"\n\x05other", timeout=TIMEOUT_S).code() == grpc.StatusCode.NOT_FOUND
+    assert health.check(None, health.Request()).SerializeToString() == b"\x08\x02"

@@ -434,7 +434,7 @@ def test_client_limits_and_statistics_apply(node, web):
     web("POST /raw/k", bytes(1_500_000))
     assert b"cmdstat_set:calls=1," in ask(node, "INFO", "commandstats")
     with setting(node, "client-output-buffer-limit", "1mb"):
-        assert web("GET /raw/k").refused == (503, "CLOSED")
+        assert web("GET /raw/k").refused == (413, "TOOLARGE")
 
 
 def test_write_of_a_killed_client_has_unknown_outcome(node, web, wait_until):
