@@ -25,6 +25,7 @@ import zstandard
 from crc32c import crc32c
 
 from persistence.errors import CorruptArchiveError
+from persistence.exhaustion import raise_if_out_of_memory
 from persistence.files import Readable
 
 MAGIC = b"RAFTARCV"
@@ -222,6 +223,7 @@ class _BodyReader:
         try:
             return self._read(length)
         except zstandard.ZstdError as error:
+            raise_if_out_of_memory(error)
             raise self.corruption(f"decompression failed: {error}") from error
 
     def corruption(self, reason: str) -> CorruptArchiveError:

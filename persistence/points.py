@@ -14,6 +14,7 @@ from persistence.errors import (
     CorruptionError,
     CorruptSnapshotError,
 )
+from persistence.exhaustion import exhausted
 from persistence.files import Files
 
 DAMAGED_BASE_ADVICE = "move it out of the archive; the previous base, or entry 1, is then used if there is one"
@@ -143,6 +144,8 @@ def verify(path: str, files: Files) -> Iterator[tuple[str, str]]:
             try:
                 found = _verify_base(base, files)
             except (CorruptionError, OSError) as error:
+                if exhausted(error):
+                    raise
                 yield base.path, str(error)
             else:
                 cluster_id = cluster_id or found
@@ -189,6 +192,8 @@ def _verify_entries(run: Run, start: LogPosition, cluster_id: str, files: Files)
                     f"the base of entry {entry.index} has a different term than the entry: the histories diverge",
                 )
     except (ArchiveError, CorruptionError, OSError) as error:
+        if exhausted(error):
+            raise
         yield run.path, str(error)
 
 

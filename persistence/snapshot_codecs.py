@@ -12,6 +12,8 @@ from typing import Final, Literal, Protocol
 import lz4.block
 import zstandard
 
+from persistence.exhaustion import raise_if_out_of_memory
+
 Codec = Literal["none", "lz4", "zstd"]
 
 CHUNK_BYTES: Final = 256 << 10
@@ -82,6 +84,7 @@ class ZstdDecoder:
             for start in range(0, len(view), INPUT_BYTES):
                 yield self._stream.decompress(view[start : start + INPUT_BYTES])
         except zstandard.ZstdError as error:
+            raise_if_out_of_memory(error)
             raise DecompressionError(error) from error
 
     def decode_all(self, chunks: Chunks) -> Iterator[bytes]:
@@ -91,6 +94,7 @@ class ZstdDecoder:
                 while piece := stream.read(CHUNK_BYTES):
                     yield piece
         except zstandard.ZstdError as error:
+            raise_if_out_of_memory(error)
             raise DecompressionError(error) from error
 
 

@@ -25,6 +25,7 @@ from pathlib import Path
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
+from persistence.exhaustion import exhausted, exhaustion_errno, raise_if_out_of_memory
 from persistence.tier_directory import TierDirectory
 from persistence.tier_records import RecordRange, RecordTable
 
@@ -63,6 +64,13 @@ info_log_level=HEADER_LEVEL
 [CFOptions "default"]
 """
 _key: Final = Struct(">Q").pack
+_file_limits: Final[dict[RocksEngine, int]] = {}
+"""The number of files that each open engine may keep open."""
+
+
+def reserved_files() -> int:
+    """Return the number of file descriptors that the open engines of this process may take."""
+    return sum(_file_limits.values())
 
 
 def is_available() -> bool:
@@ -74,7 +82,8 @@ class RocksEngine:
     """Stores records in the directory ``path``. All methods are thread-safe, and none may be used after a fork.
 
     Failures are raised as OSError: BlockingIOError if the disk is behind, ENOSPC if it is full, and EIO for damage or a
-    missing record. Once the maintenance thread has found damage, every call raises EIO.
+    missing record. Exhausted resources keep their own errno, except that a read without memory raises MemoryError. Once
+    the maintenance thread has met a lasting failure, every call raises it.
     """
 
     def __init__(self, path: str | os.PathLike[str], compression: str = "lz4", memory_bytes: int = 16 * MIB) -> None:
@@ -89,9 +98,10 @@ class RocksEngine:
         self._new_batch = rocksdict.WriteBatch
         self._directory = TierDirectory(path)
         self.path = str(self._directory.path)
+        files_max = min(OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
         try:
             self.free_bytes = self._directory.free_bytes()
-            options = _options(self._directory.engine_path, compression, memory_bytes)
+            options = _options(self._directory.engine_path, compression, memory_bytes, files_max)
             self._db = rocksdict.Rdict(str(self._directory.engine_path), options, {"default": options})
         except Exception as error:  # noqa: BLE001 -- rocksdict raises plain exceptions
             self._directory.release()
@@ -119,7 +129,7 @@ class RocksEngine:
         self._last_id = self._moved_id = self._unmoved_bytes = 0
         """The highest id written, the highest one moved to level 1, and the bytes between them."""
         self._is_writing_tombstones = False
-        self._damage = ""
+        self._failure: OSError | None = None
         self._closed = False
         self.wanted_free_bytes = 0
         """While the disk has less free space than this, even a little garbage is compacted away."""
@@ -128,6 +138,7 @@ class RocksEngine:
         self._wake = threading.Event()
         self._thread = threading.Thread(target=self._maintain, name="tier-maintenance", daemon=True)
         self._thread.start()
+        _file_limits[self] = files_max
 
     @property
     def memory_bytes(self) -> int:
@@ -184,7 +195,8 @@ class RocksEngine:
         try:
             found: list[bytes] = self._db.get(list(map(_key, ids)))  # type: ignore[assignment]  # a list for a list
         except Exception as error:  # noqa: BLE001 -- rocksdict raises plain exceptions
-            raise self._damaged(str(error)) from None
+            raise_if_out_of_memory(error)
+            raise self._translate(error) from None
         finally:
             with self._lock:
                 self._readers -= 1
@@ -233,14 +245,15 @@ class RocksEngine:
         self._thread.join()
         with suppress(Exception):  # closing flushes, which fails on a full or damaged disk
             self._db.close()
+        del _file_limits[self]
         self._directory.release()
         self.disk_bytes = 0
 
     def _check(self) -> None:
         if self._closed:
             raise OSError(errno.EBADF, f"the tier {self.path} is closed")
-        if self._damage:
-            raise OSError(errno.EIO, self._damage)
+        if self._failure:
+            raise OSError(self._failure.errno, self._failure.strerror)
 
     def _property(self, name: str) -> int:
         return self._db.property_int_value(f"rocksdb.{name}") or 0
@@ -249,17 +262,19 @@ class RocksEngine:
         return OSError(errno.EIO, f"the tier {self.path} is damaged: {reason}")
 
     def _translate(self, error: Exception) -> OSError:
-        """Classify an error of a write. RocksDB's status is available only as text."""
+        """Classify an error of RocksDB, whose status is available only as text."""
         text = str(error)
         if "Write stall" in text:
             return BlockingIOError(errno.EAGAIN, "the tier's disk has not caught up with earlier writes")
         if "No space left" in text or "quota exceeded" in text.lower():
             return OSError(errno.ENOSPC, f"the disk of the tier {self.path} is full: {text}")
+        if number := exhaustion_errno(error):
+            return OSError(number, f"the tier {self.path} cannot be used: {text or os.strerror(number)}")
         return self._damaged(text)
 
     # ------------------------------------------------------------ the maintenance thread
     def _maintain(self) -> None:
-        while not self._closed and not self._damage:
+        while not self._closed and not self._failure:
             try:
                 self._measure()
                 # This comes first: RocksDB never recovers from a full disk while further flushes are requested.
@@ -270,7 +285,9 @@ class RocksEngine:
             except OSError as error:
                 self._is_flush_blocked = error.errno == errno.ENOSPC
                 if error.errno not in (errno.EAGAIN, errno.ENOSPC):  # RocksDB recovers from these by itself
-                    self._damage = error.strerror or str(error)
+                    self._failure = error if exhausted(error) else OSError(errno.EIO, error.strerror or str(error))
+            except MemoryError:
+                pass  # every step can be repeated
             self._wake.wait(MAINTENANCE_INTERVAL_S)
             self._wake.clear()
 
@@ -370,7 +387,7 @@ class RocksEngine:
             time.sleep(_STALL_RETRY_S)
 
 
-def _options(directory: Path, compression: str, memory_bytes: int) -> Options:
+def _options(directory: Path, compression: str, memory_bytes: int, files_max: int) -> Options:
     import rocksdict
 
     table = rocksdict.BlockBasedOptions()
@@ -390,7 +407,7 @@ def _options(directory: Path, compression: str, memory_bytes: int) -> Options:
     options.set_max_write_buffer_number(WRITE_BUFFERS)
     options.set_max_background_jobs(2)
     options.set_max_file_opening_threads(1)
-    options.set_max_open_files(min(OPEN_FILES_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4))
+    options.set_max_open_files(files_max)
     options.set_advise_random_on_open(False)  # lets the kernel read ahead for a snapshot
     options.set_avoid_unnecessary_blocking_io(True)
     options.set_num_levels(2)

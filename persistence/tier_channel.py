@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from persistence.exhaustion import exhausted
 from persistence.tier import RocksEngine
 
 _DAMAGE_REPORT: Final = 2**64 - 1
@@ -40,7 +41,7 @@ def serve(engine: RocksEngine, on_failure: Callable[[OSError], object]) -> Chann
 
     def run() -> None:
         try:
-            with parent_end, suppress(ConnectionError):  # the child was killed
+            with parent_end, suppress(ConnectionError, MemoryError):  # these concern only the child
                 _answer(parent_end, engine, on_failure)
         finally:
             engine.release(hold)
@@ -66,7 +67,8 @@ def _answer(connection: socket.socket, engine: RocksEngine, on_failure: Callable
         try:
             records = engine.read(ids)
         except OSError as error:
-            if error.errno != errno.EBADF:  # tiering was switched off, which fails only the child
+            # EBADF means that tiering was switched off. That, or a lack of descriptors, fails only the child.
+            if error.errno != errno.EBADF and not exhausted(error):
                 on_failure(error)
             return
         message = b"".join([array("I", [len(records), *map(len, records)]), *records])

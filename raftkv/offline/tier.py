@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from persistence import tier as rocks
+from persistence.exhaustion import exhausted
 from raftkv.errors import RaftKVError
 from raftkv.machine.machine import StateMachine
 from raftkv.store.cold import ColdStore, Placement
@@ -144,6 +145,8 @@ class _TemporaryEngine:
         os._exit(EXIT_DISK)
 
     def _explain(self, action: str, error: OSError) -> str:
+        if lacking := exhausted(error):
+            return f"cannot {action} temporary files: this process ran out of {lacking.name}; raise its limit"
         return (
             f"cannot {action} temporary files in {self._parent}: {error.strerror or error}. Set TMPDIR to a directory "
             "on a disk with room for the data"

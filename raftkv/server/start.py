@@ -26,7 +26,7 @@ from raftkv.errors import ConfigError, RaftKVError
 from raftkv.server.access import AccessControl, load_bootstrap_users
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.connections import ClientListener
-from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, is_disk_error, open_disk
+from raftkv.server.disk import EXIT_DISK, REPLY_GRACE_S, RecoveredDisk, exit_if_exhausted, is_disk_error, open_disk
 from raftkv.server.memory import GC_GENERATIONS, use_one_arena
 from raftkv.server.monitoring import HttpServer, make_starting_app
 from raftkv.server.node import ServerNode
@@ -70,6 +70,8 @@ def run(settings: Settings) -> int:
         return _refuse(error.message, error)
     except PersistenceError as error:
         return _refuse(str(error), error)
+    except MemoryError as error:
+        return _refuse("out of memory", error)
     except OSError as error:
         return _refuse(_explain(settings, error), error)
     finally:
@@ -272,5 +274,6 @@ def _can_bind(address: str) -> bool:
 
 
 def _refuse(message: str, error: BaseException) -> int:
+    exit_if_exhausted(error)
     sys.stderr.write(f"raftkv: {message}\n")
     return EXIT_DISK if is_disk_error(error) else EXIT_REFUSED

@@ -106,7 +106,8 @@ class ColdStore(ColdTotals):
     """The cold values of one process. The live keyspace and those being loaded share it.
 
     A failed read must never become a command's reply, because the other replicas would not give that reply. It calls
-    ``on_failure``, which ends a server. If that returns, the read raises ColdReadError.
+    ``on_failure``, which ends a server. If that returns, the read raises ColdReadError. A lack of memory says
+    nothing about the record, and is raised as it would be for a value in memory.
     """
 
     def __init__(self, engine: Engine, on_failure: Callable[[OSError], object] = lambda _error: None) -> None:
@@ -155,6 +156,8 @@ class ColdStore(ColdTotals):
         try:
             value = BY_NUMBER[stub.kind].unpack(record)
             is_intact = value_digest(value) == stub.digest
+        except MemoryError:
+            raise
         except Exception as error:  # noqa: BLE001 -- damaged bytes may raise anything
             self._fail(OSError(errno.EIO, f"record {stub.record} cannot be decoded ({error!r})"))
         if not is_intact:

@@ -2,7 +2,14 @@
 
 from raftkv.server.disk.archiver import Archiver, ArchiveState, make_archiver
 from raftkv.server.disk.backups import PIECE_BYTES_MAX, Backups
-from raftkv.server.disk.failure import EXIT_DISK, REPLY_GRACE_S, exit_for_damaged_tier, is_disk_error, schedule_exit
+from raftkv.server.disk.failure import (
+    EXIT_DISK,
+    REPLY_GRACE_S,
+    exit_for_damaged_tier,
+    exit_if_exhausted,
+    is_disk_error,
+    schedule_exit,
+)
 from raftkv.server.disk.integrity import Integrity
 from raftkv.server.disk.monitor import DiskMonitor
 from raftkv.server.disk.move_hold import MoveHold
@@ -33,6 +40,7 @@ __all__ = [
     "TierStorage",
     "alarm_group",
     "exit_for_damaged_tier",
+    "exit_if_exhausted",
     "is_disk_error",
     "make_archiver",
     "open_disk",

@@ -17,10 +17,13 @@ from collections.abc import Callable
 from typing import Final, NoReturn
 
 from persistence import apply_progress
+from persistence.exhaustion import exhausted
 from raftkv.server.telemetry import logs
 
 EXIT_DISK: Final = 74
 """The exit code for a disk failure (EX_IOERR in sysexits.h). Restart the node once the disk works or has space."""
+EXIT_EXHAUSTED: Final = 71
+"""The exit code for a lack of memory or file descriptors (EX_OSERR). The disk is intact, and a restart may succeed."""
 DISK_ERRORS: Final = frozenset({errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 """The errno values that indicate a disk problem, after which a later start may succeed."""
 REPLY_GRACE_S: Final = 0.3
@@ -51,12 +54,25 @@ def exit_for_damaged_tier(error: OSError) -> NoReturn:
     The command that needs the value can neither go on nor fail, because the other replicas execute it. Nor may the next
     process blame the entry that was being applied: the cluster could then abort an acknowledged command.
     """
+    exit_if_exhausted(error)
     exit_at_once(
         "the disk tier failed: this process will exit, and rebuilds the tier from its snapshot and log when it is "
         "restarted; if this happens again, replace the disk or move tier_dir",
         EXIT_DISK,
         reason=error.strerror or str(error),
     )
+
+
+def exit_if_exhausted(error: BaseException) -> None:
+    """Exit at once with :data:`EXIT_EXHAUSTED` if a fatal error is due to a lack of memory or file descriptors. An
+    orderly shutdown would need more of them.
+    """
+    if resource := exhausted(error):
+        exit_at_once(
+            f"this process ran out of {resource.name} and will exit; its files are intact: {resource.remedy}",
+            EXIT_EXHAUSTED,
+            reason=str(error) or type(error).__name__,
+        )
 
 
 def exit_at_once(message: str, exit_code: int, **fields: object) -> NoReturn:

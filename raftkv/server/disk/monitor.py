@@ -16,7 +16,7 @@ from raftkv.machine.alarms import NOSPACE, Alarm
 from raftkv.machine.machine import StateMachine
 from raftkv.replicator import Applied
 from raftkv.server.client_state import PendingGroup, PendingRequest
-from raftkv.server.disk.failure import EXIT_DISK, schedule_exit
+from raftkv.server.disk.failure import EXIT_DISK, exit_if_exhausted, schedule_exit
 from raftkv.server.disk.space import SpaceAlarmPolicy, SpacePoller, alarm_group
 from raftkv.server.disk.state import DiskStatus
 from raftkv.server.runtime import Component, GroupEvents
@@ -175,6 +175,7 @@ class DiskMonitor(Component):
             )
 
     def _on_log_failed(self, error: Exception) -> None:
+        exit_if_exhausted(error)
         schedule_exit()
         self._log.error(
             "the disk failed: this process will exit, and recovers from the disk when it is restarted",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from persistence import tier
 from raftkv.config import Settings
 from raftkv.server.client_state import ClientRegistry
 from raftkv.server.runtime import Component
@@ -31,14 +32,22 @@ class ClientSupervisor(Component):
         self._clock = clock
         self._metrics = metrics
         self._log = log
-        self.clients_max = self._client_limit()
-        """``maxclients``, or fewer if the open file limit requires it."""
+        self._files_each = 2 if settings.proxy_listen else 1  # the proxy opens up to one connection for each client
+        self._files = 0
+        """The file descriptors that the clients and the disk tier share."""
+        self._raise_file_limit()
         self._warn_of_unreadable_values()
+
+    @property
+    def clients_max(self) -> int:
+        """``maxclients``, or fewer if the open file limit requires it."""
+        files = max(self._files - tier.reserved_files(), self._files // 2)  # a tiny limit must not lock clients out
+        return max(1, min(self._settings.maxclients, files // self._files_each))
 
     def apply_settings(self, settings: Settings) -> None:
         before, self._settings = self._settings, settings
         if settings.maxclients != before.maxclients:
-            self.clients_max = self._client_limit()
+            self._raise_file_limit()
         for client in self._clients:
             client.refresh_dispatch()  # open connections take the new limits
         if _size_limits(settings) != _size_limits(before):
@@ -76,15 +85,14 @@ class ClientSupervisor(Component):
             if client.has_pending_replies():
                 client.close()
 
-    def _client_limit(self) -> int:
+    def _raise_file_limit(self) -> None:
+        """Make room for the clients, and for the disk tier, which can be turned on at any time."""
         wanted = self._settings.maxclients
         apis = bool(self._settings.api_listen) + bool(self._settings.grpc_listen)
         for_api = apis * self._settings.api_max_connections
-        each = 2 if self._settings.proxy_listen else 1  # the proxy opens up to one connection for each client
-        possible = max(1, (clients_possible(each * wanted + for_api) - for_api) // each)
-        if possible < wanted:
+        self._files = clients_possible(self._files_each * wanted + for_api + tier.OPEN_FILES_MAX) - for_api
+        if (possible := self.clients_max) < wanted:
             self._log.warning("fewer clients than maxclients: raise the limit of open files", clients=possible)
-        return possible
 
     def _warn_of_unreadable_values(self) -> None:
         """Warn if the limits allow writing a value that is too large to read in one reply."""

@@ -46,7 +46,7 @@ class JsonType(ValueType[Document]):
     eventual_restore_refusal = "documents or streams. Use a linearizable one"
     number = 7
     snapshot_version = 3
-    spill_length_max = 1024 * 1024
+    spill_length_max = 16 * 1024 * 1024  # of memory: 1 MiB of text with many small objects takes 13 MiB
     length_per_work_unit = 2048
     length_costs_steps = False  # JSON commands are charged for their work instead
     rdb_type = MODULE
